@@ -25,7 +25,7 @@ _SQL_FOLDER = Path(__file__).parent
 
 
 class Queries:
-    """The statements of one file, as attributes."""
+    """The named statements of one ``.sql`` file, as attributes."""
 
     def __init__(self, statements: dict[str, LiteralString]) -> None:
         self._statements = statements
@@ -56,7 +56,7 @@ def load_sql_file(file: str) -> Queries:
     texts = parts[2::2]
     if len(set(names)) != len(names):
         raise ValueError(f"{file} names a statement twice")
-    # The cast is safe: the text comes from our own files, never from input.
+    # The cast to LiteralString is safe: the SQL comes from our own files, never from input.
     return Queries(
         {name: cast("LiteralString", text.strip()) for name, text in zip(names, texts, strict=True)}
     )
@@ -110,7 +110,7 @@ _to_json: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False).en
 
 
 class _EncodedArray(bytes):
-    """An array in wire format. Each element type has a subclass."""
+    """An array in PostgreSQL's binary format. Each element type has a subclass."""
 
     __slots__ = ()
 
@@ -153,7 +153,7 @@ def uuid_array(values: Iterable[UUID]) -> _EncodedArray:
 
 
 def uuid_array_from_bytes(values: Iterable[bytes]) -> _EncodedArray:
-    """Encode a ``uuid[]`` from 16 bytes each."""
+    """Encode a ``uuid[]`` from UUIDs that are given as 16 raw bytes."""
     return _uuids([_UUID_LENGTH_PREFIX + value for value in values])
 
 

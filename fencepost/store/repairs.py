@@ -1,4 +1,4 @@
-"""Repairs that every ``migrate`` runs as the owner role. An intact schema is not locked."""
+"""Repairs that every ``migrate`` runs as the owner role. They lock only what needs repair."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def unpartition_trail(conn: Connection[Any]) -> None:
         if not name.endswith("_default")
     )
     if rows < MAX_TRAIL_ROWS_TO_COPY:
-        with suppress(ddl.BlockedError):  # the next migration tries again
+        with suppress(ddl.BlockedError):  # if the trail is locked, the next migration tries again
             ddl.run_with_lock_retries(
                 conn, partial(conn.execute, _SQL.end_partitioning), timedelta(seconds=5)
             )

@@ -1,7 +1,7 @@
 -- Repairs that every `migrate` runs after the revisions.
 
 -- name: seed
--- Restore the rows that the revisions insert. A schema-only dump lacks them, and test frameworks truncate them.
+-- Restore the seed rows that migrations insert. A schema-only dump lacks them, and test frameworks truncate them.
 INSERT INTO webhook_alerts_evaluated SELECT WHERE NOT EXISTS (SELECT FROM webhook_alerts_evaluated);
 INSERT INTO webhook_catalogue_version SELECT gen_random_uuid() WHERE NOT EXISTS (SELECT FROM webhook_catalogue_version);
 INSERT INTO webhook_dead_groups_counted SELECT WHERE NOT EXISTS (SELECT FROM webhook_dead_groups_counted);
@@ -42,7 +42,7 @@ SELECT EXISTS (SELECT FROM pg_publication_rel p WHERE p.prrelid = t.oid)
  WHERE t.oid = 'webhook_delivery_attempts'::regclass
 
 -- name: end_partitioning
--- The default partition takes the place of its parent, with the parent's views and grants.
+-- Turn the trail into a plain table: its default partition replaces the partitioned parent, and gets the parent's views and grants.
 DO $$
 DECLARE
     parent CONSTANT regclass := 'webhook_delivery_attempts';

@@ -1,4 +1,4 @@
-"""Migrations, the schema version check, and the guards generated from the state machine.
+"""Migrations, the schema version check, and triggers generated from the delivery state machine.
 
 Alembic and SQLAlchemy take 30 MB, so only the functions that migrate import them.
 """
@@ -72,7 +72,8 @@ def migrate(
         SchemaError: the migration cannot run; the message explains why.
     """
     with locked_admin_connection(url, schema, patience) as conn:
-        if not _is_installed(conn, schema):  # check before creating anything
+        # Check for obstacles before any role or schema is created.
+        if not _is_installed(conn, schema):
             _check_upgrade(conn, schema, None, despite_subscribers=despite_subscribers)
         rights.prepare(conn, schema)
         with _explain_errors(conn, schema):
@@ -116,7 +117,7 @@ def locked_admin_connection(
 
 @cache
 def head_revision() -> str:
-    """Return the revision that this version needs. Each file's name begins with its revision."""
+    """Return the revision that this version needs: the highest prefix of a migration's filename."""
     files = (resource_path("migrations") / "versions").glob("[0-9]*.py")
     latest = max((file.name.partition("_")[0] for file in files), default=None)
     if latest is None:
@@ -137,13 +138,13 @@ def revision_from_catalogue(conn: Connection[Any]) -> str | None:
 
 
 def _find_revision(conn: Connection[Any]) -> str | None:
-    """Return the revision like ``revision``, even as the login or after a schema-only restore."""
+    """Like ``current_revision``, but also works as the plain login and after a schema-only dump."""
     if fetch_value(conn, "SELECT to_regclass('fencepost_schema_version')") is None:
         return None
     try:
         with conn.transaction():
             current = current_revision(conn)
-    except psycopg.errors.InsufficientPrivilege:  # a login with NOINHERIT
+    except psycopg.errors.InsufficientPrivilege:  # a NOINHERIT login must SET ROLE first
         _take_owner_role(conn)
         current = current_revision(conn)
     current = current or revision_from_catalogue(conn)
@@ -189,8 +190,8 @@ def _take_migration_lock(conn: Connection[Any], patience: timedelta) -> None:
         "SELECT set_config('lock_timeout', %s, false)",
         (connections.format_postgres_duration(patience),),
     )
-    # Poll for the lock. A blocked statement would hold a snapshot, which the running migration's
-    # CREATE INDEX CONCURRENTLY would wait for.
+    # Poll for the migration lock instead of blocking. A blocked statement would hold a snapshot,
+    # which the running migration's CREATE INDEX CONCURRENTLY would wait for.
     until = time.monotonic() + patience.total_seconds()
     while not fetch_value(
         conn, "SELECT pg_try_advisory_lock(%(key)s)", {"key": _MIGRATION_LOCK_KEY}
@@ -276,7 +277,7 @@ def _restore_rights(
     owners = grants.restore_owners(conn, found, patience)
     _take_owner_role(conn)
     changed = 0
-    if current == head_revision():  # otherwise the pending revisions restore the grants
+    if current == head_revision():  # on an older schema, the pending migrations restore the grants
         with conn.transaction():
             changed = grants.restore_grants(conn, found)
     if owners or changed:
@@ -298,7 +299,7 @@ def _list_replication_subscribers(conn: Connection[Any], schema: str) -> list[st
 
 
 def _upgrade(url: str, schema: str, patience: timedelta, *, is_new: bool) -> None:
-    """Run the revisions as the owner role, so that it owns every object."""
+    """Run the pending migrations as the owner role, so that this role owns every object."""
     from alembic import command
     from alembic.config import Config
     from sqlalchemy import create_engine, pool
@@ -313,8 +314,9 @@ def _upgrade(url: str, schema: str, patience: timedelta, *, is_new: bool) -> Non
         return conn
 
     def apply_grants(heads: set[str], **_: object) -> None:
-        """Apply the grants in each revision's transaction, so PUBLIC never gets a new function."""
-        if (reached := max(heads)) >= _FIRST_GRANTS_TOML_REVISION:
+        """Apply grants in each revision's transaction, so PUBLIC can never run a new function."""
+        reached = max(heads)
+        if reached >= _FIRST_GRANTS_TOML_REVISION:
             grants.restore_grants(raw, objects.list_objects(raw, schema, reached))
 
     def attempt() -> None:
@@ -384,9 +386,11 @@ def build_index(
         # Index an empty table without CONCURRENTLY, so that a new installation does not wait for
         # the application's transactions.
         size = fetch_value(conn, "SELECT pg_relation_size(%(table)s)", {"table": table})
-        how, wait = ("CONCURRENTLY", "30s") if size else ("", ddl.LOCK_TIMEOUT)
+        how = "CONCURRENTLY" if size else ""
+        wait = "30s" if size else ddl.LOCK_TIMEOUT
         conn.execute("SELECT set_config('lock_timeout', %s, false)", (wait,))
-        conn.execute(f"DROP INDEX {how} IF EXISTS {index}".encode())  # left by a failed build
+        # Drop the invalid index that a failed build may have left.
+        conn.execute(f"DROP INDEX {how} IF EXISTS {index}".encode())
         kind = "UNIQUE INDEX" if is_unique else "INDEX"
         conn.execute(f"CREATE {kind} {how} {index} ON {table} {definition}".encode())
     finally:
@@ -407,7 +411,8 @@ def execute_in_views(name: str) -> None:
     path = fetch_value(conn, "SHOW search_path")
     set_path = "SELECT set_config('search_path', %s, true)"
     conn.execute(set_path, (f"{sql.Identifier(views).as_string()}, {path}",))
-    execute_sql(name).execute(set_path, (path,))
+    execute_sql(name)
+    conn.execute(set_path, (path,))
 
 
 def _quoted_sql_list(words: Iterable[str]) -> str:
@@ -420,7 +425,7 @@ def legal_transition_strings() -> list[str]:
 
 
 def state_lists() -> bytes:
-    """Return the DDL of the function that lists states and transitions for the guards.
+    """Return the DDL of the function that gives triggers the legal states and transitions.
 
     A change to ``states.TRANSITIONS`` needs a migration that runs this again; a test checks that.
     """
@@ -444,7 +449,8 @@ def statements() -> Iterator[str]:
         # A lease exists exactly while a worker holds the delivery.
         "held_has_lease": f"(current_state IN ({held})) = (worker_id IS NOT NULL)"
         " AND (worker_id IS NULL) = (lease_expires_at IS NULL)",
-        # Lets indexes omit the state: a waiting delivery has a due time and no worker.
+        # Exactly the unfinished deliveries have a due time. So an index can select waiting
+        # deliveries by a due time and no worker, without the state column.
         "unfinished_has_due": f"(current_state IN ({unfinished})) = (next_attempt_at IS NOT NULL)",
         "dead_says_why": "(current_state = 'DLQ') = (dead_at IS NOT NULL)"
         " AND (dead_at IS NULL) = (dead_reason IS NULL)",
@@ -463,9 +469,9 @@ def statements() -> Iterator[str]:
 def triggers() -> Iterator[str]:
     """Yield the DDL of the triggers without the constraints, so that no table is scanned.
 
-    The WHEN clauses do the checking, and the function only raises the error. PostgreSQL parses a
-    clause again for every statement, so they are kept short. A trigger BEFORE UPDATE would lock and
-    copy each row once more.
+    The WHEN clauses do the checking, and the function only raises the error. The clauses are short
+    because PostgreSQL parses them again for every statement. The update triggers run AFTER, because
+    a BEFORE UPDATE trigger would lock and copy each row once more.
     """
     yield from _trigger_ddl(
         "webhook_deliveries_legal_move",
@@ -474,12 +480,12 @@ def triggers() -> Iterator[str]:
         "(OLD.current_state || '>' || NEW.current_state || '+' || (NEW.seq - OLD.seq)::text"
         f" <> ALL ('{{{','.join(legal_transition_strings())}}}')"
         " AND (NEW.current_state <> OLD.current_state OR NEW.seq <> OLD.seq))"
-        # Only a claim increments the token, and only an attempt increments the count.
+        # Only a claim increments fencing_token, and only an attempt increments attempt_count.
         " OR NEW.fencing_token <> OLD.fencing_token"
         " + (NEW.current_state = 'LEASED' AND OLD.current_state <> 'LEASED')::int"
         " OR NEW.attempt_count <> OLD.attempt_count"
         " + (NEW.current_state = 'ATTEMPTED' AND OLD.current_state <> 'ATTEMPTED')::int"
-        # worker_id is only ever set or cleared (a NULL passes this test), never replaced.
+        # worker_id may be set or cleared, but never replaced. With a NULL, <> is not true.
         " OR NEW.worker_id <> OLD.worker_id",
     )
     fixed = ("id", "event_id", "subscription_id", "event_type", "created_at")

@@ -13,7 +13,7 @@ from urllib.parse import parse_qs, urlsplit
 from fencepost.deliveries.retry import MAX_RETRY_AFTER, header
 from fencepost.models import AttemptResult
 
-# These transformations escape the payload, so that it cannot break out of its code block, mention
+# Each template escapes the payload, so that the payload cannot break out of its code block, mention
 # anybody or become a link.
 BODY_TEMPLATES: Final = MappingProxyType(
     {
@@ -53,7 +53,8 @@ _SUCCESS_WORDS: Final = frozenset({"", "1", "ok", "accepted", "success", "true"}
 _FAILURE_WORDS: Final = frozenset({"error", "fail", "failed", "failure"})
 _DISCORD_URL_PATTERN: Final = re.compile(r"https://([a-z]+\.)?discord(app)?\.com/api/")
 _API_VERSION_PATTERN: Final = re.compile(r"/api/v([0-9]{1,3})/")
-_RETRY_IN_SECONDS_SINCE_API: Final = 8  # Discord's URLs without a version get version 6
+# From this version on, Discord's API gives retry delays in seconds. Its default version is 6.
+_RETRY_IN_SECONDS_SINCE_API: Final = 8
 
 
 def transform_expression(transform: str) -> str:
@@ -75,11 +76,12 @@ def body_reports_failure(body: bytes) -> bool:
         if isinstance(said.get(name), bool):
             return not said[name]
     words = {str(said.get(name)).lower() for name in ("status", "state", "result")}
-    return any(map(said.get, ("error", "errors", "errcode"))) or bool(words & _FAILURE_WORDS)
+    has_error_field = any(map(said.get, ("error", "errors", "errcode")))
+    return has_error_field or bool(words & _FAILURE_WORDS)
 
 
 def with_discord_wait_param(url: str) -> str:
-    """Add ``wait=true`` to a Discord URL, without which a failure to save goes unreported."""
+    """Add ``wait=true`` to a Discord URL, so that Discord reports a message it fails to save."""
     query = urlsplit(url).query
     if not _DISCORD_URL_PATTERN.match(url) or "wait" in parse_qs(query):
         return url
@@ -103,7 +105,8 @@ def discord_retry_after(url: str, transform: str | None, reply: AttemptResult) -
     if not isinstance(wait, int | float) or not wait >= 0:
         return None
     per_second = 1000 if is_old and isinstance(wait, int) else 1
-    return timedelta(seconds=min(wait, MAX_RETRY_AFTER.total_seconds() * per_second) / per_second)
+    capped_wait = min(wait, MAX_RETRY_AFTER.total_seconds() * per_second)
+    return timedelta(seconds=capped_wait / per_second)
 
 
 def _parse_json_or_text(body: bytes) -> object:

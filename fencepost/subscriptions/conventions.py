@@ -17,7 +17,7 @@ RETRY_PRESET_NAMES: Final = ("standard-webhooks", "three-days")
 
 OWN_TYPE_PREFIX_PATTERN: Final = re.compile(r"^fencepost(?=[.](test|endpoint[.]))")
 UNBRANDED_TYPE_PREFIX: Final = "webhook"
-"""Replaces our own prefix in the types that customers read. PostgreSQL runs the pattern too."""
+"""Replaces "fencepost" in the event types that customers see. The pattern also runs in SQL."""
 
 
 class DeliveryHeaderNames(NamedTuple):
@@ -71,7 +71,7 @@ class Conventions:
 
     @cached_property
     def headers(self) -> DeliveryHeaderNames:
-        """The names of the installation's own headers."""
+        """The names of the headers that identify a delivery, with the installation's prefix."""
         words = (name.replace("_", "-").title() for name in DeliveryHeaderNames._fields)
         names = DeliveryHeaderNames(*(self.header_prefix + word for word in words))
         return names._replace(event_type=self.event_type_header or names.event_type)
@@ -82,10 +82,11 @@ class Conventions:
         return str(self.signature.get("signature_scheme") or "standard")
 
     def check(self) -> None:
-        """Raise InvalidInputError if a name is reserved or taken, or the signature is invalid."""
-        for name in self.headers if self.has_own_name else ():
-            if name != self.event_type_header:
-                check_name("header_prefix", name)
+        """Raise InvalidInputError for a reserved or duplicate header name or a bad signature."""
+        if self.has_own_name:
+            for name in self.headers:
+                if name != self.event_type_header:
+                    check_name("header_prefix", name)
         if self.event_type_header:
             others = list(self.headers._replace(event_type=events.TRACEPARENT_HEADER))
             check_name("event_type_header", self.event_type_header, taken=others)
@@ -94,21 +95,21 @@ class Conventions:
         )
 
     def for_customer(self, event_type: str) -> str:
-        """Return an event type as customers see it. Only tests and notices are renamed."""
-        return (
-            OWN_TYPE_PREFIX_PATTERN.sub(UNBRANDED_TYPE_PREFIX, event_type)
-            if self.has_own_name
-            else event_type
-        )
+        """Return an event type as customers see it. Only Fencepost's own types can differ."""
+        if not self.has_own_name:
+            return event_type
+        return OWN_TYPE_PREFIX_PATTERN.sub(UNBRANDED_TYPE_PREFIX, event_type)
 
     def prefixed_header_name(self, name: str) -> str:
-        """Return one of our headers' names with the installation's prefix."""
+        """Replace ``Fencepost-`` in a header's name with the installation's prefix."""
         return self.header_prefix + name.removeprefix(DEFAULT_HEADER_PREFIX)
 
     def event_type_as_sent(self, event_type: str, *, to_tenant: bool) -> str:
-        """Return the type that an event is sent as. The operator's own alerts keep theirs."""
+        """Return the event type to send in a request. Alerts to the operator are not renamed."""
         tested = events.type_of_test_event(event_type)
-        return self.for_customer(tested or event_type) if tested or to_tenant else event_type
+        if tested or to_tenant:
+            return self.for_customer(tested or event_type)
+        return event_type
 
     def fill_signature_defaults(self, given: Mapping[str, Any]) -> dict[str, Any]:
         """Fill in the signature fields of a subscription that is new or changes its scheme.

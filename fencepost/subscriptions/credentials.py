@@ -29,7 +29,7 @@ MASK: Final = "••••"
 
 OAUTH2_CLIENT_AUTH_METHODS: Final = ("basic", "body")
 MAX_OAUTH2_VALUE_LENGTH: Final = 1000
-MAX_CREDENTIAL_FILE_BYTES: Final = 4 * MAX_PEM_LENGTH  # a certificate and its key, in UTF-16
+MAX_CREDENTIAL_FILE_BYTES: Final = 4 * MAX_PEM_LENGTH  # fits a certificate and its key in UTF-16
 MAX_OAUTH2_PARAMETERS: Final = 20
 _MIN_RSA_BITS: Final = 2048
 _PARAMETER_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9_.:-]{1,100}")
@@ -38,7 +38,7 @@ _SECRET_PARAMETER_NAMES: Final = ("assertion", "client_assertion", "password", "
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OAuth2Client:
-    """The client credentials grant (RFC 6749, section 4.4).
+    """An endpoint's settings for OAuth2's client credentials grant (RFC 6749, section 4.4).
 
     ``client_auth`` says where the id and secret go: in a ``basic`` header or in the ``body``.
     ``parameters`` are further names and values for the token request, sorted by name.
@@ -55,7 +55,7 @@ class OAuth2Client:
 
     @classmethod
     def from_json(cls, fields: Mapping[str, Any]) -> OAuth2Client:
-        """Invert ``as_json``."""
+        """Build a client from the fields that ``as_json`` returns."""
         parameters = tuple(sorted(fields.get("parameters", {}).items()))
         return cls(**{**fields, "parameters": parameters})
 
@@ -74,24 +74,20 @@ class OAuth2Client:
 
     def is_masked(self, shown: Mapping[str, Any] | None) -> bool:
         """Return whether the secret or token URL is a masked placeholder for the stored value."""
-        return shown is not None and (
-            self.client_secret == MASK or self.token_url == shown["token_url"]
-        )
+        if shown is None:
+            return False
+        return self.client_secret == MASK or self.token_url == shown["token_url"]
 
     def unmasked(self, stored: OAuth2Client) -> OAuth2Client:
-        """Replace masked values. A stored secret is never sent to another token URL."""
+        """Replace masked values with stored ones. A new token URL never gets the stored secret."""
         is_same_url = self.token_url in (stored.token_url, stored.shown["token_url"])
         if self.client_secret == MASK and not is_same_url:
             raise _invalid_field_error(
                 "oauth2", "a new token_url needs the client_secret again", "client_secret"
             )
-        return replace(
-            self,
-            token_url=stored.token_url if is_same_url else self.token_url,
-            client_secret=stored.client_secret
-            if self.client_secret == MASK
-            else self.client_secret,
-        )
+        token_url = stored.token_url if is_same_url else self.token_url
+        secret = stored.client_secret if self.client_secret == MASK else self.client_secret
+        return replace(self, token_url=token_url, client_secret=secret)
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +116,7 @@ class ClientCertificate:
 def parse_oauth2_client(
     value: object, rules: EndpointRules, shown: Mapping[str, Any] | None = None
 ) -> OAuth2Client | None:
-    """Validate the field ``oauth2``. Values that are masked as in ``shown`` stay masked."""
+    """Validate a subscription's ``oauth2``. A masked secret or token URL is left masked."""
     if value is None:
         return None
     given = _check_known_fields("oauth2", value, tuple(OAuth2Client.__dataclass_fields__))
@@ -168,7 +164,7 @@ def _parse_oauth2_parameters(value: object) -> dict[str, str]:
 
 
 def parse_client_certificate(value: object) -> ClientCertificate | None:
-    """Validate the field ``client_certificate``. The key may also follow the certificate."""
+    """Validate a subscription's ``client_certificate``. The key may be in the certificate's PEM."""
     if value is None:
         return None
     given = _check_known_fields("client_certificate", value, ("certificate", "key"))

@@ -48,7 +48,7 @@ _ALLOWED_V6_NETWORK: Final = IPv6Network("2000::/3")
 _FORBIDDEN_V6_NETWORKS: Final = tuple(
     (IPv6Network(network), why)
     for network, why in (
-        ("2001::/23", "a protocol assignment"),  # includes Teredo
+        ("2001::/23", "a protocol assignment"),  # includes Teredo tunnels
         ("2001:db8::/32", "a documentation address"),
         ("2002::/16", "a 6to4 address"),
         ("2620:4f:8000::/48", "an AS112 address"),
@@ -66,12 +66,12 @@ _NON_GLOBAL_V6_REASONS: Final = (
 _CLOUD_METADATA_ADDRESSES: Final = frozenset(
     ip_address(text)
     for text in (
-        "169.254.169.254",  # nearly every cloud
+        "169.254.169.254",  # the metadata service of nearly every cloud
         "169.254.170.2",  # Amazon ECS
         "169.254.170.23",  # Amazon EKS
-        "100.100.100.200",  # Alibaba
-        "192.0.0.192",  # Oracle
-        "168.63.129.16",  # Azure: a public address that only its machines can reach
+        "100.100.100.200",  # Alibaba Cloud
+        "192.0.0.192",  # Oracle Cloud
+        "168.63.129.16",  # Azure: a public address that only Azure's machines can reach
         "fd00:ec2::254",
         "fd00:ec2::23",
         "fd20:ce::254",
@@ -143,7 +143,7 @@ class EndpointRules:
     setting: str = "FENCEPOST_ALLOW_NETWORKS"
     """The name of the setting that ``allow_networks`` comes from, for error messages."""
     is_discreet: bool = False
-    """Whether refusals leave out settings and resolved addresses."""
+    """Whether errors about a blocked endpoint omit settings' names and resolved IP addresses."""
     practice: tuple[str, int] | None = None
     """The address and port of the practice receiver, which may use plain HTTP."""
 
@@ -157,28 +157,28 @@ class EndpointRules:
         return replace(self, allow_networks=self.tenant_networks, setting=setting, practice=None)
 
     def for_actor(self, tenant: str | None) -> EndpointRules:
-        """Return the rules for someone who is bound to this tenant, or to none."""
+        """Return the rules for a user or token that is bound to ``tenant``, or for an operator."""
         return self if tenant is None else self.for_customers()
 
     def for_customers(self) -> EndpointRules:
-        """Return the rules for tenants' endpoints, with refusals that tenants may read."""
+        """Return the rules for tenants' endpoints, with error messages that tenants may see."""
         return replace(self.of_tenants(), is_discreet=True)
 
     def refusal(self, address: str, port: int) -> str | None:
-        """Like the module's ``refusal``, but also block Fencepost's own addresses."""
+        """Return why an address and port are blocked, or None. Fencepost's own are blocked too."""
         is_practice = (address, port) == self.practice
         why = None if is_practice else reason_blocked(address, allow_networks=self.allow_networks)
         if why is not None or _is_listed_individually(self.allow_networks, address):
             return why
         ours = (host for host, listening in self.own if listening == port)
-        return "Fencepost's own" if any(_reaches_host(host, address) for host in ours) else None
+        if any(_reaches_host(host, address) for host in ours):
+            return "Fencepost's own"
+        return None
 
     def setting_to_allow(self, address: str) -> str | None:
         """Return the ``NAME=value`` that allows a blocked loopback, private or NAT address."""
-        if (
-            reason_blocked(address, allow_networks=self.allow_networks)
-            not in _OVERRIDABLE_BLOCK_REASONS
-        ):
+        reason = reason_blocked(address, allow_networks=self.allow_networks)
+        if reason not in _OVERRIDABLE_BLOCK_REASONS:
             return None
         networks = (*self.allow_networks, ip_network(address))
         return f"{self.setting}={','.join(map(str, networks))}"
@@ -189,7 +189,9 @@ def _reaches_host(host: str, address: str) -> bool:
     ip = read_address(address)
     if ip is None:
         return False
-    return _is_local(str(ip)) if host in _WILDCARD_HOSTS else str(ip) in _resolve_own_host(host)
+    if host in _WILDCARD_HOSTS:
+        return _is_local(str(ip))
+    return str(ip) in _resolve_own_host(host)
 
 
 @cache
@@ -206,7 +208,7 @@ def _is_local(address: str) -> bool:
 
 @cache
 def _resolve_own_host(host: str) -> frozenset[str]:
-    """Resolve one of our own hosts. A host that does not resolve has no addresses to block."""
+    """Return the IP addresses of a host of Fencepost or its database; none if the lookup fails."""
     try:
         results = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except OSError:

@@ -14,14 +14,14 @@ MAX_HEADERS: Final = 20
 MAX_HEADER_BYTES: Final = 4096
 MAX_NAME_CHARACTERS: Final = 64
 
-NAME_PATTERN: Final = r"^[!#$%&'*+.^_`|~0-9A-Za-z-]+$"  # RFC 9110, section 5.6.2
+NAME_PATTERN: Final = r"^[!#$%&'*+.^_`|~0-9A-Za-z-]+$"  # a token of RFC 9110, section 5.6.2
 VALUE_PATTERN: Final = r"^([!-~]([ -~]*[!-~])?)?$"
 
 _NAME_REGEX: Final = re.compile(NAME_PATTERN)
 _VALUE_REGEX: Final = re.compile(VALUE_PATTERN)
 
-# Our own headers, framing headers and hop-by-hop headers. A second Host or Transfer-Encoding would
-# allow request smuggling.
+# Subscriptions cannot set Fencepost's own headers, framing headers or hop-by-hop headers. A second
+# Host or Transfer-Encoding would allow request smuggling.
 _RESERVED_NAMES: Final = frozenset(
     {
         "accept-encoding",
@@ -92,12 +92,12 @@ def _is_reserved(name: str) -> bool:
 
 
 def is_valid_name(name: object) -> bool:
-    """Return whether this is a valid header name (an RFC 9110 token)."""
+    """Return whether ``name`` is a valid header name (an RFC 9110 token)."""
     return isinstance(name, str) and _NAME_REGEX.fullmatch(name) is not None
 
 
 def is_valid_value(value: object) -> bool:
-    """Return whether this is printable ASCII without leading or trailing spaces."""
+    """Return whether a header's value is printable ASCII without leading or trailing spaces."""
     return isinstance(value, str) and _VALUE_REGEX.fullmatch(value) is not None
 
 

@@ -1,7 +1,7 @@
 """The options of a subscription, each declared once with its type, check and help.
 
-The SQL column lists, the flags, the form, the file of ``apply`` and the reference are made from
-``OPTIONS``. Rules that concern several options, and the secret fields, are in ``spec.py``.
+``OPTIONS`` generates the SQL column lists, the CLI flags, the dashboard's form, the file format of
+``apply`` and the reference docs. Rules across options, and the secret fields, are in ``spec.py``.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _PRINTABLE_ASCII: Final = re.compile(r"[ -~]*")
 
 
 class OptionType(ABC):
-    """The type of an option's values, and their check.
+    """The type of a subscription option, which validates its values.
 
     Attributes:
         written_as: the syntax in a file, form or CLI flag: text, texts, lines, number, numbers,
@@ -53,7 +53,7 @@ class OptionType(ABC):
     @property
     @abstractmethod
     def expected(self) -> str:
-        """What a value must be, for errors and the reference."""
+        """A description of the valid values, for error messages and the reference docs."""
 
     def check(self, name: str, value: object) -> object:
         """Return a value in its stored form, or raise InvalidInputError. ``value`` is not None."""
@@ -68,7 +68,7 @@ class OptionType(ABC):
 
 @dataclass(frozen=True)
 class Text(OptionType):
-    """One line. Empty text is the same as none."""
+    """One line of text. An empty string means that the option is unset."""
 
     is_ascii: bool = False
 
@@ -147,12 +147,14 @@ class Number(OptionType):
     def expected(self) -> str:
         if not self.lowest:
             return f"a number above 0 and at most {self.highest}"
-        return f"a {'whole ' * self.is_whole}number from {self.lowest} to {self.highest}"
+        noun = "whole number" if self.is_whole else "number"
+        return f"a {noun} from {self.lowest} to {self.highest}"
 
     def accepts(self, value: object) -> TypeGuard[float]:
         if isinstance(value, bool) or not isinstance(value, int | float):
             return False
-        is_in_range = value > 0 and self.lowest <= value <= self.highest  # false for NaN
+        # NaN fails these comparisons.
+        is_in_range = value > 0 and self.lowest <= value <= self.highest
         return is_in_range and (isinstance(value, int) or not self.is_whole)
 
     def check(self, name: str, value: object) -> object:
@@ -161,7 +163,7 @@ class Number(OptionType):
 
 
 class Flag(OptionType):
-    """On or off."""
+    """A boolean option."""
 
     written_as = "flag"
     expected = "true or false"
@@ -242,7 +244,7 @@ class CaCertificates(OptionType):
 
 
 class FormInput(NamedTuple):
-    """An option's place in the form. Without a ``group`` the template places it by hand."""
+    """An option's input in the subscription form. Without ``group``, the template places it."""
 
     group: str = ""
     label: str = ""
@@ -251,7 +253,7 @@ class FormInput(NamedTuple):
 
 @dataclass(frozen=True)
 class Option:
-    """One option. Its name and default are those of its field.
+    """A subscription option. Its name and default come from the dataclass field it annotates.
 
     Attributes:
         flag: the command-line flag, if it differs from the name.
@@ -271,7 +273,7 @@ class Option:
     default: Any = None
 
     def read(self, value: object) -> Any:  # noqa: ANN401 - the field's type
-        """Validate a value. None restores the default."""
+        """Return a validated value in its stored form, or the option's default for None."""
         return self.default if value is None else self.kind.check(self.name, value)
 
 
@@ -387,7 +389,7 @@ class SendingOptions:
 
     @property
     def signs_with_one_secret(self) -> bool:
-        """Whether only one signature fits, so that the old secret signs during a rotation."""
+        """Whether requests have room for one signature only, made with the oldest valid secret."""
         signature = self.signature
         is_single = signature.is_single and bool(signature.header)
         return is_single or templates.fits_only_one_secret(self.header_templates)
@@ -446,7 +448,7 @@ OPTIONS: Final[Mapping[str, Option]] = _collect_declared_options()
 
 
 def required_worker_revision(terms: SubscriptionOptions) -> str | None:
-    """Return the revision that a worker needs for these terms, or None if any worker will do."""
+    """Return the revision that a worker needs for these options, or None if any worker will do."""
     revisions = [
         option.since
         for name, option in OPTIONS.items()
@@ -456,7 +458,7 @@ def required_worker_revision(terms: SubscriptionOptions) -> str | None:
 
 
 def options_as_markdown() -> str:
-    """Render the table for the reference."""
+    """Render the table of subscription options for the reference docs."""
     lines = ["| Field and flag | Meaning |", "|---|---|"]
     for name, each in OPTIONS.items():
         default = ", ".join(each.default) if isinstance(each.default, tuple) else each.default

@@ -60,7 +60,9 @@ def request_headers(
         ("webhook-id", event_id),
     ]
     if signed:
-        headers += ("webhook-timestamp", str(signed[0])), *signed[1]
+        timestamp, signature_headers = signed
+        headers.append(("webhook-timestamp", str(timestamp)))
+        headers += signature_headers
     names = conventions.headers
     own = [
         (names.delivery, str(delivery_id)),
@@ -76,7 +78,8 @@ def request_headers(
         own.append(
             (events.TRACEPARENT_HEADER, events.child_traceparent(traceparent, delivery_id, attempt))
         )
-    if custom or names != DEFAULT_CONVENTIONS.headers:  # a subscription's own header wins
+    # Drop any of Fencepost's headers whose name a custom or signature header already uses.
+    if custom or names != DEFAULT_CONVENTIONS.headers:
         taken = {name.lower() for name, _ in (*headers, *custom)}
         own = [each for each in own if each[0].lower() not in taken]
     return (*headers, *own, *custom)

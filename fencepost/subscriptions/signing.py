@@ -58,7 +58,7 @@ CUSTOM_SCHEME_FIELDS: Final = (
     "signature_algorithm", "signature_encoding", "signature_prefix", "signature_content",
     "signature_timestamp_header",
 )  # fmt: skip
-"""The options that only ``custom`` has."""
+"""The signature options that apply only to the scheme ``custom``."""
 SIGNATURE_FIELDS: Final[tuple[str, ...]] = (
     "signature_scheme",
     "signature_header",
@@ -105,8 +105,14 @@ class Signature:
     @property
     def names(self) -> list[str]:
         """The names of the headers that the signature sets."""
-        names = ["svix-id" if self.scheme == "svix" else None, self.timestamp_header, self.header]
-        return [*filter(None, names), *[_STANDARD_HEADER] * self.with_standard]
+        names = ["svix-id"] if self.scheme == "svix" else []
+        if self.timestamp_header:
+            names.append(self.timestamp_header)
+        if self.header:
+            names.append(self.header)
+        if self.with_standard:
+            names.append(_STANDARD_HEADER)
+        return names
 
     def in_words(self) -> str:
         """Describe the signature format in one line."""
@@ -124,7 +130,7 @@ class Signature:
     def sign(
         self, secrets: Sequence[str], *, message_id: str, timestamp: int, body: bytes
     ) -> list[Header]:
-        """Return the headers in ``names``. ``secrets`` are the valid secrets, newest first.
+        """Return a request's signature headers. ``secrets`` are the valid secrets, newest first.
 
         Every secret signs, so a receiver may hold any of them. If only one signature fits, the
         oldest secret signs: the receiver has it for certain, and can add the new one during the
@@ -135,7 +141,7 @@ class Signature:
         if self.scheme in STANDARD_SCHEMES:
             return [(self.header, _standard_signatures(secrets, message_id, timestamp, body))]
         headers = [("svix-id", message_id)] if self.scheme == "svix" else []
-        time = str(timestamp * 1000 if "_ms" in self.content else timestamp)
+        time = str(timestamp * 1000) if "_ms" in self.content else str(timestamp)
         if self.timestamp_header:
             headers.append((self.timestamp_header, time))
         if self.scheme == "svix":
@@ -143,7 +149,8 @@ class Signature:
         elif self.is_single:
             signed = self.before_body(time).encode() + body
             mac = hmac.digest(secrets[-1].encode(), signed, self.algorithm)
-            value = self.prefix + (mac.hex() if self.encoding == "hex" else _base64(mac))
+            encoded_mac = mac.hex() if self.encoding == "hex" else _base64(mac)
+            value = self.prefix + encoded_mac
         else:
             signed = self.before_body(time).encode() + body
             # Receivers compare lower-case hex and split on commas, so do not add spaces.
@@ -158,7 +165,7 @@ class Signature:
         return headers
 
     def before_body(self, time: str) -> str:
-        """Return the text that is signed before the body, in schemes keyed by the secret's text."""
+        """Return what precedes the body in the signed bytes, such as the timestamp and a dot."""
         text = self.content.removesuffix("body").replace("_ms", "").replace("\\n", "\n")
         return text.replace("timestamp", time)
 
@@ -190,16 +197,17 @@ def option_applies_to_scheme(name: str, scheme: str) -> bool:
 def read_signature(fields: Mapping[str, Any]) -> Signature:
     """Return the signature that stored ``SIGNATURE_FIELDS`` describe."""
     scheme = fields.get("signature_scheme") or "standard"
-    chosen = {
-        "with_standard" if name == "standard_signature" else name.removeprefix("signature_"): value
-        for name in SIGNATURE_FIELDS[1:]
-        if (value := fields.get(name)) and option_applies_to_scheme(name, scheme)
-    }
-    return (
-        replace(_SIGNATURES_BY_SCHEME[scheme], **chosen)
-        if chosen
-        else _SIGNATURES_BY_SCHEME[scheme]
-    )
+    overrides: dict[str, Any] = {}
+    for name in SIGNATURE_FIELDS[1:]:
+        value = fields.get(name)
+        if not value or not option_applies_to_scheme(name, scheme):
+            continue
+        if name == "standard_signature":
+            overrides["with_standard"] = value
+        else:
+            overrides[name.removeprefix("signature_")] = value
+    signature = _SIGNATURES_BY_SCHEME[scheme]
+    return replace(signature, **overrides) if overrides else signature
 
 
 def check_signature(
@@ -235,28 +243,27 @@ def check_signature(
     return signature
 
 
-# Secrets
+# Signing secrets and keys
 
 
 def generate_secret(scheme: str = "standard") -> str:
-    """Return a prefix and 32 random bytes in base64. The default is valid in every HMAC scheme."""
-    return (_PRIVATE_KEY_PREFIX if scheme == "ed25519" else _WHSEC_PREFIX) + _base64(
-        token_bytes(32)
-    )
+    """Return a new secret: a prefix and 32 random bytes in base64. The default suits any HMAC."""
+    prefix = _PRIVATE_KEY_PREFIX if scheme == "ed25519" else _WHSEC_PREFIX
+    return prefix + _base64(token_bytes(32))
 
 
 def public_key(secret: str) -> str | None:
     """Return the ``whpk_`` key of a private key, or None for a shared secret."""
-    if (key := _private_key(secret)) is None:
+    key = _private_key(secret)
+    if key is None:
         return None
     return _PUBLIC_KEY_PREFIX + _base64(key.public_key().public_bytes_raw())
 
 
 def verification_key(secret: str, scheme: str) -> str:
-    """Return what a receiver verifies with. A private key is never shown."""
-    return (public_key(secret) if scheme == "ed25519" else None) or secret_in_scheme_format(
-        secret, scheme
-    )
+    """Return what a receiver verifies with: the public key for ed25519, else the shared secret."""
+    key = public_key(secret) if scheme == "ed25519" else None
+    return key or secret_in_scheme_format(secret, scheme)
 
 
 def secret_in_scheme_format(secret: str, scheme: str) -> str:
@@ -266,15 +273,13 @@ def secret_in_scheme_format(secret: str, scheme: str) -> str:
 
 def to_standard_secret(secret: str) -> str:
     """Return a shared secret in the form that a Standard Webhooks library takes."""
-    return (
-        secret
-        if _decode_prefixed_secret(secret, _WHSEC_PREFIX)
-        else _WHSEC_PREFIX + _base64(secret.encode())
-    )
+    if _decode_prefixed_secret(secret, _WHSEC_PREFIX):
+        return secret
+    return _WHSEC_PREFIX + _base64(secret.encode())
 
 
 def check_secret(secret: str, scheme: str = "standard") -> str:
-    """Return a user's secret as it is stored. The InvalidInputError never includes it.
+    """Validate a user's secret and return its stored form. Errors never include the secret.
 
     A missing prefix or padding is added, since Standard Webhooks libraries accept such secrets.
     """
@@ -297,7 +302,8 @@ def check_secret(secret: str, scheme: str = "standard") -> str:
         raise InvalidInputError("secret", "this secret must not begin or end with a space")
     elif scheme in _BASE64_KEY_SCHEMES:
         text = secret.removeprefix(_WHSEC_PREFIX).rstrip("=")
-        secret = _WHSEC_PREFIX + text + "=" * (-len(text) % 4)
+        padding = "=" * (-len(text) % 4)
+        secret = _WHSEC_PREFIX + text + padding
         if not _decode_prefixed_secret(secret, _WHSEC_PREFIX):
             raise InvalidInputError(
                 "secret",

@@ -21,7 +21,7 @@ _TEST_DB_NAME_PATTERN: Final = re.compile(r"(?<![a-z])(py)?test(s|ing|db)?(?![a-
 
 
 def install(url: str, schema: str) -> None:
-    """Run the migrations, and mark the database as a test database if it is new or so named."""
+    """Migrate, and mark the database for tests if Fencepost is new in it or its name says test."""
     with connect_without_role(url) as conn:
         is_new = not fetch_value(conn, _SQL.is_installed, {"schema": schema})
         is_for_tests = is_new or _TEST_DB_NAME_PATTERN.search(conn.info.dbname)
@@ -48,7 +48,7 @@ def reset(url: str, schema: str) -> None:
 
 
 def install_outbox(url: str, schema: str) -> None:
-    """Create the outbox table unless it exists, and mark it as ``install`` marks a database."""
+    """Create the outbox table if it is missing, and mark it for tests by ``install``'s rule."""
     with connect_without_role(url) as conn, conn.transaction():
         conn.execute(_SQL.take_turn)
         is_new = not fetch_value(conn, _SQL.has_outbox, {"schema": schema})

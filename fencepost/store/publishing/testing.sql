@@ -33,7 +33,7 @@ ALTER TABLE webhook_delivery_attempts ENABLE ALWAYS TRIGGER webhook_trail_append
 DELETE FROM {table};
 
 -- name: take_turn
--- Serialises test processes that start together, which would otherwise each try to create the table.
+-- Serialises test processes that start together, which would otherwise each try to create the outbox table.
 SELECT pg_advisory_xact_lock(hashtextextended('fencepost_outbox', 0));
 
 -- name: has_schema

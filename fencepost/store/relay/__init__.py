@@ -1,1 +1,1 @@
-"""The relay's statements, in the application's database and in Fencepost's."""
+"""The SQL that the relay runs, in the application's database and in Fencepost's."""

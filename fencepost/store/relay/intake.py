@@ -37,7 +37,7 @@ _MAX_EVENT_TYPE_LENGTH: Final = 128
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BatchContext:
-    """What the owner node knows about a batch of rows.
+    """What the owner node knows about a batch of a source's outbox rows.
 
     Attributes:
         done: the ids of rows that are already an event on the owner, or are recorded as refused.
@@ -57,7 +57,7 @@ class BatchContext:
 def prepare(
     conn: Connection[Any], lease: Lease, rows: Sequence[Row], *, environment: str | None
 ) -> BatchContext:
-    """Read what is needed to relay these rows. Raises LeaseLostError."""
+    """Read what the owner node knows about a batch of outbox rows. Raises LeaseLostError."""
     codec = codec_of(conn.info.parameter_status("server_encoding") or "UTF8")
     by_tenant = {row.tenant: row for row in rows}
     types = {row.event_type[:_MAX_EVENT_TYPE_LENGTH] for row in rows}
@@ -95,7 +95,10 @@ def node_accepts_lease(conn: Connection[Any], lease: Lease) -> bool:
 
 
 def store_fencing_token(conn: Connection[Any], lease: Lease) -> NodeSourceRecord:
-    """Store the lease's token on a node, to fence off earlier holders. Raises LeaseLostError."""
+    """Store the lease's fencing token on a node, so that the node refuses earlier lease holders.
+
+    Raises LeaseLostError if the node already has a higher token.
+    """
     mark = fetch_one(conn, NodeSourceRecord, _SQL.raise_token.format(server=_SQL.server), lease.key)
     if mark is None:
         raise LeaseLostError
@@ -108,7 +111,7 @@ def resume_accepting_events(conn: Connection[Any], lease: Lease, mark: NodeSourc
 
 
 class AcceptedRow(NamedTuple):
-    """A row that has passed the checks, and its encrypted event."""
+    """An outbox row that has passed validation, and its encrypted event."""
 
     row: Row
     sealed: Sealed
@@ -130,7 +133,7 @@ def publish_rows(
     producer: Producer,
     now: float,
 ) -> CommittedBatch | None:
-    """Write the events that a node lacks. Return None, and write nothing, if it refuses the lease.
+    """Write a batch's new events to a node. Return None, writing nothing, if it refuses the lease.
 
     ``now`` must be on the same clock as ``Row.published``.
     """
@@ -147,7 +150,7 @@ def publish_rows(
         "macs": bytea_array(each.sealed.mac for each in batch),
         "tenants": text_array(event.tenant for event in events),
         "subscriptions": text_array(
-            (e.subscription and str(e.subscription)) or None for e in events
+            str(event.subscription) if event.subscription else None for event in events
         ),
         "refs": bytea_array(each.sealed.refs for each in batch),
         "ages": float_array(max(0.0, now - each.row.published) for each in batch),

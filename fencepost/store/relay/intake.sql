@@ -1,8 +1,8 @@
--- From a source's rows to events. Each statement commits by itself, and repeating one changes nothing.
+-- Turns a source's outbox rows into events. Each statement commits by itself and is idempotent.
 
 -- name: prepare
--- Runs on the owner node. Returns which of a batch's rows are already done, which node each tenant lives on, and the rules for
--- publishing: the size limit, whether encryption is required, and the schemas.
+-- Runs on the owner node. Returns which of a batch's rows are already relayed or refused, which node each tenant lives on, and the
+-- rules for publishing: the size limit, whether encryption is required, and the event types' schemas.
 SELECT fencepost_now(), p.max_payload_bytes, p.require_sealed,
        ARRAY(SELECT i.id FROM unnest((SELECT %(ids)s)) AS i(id)
               WHERE (SELECT true FROM webhook_events e WHERE e.id = i.id)
@@ -19,14 +19,16 @@ SELECT fencepost_now(), p.max_payload_bytes, p.require_sealed,
    AND {is_our_environment}                                    -- guard: a restore has put a copy under the worker
 
 -- name: server
--- Identifies this run of the server. The value changes with every restart, failover and restore, any of which may lose commits.
+-- Identifies the PostgreSQL server's current run. The value changes with every restart, failover and restore, any of which may lose
+-- commits.
 concat(date_part('epoch', pg_postmaster_start_time()), ' ', 'webhook_events'::regclass::oid)
 
 -- name: read_mark
 SELECT m.fencing_token = %(fencing_token)s AND m.server = {server} FROM webhook_source_marks m WHERE m.source_id = %(source_id)s
 
 -- name: raise_token
--- Runs on any node, to fence off the lease's earlier holders. It waits if one of them is still writing a batch.
+-- Stores the lease's fencing token on a node, so that the node refuses earlier lease holders. Waits if an earlier holder is still
+-- writing a batch.
 INSERT INTO webhook_source_marks AS m (source_id, fencing_token) VALUES (%(source_id)s, %(fencing_token)s)
     ON CONFLICT (source_id) DO UPDATE SET fencing_token = excluded.fencing_token
  WHERE m.source_id = excluded.source_id
@@ -37,8 +39,8 @@ RETURNING {server} AS server, m.server IS NOT DISTINCT FROM {server} AS is_intac
 UPDATE webhook_source_marks SET server = %(server)s WHERE source_id = %(source_id)s
 
 -- name: publish
--- Returns no row if the write was fenced off. Otherwise it returns a row for each refusal and each idempotency key that was
--- already used, and always at least one row.
+-- Writes a batch of events. Returns no row if the node refuses the lease. Otherwise returns at least one row: one for each refused
+-- event and each idempotency key that was already used.
 WITH mark AS (
     UPDATE webhook_source_marks m SET relayed_at = greatest(fencepost_now(), m.relayed_at + interval '1 microsecond')
      WHERE m.source_id = %(source_id)s

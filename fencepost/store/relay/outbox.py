@@ -1,4 +1,4 @@
-"""The relay's statements on an application's outbox table. Each commits by itself."""
+"""The relay's statements on an application's outbox table. Each statement commits by itself."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ class SourceError(FencepostError):
 
 
 def create_table_sql(schema: str | None = None) -> str:
-    """Return the statement that creates the table."""
+    """Return the statement that creates a source's outbox table."""
     name = "fencepost_outbox" if schema is None else f'"{schema}".fencepost_outbox'
     return read_text("relay/table.sql").replace("{table}", name)
 
 
 @dataclass(frozen=True, slots=True)
 class ReadResult:
-    """The result of one read. ``began`` and ``ended.ours`` are on the monotonic clock."""
+    """One read of the outbox table. ``began`` and ``ended.ours`` are on the monotonic clock."""
 
     rows: Sequence[Row]
     open_transactions: Collection[int]
@@ -75,7 +75,7 @@ class ReadParams:
 
 
 class Outbox:
-    """The table in ``schema``, on an autocommit connection. Methods raise psycopg's errors."""
+    """A source's outbox table, on an autocommit connection. Methods raise psycopg's errors."""
 
     def __init__(self, conn: Connection[Any], schema: str, *, clock: Callable[[], float]) -> None:
         self.timeout = TIMEOUT_SECONDS
@@ -87,7 +87,7 @@ class Outbox:
         self._codec = codec_of(self._encoding)
 
     def check(self) -> None:
-        """Raise SourceError unless this login can relay the table."""
+        """Raise SourceError unless the outbox table is usable and this login has the rights."""
         if self._conn.info.server_version < _MIN_POSTGRES_VERSION:
             raise SourceError("it needs PostgreSQL 13 or later")
         ((is_standby, exists, has_rights, is_filtered, columns, login),) = self._run(
@@ -133,7 +133,7 @@ class Outbox:
         return self._read(_SQL.expired, reading, after=after, before=before)
 
     def measure(self, first: int, caught_up: ClockReadings | None) -> tuple[int, float]:
-        """Return how many rows wait from id ``first`` on, and the oldest one's age in seconds."""
+        """Return how many rows wait from the given id on, and the oldest one's age in seconds."""
         ((count, span, oldest, now),) = self._run(
             _SQL.measure, first=first, limit=MAX_EXACT_BACKLOG_COUNT + 1
         )
@@ -141,10 +141,11 @@ class Outbox:
             return 0, 0.0
         read = ClockReadings(self._clock(), now)
         waited = read.ours - times.estimate_publish_time(oldest, read=read, caught_up=caught_up)
-        return count if count <= MAX_EXACT_BACKLOG_COUNT else span, waited
+        backlog = count if count <= MAX_EXACT_BACKLOG_COUNT else span
+        return backlog, waited
 
     def delete(self, rows: Sequence[Row]) -> None:
-        """Delete rows whose events or refusals are durable."""
+        """Delete outbox rows that Fencepost has durably stored, as events or as refused rows."""
         if rows:
             self._run(_SQL.delete, **_row_id_params(rows))
 
@@ -166,7 +167,7 @@ class Outbox:
         return last, count
 
     def delete_relayed_before(self, *, after: int, forgotten: datetime) -> int:
-        """Delete a batch of the rows relayed before ``forgotten``, and return their number."""
+        """Delete a batch of the rows relayed before the given time, and return their number."""
         params = {"after": after, "forgotten": forgotten, "limit": BATCH_ROWS}
         return len(self._run(_SQL.delete_forgotten, **params))
 
@@ -252,7 +253,7 @@ def _array_literal(values: Collection[object]) -> str:
 
 
 def to_source_error(error: psycopg.Error) -> SourceError:
-    """Return what a source's error means for an operator."""
+    """Turn an error of a source's database into a SourceError worded for an operator."""
     text = " ".join((error.diag.message_primary or str(error)).split())[:300]
     if isinstance(error, psycopg.errors.QueryCanceled | psycopg.errors.LockNotAvailable):
         return SourceError(f"it is too slow, or its table is locked: {text}")

@@ -1,7 +1,7 @@
 -- The table fencepost_outbox, in an application's database. table.sql creates it.
 
 -- name: insert
--- Run by producers. Their login needs only the INSERT privilege.
+-- Producers run this INSERT to publish an event. Their login needs only the INSERT privilege.
 INSERT INTO {schema}.fencepost_outbox (event_id, event_type, tenant, content_type, idempotency_key, subscription, traceparent, encrypted)
 VALUES (%(event_id)s::uuid, %(event_type)s::text, %(tenant)s::text, %(content_type)s::text, %(idempotency_key)s::text,
         %(subscription)s::uuid, coalesce(%(traceparent)s::text, nullif(current_setting('fencepost.traceparent', true), '')),
@@ -9,7 +9,8 @@ VALUES (%(event_id)s::uuid, %(event_type)s::text, %(tenant)s::text, %(content_ty
 RETURNING true
 
 -- name: list_published
--- For an application's tests. A row that reuses an idempotency key is left out, because it would not become an event.
+-- Lists the published events, for an application's tests. A row that reuses an idempotency key is left out, because it would not become
+-- an event.
 SELECT event_id::text, event_type, tenant, content_type, refs::text, subscription::text, convert_to(payload, 'UTF8'), binary_payload,
        encrypted
   FROM (SELECT *, row_number() OVER (PARTITION BY tenant, idempotency_key ORDER BY id) AS use FROM {schema}.fencepost_outbox) o
@@ -17,9 +18,9 @@ SELECT event_id::text, event_type, tenant, content_type, refs::text, subscriptio
  ORDER BY id
 
 -- name: begin
--- Sent before each of the relay's statements, in the same message. So both share one transaction, which a frozen worker cannot
--- leave open, and no setting leaks through a pooler. The planner settings force the primary key, because the table's statistics
--- usually say that it is empty. Asynchronous commit is safe: rows whose write is lost are read again and recognised as duplicates.
+-- Sent in the same message as each of the relay's statements, so that the two share one transaction: a frozen worker cannot leave it
+-- open, and no setting leaks through a pooler. The planner settings force use of the primary key, because the statistics usually say
+-- that the table is empty. Asynchronous commit is safe: rows whose write is lost are read again and recognised as duplicates.
 SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
 SELECT set_config('statement_timeout', %(timeout)s, true), set_config('synchronous_commit', 'off', true),
        set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true),
@@ -38,8 +39,8 @@ SELECT pg_is_in_recovery(), c.oid IS NOT NULL,
   LEFT JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = 'fencepost_outbox'
 
 -- name: read
--- Returns the rows that fit in max_bytes, but at least one. If there are none, it returns a placeholder row. The first row carries
--- the snapshot. Text is returned as bytes in the server's encoding, because one value that cannot be converted would fail the batch.
+-- Returns the outbox rows that fit in max_bytes (at least one), or a placeholder row if there are none. The first row carries the
+-- snapshot. Text is returned as bytes in the server's encoding, because one value that cannot be converted would fail the batch.
 SELECT CASE WHEN coalesce(r.place, 1) = 1 THEN pg_current_snapshot()::text END, date_part('epoch', clock_timestamp()),
        r.id, r.event_id, date_part('epoch', r.published_at), r.size, r.subscription,
        CASE WHEN r.fits THEN r.binary_payload END, CASE WHEN r.fits THEN r.encrypted END,
@@ -62,7 +63,7 @@ SELECT CASE WHEN coalesce(r.place, 1) = 1 THEN pg_current_snapshot()::text END, 
        WINDOW oldest AS (ORDER BY o.id)) r ON r.before < %(max_bytes)s
 
 -- name: waiting
--- fencepost/relay/cursor.py explains how the starting id is chosen.
+-- The oldest outbox rows that have not been relayed. fencepost/relay/cursor.py explains how the starting id is chosen.
 SELECT * FROM {table} o
  WHERE o.id > (SELECT least(%(start)s::bigint, min(t.floor))
                  FROM unnest(%(transactions)s::text[]::xid8[], %(floors)s::bigint[]) AS t(xid, floor)
@@ -72,7 +73,8 @@ SELECT * FROM {table} o
  ORDER BY o.id LIMIT %(limit)s
 
 -- name: expired
--- Only the oldest kept rows are looked at, so that this is quick while none has expired. Run delete_forgotten first.
+-- The relayed rows whose time to be kept in the outbox is over. Only the oldest are scanned, so the query is quick while none has
+-- expired. Run delete_forgotten first.
 SELECT * FROM (SELECT * FROM {table} o WHERE o.id > %(after)s::bigint AND isfinite(o.relayed_at) ORDER BY o.id LIMIT %(limit)s) o
  WHERE (o.tenant = ANY (%(held)s::text[])) IS NOT TRUE
    AND o.relayed_at <= %(before)s::timestamptz                 -- guard: a failover of our database could still lose its event
@@ -93,7 +95,7 @@ UPDATE {table} SET relayed_at = %(at)s::timestamptz
    AND event_id = ANY (%(stored_ids)s::uuid[])                 -- guard: ids repeat after the source is restored
 
 -- name: unmark
--- Returns the last id that was scanned, and how many rows were requeued.
+-- Requeues relayed rows whose events a node may have lost. Returns the last id that was scanned, and how many rows were requeued.
 WITH
 kept AS MATERIALIZED (SELECT id, relayed_at FROM {table} WHERE id > %(after)s::bigint ORDER BY id LIMIT %(limit)s),
 unmarked AS (
@@ -104,7 +106,8 @@ unmarked AS (
 SELECT (SELECT max(id) FROM kept), (SELECT count(*) FROM unmarked)
 
 -- name: delete_forgotten
--- Deletes kept rows so old that retention may have deleted their events. If relayed again, they would not be seen as duplicates.
+-- Deletes rows that were relayed so long ago that retention may have deleted their events. If relayed again, such rows would not be
+-- recognised as duplicates.
 DELETE FROM {table}
  WHERE id = ANY (ARRAY(SELECT o.id
                          FROM (SELECT id, relayed_at FROM {table} WHERE id > %(after)s::bigint AND isfinite(relayed_at)

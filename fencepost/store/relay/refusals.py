@@ -36,7 +36,7 @@ _SQL: Final = load_sql_file("relay/refusals.sql")
 TENANT_REMOVED_REASON: Final = "its tenant was removed"
 
 
-# The relay's part
+# Functions that the relay calls
 
 
 def store_refused_rows(
@@ -71,7 +71,7 @@ def store_refused_rows(
 def read_rows_to_retry(
     conn: Connection[Any], lease: Lease, keyring: Keyring, now: float
 ) -> list[Row]:
-    """Return the oldest rows to retry. A row that cannot be decrypted is refused again."""
+    """Return the oldest refused rows that await a retry. Undecryptable rows are refused again."""
     params = lease.key | {"limit": BATCH_ROWS, "max_bytes": BATCH_BYTES}
     opened = []
     for id_, sealed, age in conn.execute(_SQL.list_retrying, params, binary=True).fetchall():
@@ -119,7 +119,7 @@ def retry_missing_key_rows(conn: Connection[Any], lease: Lease) -> None:
 
 
 def erase_for_removed_tenants(conn: Connection[Any]) -> None:
-    """Discard the rows of removed tenants, with their content."""
+    """Discard the refused rows of removed tenants, and erase their content."""
     conn.execute(_SQL.erase, {"reason": TENANT_REMOVED_REASON})
 
 
@@ -128,7 +128,7 @@ def delete_old_discarded(conn: Connection[Any], *, keep: timedelta) -> None:
     conn.execute(_SQL.forget_discarded, {"keep": keep})
 
 
-# An operator's part
+# Functions for operators' actions
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -173,12 +173,12 @@ def explain_missing_event(conn: Connection[Any], event_id: UUID) -> str | None:
 
 
 def retry(conn: Connection[Any], source: Source, choice: RowSelection, *, actor: str) -> int:
-    """Have the relay try rows again, and return their number."""
+    """Mark refused rows for the relay to try again, and return their number."""
     return _retry_or_discard(conn, source, choice, "retry", actor)
 
 
 def discard_rows(conn: Connection[Any], source: Source, choice: RowSelection, *, actor: str) -> int:
-    """Delete the content of rows for good, and return their number."""
+    """Discard refused rows, deleting their content for good, and return their number."""
     return _retry_or_discard(conn, source, choice, "discard", actor)
 
 

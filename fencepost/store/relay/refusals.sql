@@ -1,7 +1,7 @@
 -- The rows of sources that could not become events. A discarded row's id is kept, so that the row is recognised if it is read again.
 
 -- name: record
--- Returns whether the lease is still held. A removed tenant's row is discarded at once.
+-- Stores refused rows, and returns whether the source's lease is still held. A removed tenant's row is discarded at once.
 WITH
 source AS MATERIALIZED (
     SELECT s.id FROM webhook_sources s
@@ -79,7 +79,7 @@ UPDATE webhook_source_refusals SET state = 'retrying' WHERE {chosen}
 UPDATE webhook_source_refusals SET state = 'discarded', sealed = NULL, refused_at = fencepost_now() WHERE {chosen}
 
 -- name: erase
--- Discards the rows of removed tenants. If a tenant was created again, only its rows from before that are discarded.
+-- Discards the refused rows of removed tenants. If a tenant was created again, only rows published before that are discarded.
 UPDATE webhook_source_refusals r SET state = 'discarded', sealed = NULL, code = 'tenant_removed', reason = %(reason)s
   FROM webhook_removals m JOIN webhook_tenants t ON t.id = m.tenant
  WHERE r.tenant = t.id AND r.state <> 'discarded' AND (t.removed_at IS NOT NULL OR r.published_at < t.created_at)

@@ -25,14 +25,16 @@ _TAKE_LEASE_SQL: Final = _SQL.take.format(is_our_environment=environment.IS_ACCE
 
 
 def list_sources(conn: Connection[Any]) -> Sequence[Source]:
-    """Return all sources, by name."""
+    """Return all sources, sorted by name."""
     return fetch_all(conn, Source, _SQL.list_sources, {"name": None})
 
 
 def get_source(conn: Connection[Any], name: str) -> Source:
     """Return a source, or raise NotFoundError."""
     shown = escape_to_one_line(name)[:60]
-    found = fetch_one(conn, Source, _SQL.list_sources, {"name": shown}) if name.isascii() else None
+    found = None
+    if name.isascii():
+        found = fetch_one(conn, Source, _SQL.list_sources, {"name": shown})
     if found is None:
         raise NotFoundError(f"There is no source {shown!r}; see: fencepost source list")
     return found
@@ -125,7 +127,8 @@ def set_paused(conn: Connection[Any], name: str, *, is_paused: bool, actor: str)
     source = get_source(conn, name)
     statement = _SQL.set_paused.format(end_lease=_SQL.end_lease)
     if conn.execute(statement, {"id": source.id, "is_paused": is_paused}).rowcount:
-        audit_source_action(conn, actor, "pause" if is_paused else "resume", source)
+        verb = "pause" if is_paused else "resume"
+        audit_source_action(conn, actor, verb, source)
     return get_source(conn, name)
 
 
@@ -144,7 +147,7 @@ def remove_source(conn: Connection[Any], name: str, *, actor: str) -> Source:
     return source
 
 
-# Leases
+# Leases on sources
 
 
 class LeaseLostError(Exception):
@@ -153,7 +156,7 @@ class LeaseLostError(Exception):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lease:
-    """A worker's right to relay a source, with what its last holder has reported."""
+    """A worker's right to relay a source, with the status that the last lease holder reported."""
 
     source_id: UUID
     name: str
@@ -184,7 +187,7 @@ class RelayStatus:
 
 
 def has_active_source(conn: Connection[Any]) -> bool:
-    """Return whether any source is to be relayed."""
+    """Return whether there is a source that is not paused."""
     return bool(fetch_value(conn, _SQL.any_active))
 
 
@@ -209,7 +212,7 @@ def take_lease(
 def renew_lease(
     conn: Connection[Any], held: Lease, report: RelayStatus, *, lease: timedelta
 ) -> bool:
-    """Store a report and renew the lease for the duration ``lease``. Return False if it is lost."""
+    """Store the relay's status and renew the source's lease. Return False if the lease is lost."""
     params = {
         "lease": lease,
         "problems": text_array([report.problem and escape_to_one_line(report.problem)]),

@@ -1,4 +1,4 @@
--- Sources, and the lease of the worker that relays each. In a fleet, only the owner node stores them.
+-- Sources, each with the lease of the worker that relays it. In a fleet, only the owner node stores sources.
 
 -- name: list_sources
 SELECT s.id, s.name, s.address, s.outbox_schema AS schema, s.keep_seconds, s.paused_at,
@@ -32,7 +32,7 @@ UPDATE webhook_sources SET paused_at = CASE WHEN %(is_paused)s THEN fencepost_no
  WHERE id = %(id)s AND (paused_at IS NOT NULL) <> %(is_paused)s
 
 -- name: lock
--- Waits for a relay that is recording refusals.
+-- Locks the source before its removal, which waits for any relay that is storing refused rows.
 SELECT FROM webhook_sources WHERE id = %(id)s FOR UPDATE
 
 -- name: remove
@@ -42,7 +42,8 @@ DELETE FROM webhook_sources WHERE id = %(id)s
 SELECT EXISTS (SELECT FROM webhook_sources WHERE paused_at IS NULL)
 
 -- name: take
--- The new token is at least the time in milliseconds. So after a restore, it still exceeds the tokens that other nodes remember.
+-- Leases a free source. The new fencing token is at least the time in milliseconds, so that even after a restore it exceeds the tokens
+-- that other nodes remember.
 WITH free AS MATERIALIZED (
     SELECT s.id FROM webhook_sources s
      WHERE s.id <> ALL (%(passed_over)s::uuid[])
@@ -60,7 +61,8 @@ RETURNING s.id AS source_id, s.name, s.fencing_token, s.url_sealed, s.outbox_sch
           date_part('epoch', s.caught_up_at) + s.clock_ahead AS caught_up_by_source
 
 -- name: renew
--- The report gives its times as seconds ago. If the relay has not read the source under this lease, the stored figures are kept.
+-- Renews the lease and stores the relay's status, whose times are given as seconds ago. If the relay has not read the source under this
+-- lease, the stored status values are kept.
 UPDATE webhook_sources s
    SET lease_expires_at = t.now + %(lease)s, problem = (%(problems)s::text[])[1],
        backlog = coalesce(%(backlog)s, s.backlog), lag_seconds = coalesce(%(lag)s, s.lag_seconds),

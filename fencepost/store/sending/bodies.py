@@ -45,14 +45,14 @@ _SQL = load_sql_file("sending/bodies.sql")
 DEFAULT_TRIAL_EVENTS = 10
 MAX_TRIAL_EVENTS = 100
 TRIAL_TIMEOUT_SECONDS = 5.0
-"""After this many seconds, a trial reports its remaining events as not tried."""
+"""After this many seconds, a trial run of expressions reports the remaining events as not tried."""
 MAX_EVENTS_SEARCHED: Final = 5000
-"""How many of the newest events a trial searches for matching types."""
+"""How many of the newest events are searched for samples to try a filter or transformation on."""
 
 
 @dataclass(slots=True)
 class ExpressionContext:
-    """What expressions need to know about a delivery's event, and its stored body if any."""
+    """What a filter or transformation needs to know about a delivery, and any stored body."""
 
     delivery_id: UUID
     tenant: str | None
@@ -65,7 +65,7 @@ class ExpressionContext:
 def read_expression_contexts(
     conn: Connection[Any], delivery_ids: Collection[UUID]
 ) -> dict[UUID, ExpressionContext]:
-    """Read the context of these deliveries, by id."""
+    """Return the ExpressionContext of each delivery, by delivery id."""
     if not delivery_ids:
         return {}
     rows = fetch_rows_fast(
@@ -77,7 +77,7 @@ def read_expression_contexts(
 def store_bodies(
     conn: Connection[Any], keyring: Keyring, made: Sequence[tuple[ClaimedDelivery, TransformedBody]]
 ) -> tuple[set[UUID], dict[UUID, psycopg.Error]]:
-    """Store bodies under their leases. Return the ids of the stored ones, and the errors by id.
+    """Store transformed bodies. Return the delivery ids that succeeded, and the errors by id.
 
     A delivery that is in neither result is locked, or has lost its lease.
     """
@@ -117,16 +117,15 @@ def read_transformed_body(
 ) -> TransformedBody | None:
     """Return a delivery's transformed body, if it has one. The caller logs the access."""
     rows = fetch_rows_fast(conn, _SQL.get_body, {"id": delivery_id}, tuple_row)
-    return (
-        TransformedBody(rows[0][0], decrypt_body(keyring, delivery_id, rows[0][1]))
-        if rows
-        else None
-    )
+    if not rows:
+        return None
+    content_type, sealed = rows[0]
+    return TransformedBody(content_type, decrypt_body(keyring, delivery_id, sealed))
 
 
 @dataclass(frozen=True, slots=True)
 class FilteredSubscription:
-    """A subscription that did not get an event, and the condition that was false."""
+    """A subscription whose filter rejected an event, and the filter's condition that was false."""
 
     subscription_id: UUID
     name: str
@@ -166,7 +165,10 @@ def try_expressions_on_samples(
     *,
     owner: str,
 ) -> list[ExpressionTrial]:
-    """Try expressions on what ``read_sample_events`` returned. This needs no connection."""
+    """Try a filter and a transformation on events from ``read_sample_events``.
+
+    This needs no database connection.
+    """
     trials: list[ExpressionTrial] = []
     until = time.monotonic() + TRIAL_TIMEOUT_SECONDS
     for one in samples:
@@ -190,7 +192,7 @@ def read_sample_events(
     tenant: str | None,
     limit: int,
 ) -> list[InputEvent | ExpressionTrial]:
-    """Return the newest events of these types. An undecryptable one is a ``not_tried`` Trial."""
+    """Return the newest events of these types. An undecryptable event becomes ``not_tried``."""
     has_tenant = tenant not in (None, EVERY_TENANT)
     query = _SQL.list_samples.format(
         whose="e.tenant = %(tenant)s" if has_tenant else "true",

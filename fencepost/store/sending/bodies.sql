@@ -9,7 +9,7 @@ SELECT i.id AS delivery_id, e.tenant, e.created_at, e.only_subscription_id IS NO
   LEFT JOIN LATERAL (SELECT * FROM webhook_bodies b WHERE b.delivery_id = i.id OFFSET 0) b ON true;
 
 -- name: store_bodies
--- Fenced like the writes in leases.sql. Otherwise a stale worker could replace a body that another worker has already sent.
+-- A body is stored only if the fencing token is current. Otherwise a stale worker could replace a body that another worker has sent.
 INSERT INTO webhook_bodies (delivery_id, event_id, content_type, sealed)
 SELECT i.id, l.event_id, i.content_type, i.sealed
   FROM (SELECT unnest(%(ids)s::uuid[]), unnest(%(workers)s::text[]), unnest(%(tokens)s::bigint[]),
@@ -30,7 +30,7 @@ DELETE FROM webhook_bodies b WHERE b.delivery_id = ANY (%(ids)s::uuid[]);
 SELECT b.content_type, b.sealed FROM webhook_bodies b WHERE b.delivery_id = %(id)s;
 
 -- name: list_filtered
--- Omits a subscription that got a delivery after all, from a later backfill.
+-- The subscriptions whose filters rejected an event, except those that later got a delivery of the event from a backfill.
 SELECT f.subscription_id, s.name, f.condition
   FROM webhook_filtered f
   JOIN webhook_subscriptions s ON s.id = f.subscription_id
@@ -40,7 +40,7 @@ SELECT f.subscription_id, s.name, f.condition
  LIMIT %(limit)s;
 
 -- name: list_samples
--- Types are not indexed, so only the newest events are searched.
+-- Sample events to try expressions on. Event types are not indexed, so only the newest events are searched.
 SELECT e.id, e.event_type, e.tenant, e.created_at, e.content_type, p.sealed
   FROM (SELECT * FROM (SELECT * FROM webhook_events e WHERE {whose} ORDER BY e.id DESC LIMIT %(searched)s) e
          WHERE e.only_subscription_id IS NULL AND e.erased_at IS NULL AND {kind}

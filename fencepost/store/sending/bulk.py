@@ -60,22 +60,22 @@ _PAGING_SQL = load_sql_file("lists.sql")
 DRAFT_LIFETIME: Final = timedelta(minutes=15)
 
 MAX_SKIPPED_DELIVERIES: Final = 10_000
-"""The most deliveries that a bulk action sets aside. More refusals point to a general problem."""
+"""The most deliveries that a bulk action skips after database errors, before the action fails."""
 
 MAX_REPLAY_PARTS_LISTED: Final = 20
 """How many parts (one per subscription) of a replay are listed. A replay may have thousands."""
 
 MAX_BATCH_SIZE: Final = 2000
-"""About 80 ms of requeueing, which a pause or a cancel has to wait for."""
+"""The most deliveries in a replay's batch. That takes about 80 ms, which a pause must wait for."""
 
 DISCARD_BATCH_SIZE: Final = 500
 
 BACKFILL_EVENTS_PER_BATCH: Final = 1000
-"""How many events a batch of a backfill looks at."""
+"""How many events one batch of a backfill scans for missing deliveries."""
 
 FAILED_SINCE_KEY: Final = "failed_since"
 MISSED_SINCE_KEY: Final = "missed_since"
-"""Keys that only a bulk action's stored filter has. The one for missed events marks a backfill."""
+"""Keys that only a bulk action's stored filter has. ``MISSED_SINCE_KEY`` marks a backfill."""
 
 AUTO_PAUSE_SAMPLE_SIZE: Final = 50
 AUTO_PAUSE_MAX_FAILURES: Final = 40
@@ -86,18 +86,18 @@ Move = Literal["pause", "resume", "cancel"]
 
 TRANSITIONS: Final[Mapping[Move, tuple[list[str], Mapping[str, object]]]] = {
     "pause": (["RUNNING"], {"state": "PAUSED"}),
-    # Clearing "recent" keeps old failures from pausing the replay again.
+    # Resuming clears the "recent" attempt outcomes, so old failures cannot pause the replay again.
     "resume": (["PAUSED"], {"state": "RUNNING", "paused_reason": None, "recent": []}),
     "cancel": (["DRAFT", "RUNNING", "PAUSED"], {"state": "CANCELLED"}),
 }
-"""The states that each move is allowed from, and the columns that it sets."""
+"""For pause, resume and cancel: the states that allow it, and the column values that it sets."""
 
 B = TypeVar("B", bound=BulkAction)
 
 
 @cache
 def column_list_sql(kind: type[BulkAction], table: str | None = None) -> sql.Composed:
-    """Return the column list for ``kind``, optionally qualified by a table name."""
+    """Return the SELECT list for a replay or discard, optionally qualified by a table name."""
     of_table = () if table is None else (table,)
     column = partial(sql.Identifier, *of_table)
     if_own = partial(sql.SQL(_SQL.if_own).format, id=column("id"), started_at=column("started_at"))
@@ -118,7 +118,7 @@ def get_action(conn: Connection[Any], kind: type[B], id_: UUID) -> B:
 
 
 def get_actions(conn: Connection[Any], kind: type[B], ids: Sequence[UUID]) -> Sequence[B]:
-    """Return those of these bulk actions that exist."""
+    """Return the bulk actions with these ids, leaving out ids that do not exist."""
     return _query_actions(conn, kind, _SQL.get_many, {"ids": list(ids)})
 
 
@@ -181,9 +181,9 @@ def draft(
     scope = _strip_plaintext_reference(
         conn, resolve_relative_times(conn, scope.with_dlq_as_default())
     )
-    period = (
-        format_time_bound(failed_since) + format_time_bound(scope.until) if failed_since else []
-    )
+    period: list[str] = []
+    if failed_since:
+        period = format_time_bound(failed_since) + format_time_bound(scope.until)
     conditions, params = _filter_to_sql(scope, period)
     if original is not None:
         conditions = sql.SQL(_SQL.unmoved_since_original).format(conditions=conditions)
@@ -201,7 +201,10 @@ def draft(
 def _check_workers_support_filter(conn: Connection[Any], scope: DeliveryFilter) -> None:
     for name in scope.to_params():
         since = PARAMETERS[name].since
-        if since and since > (fetch_value(conn, _SQL.read_oldest_worker) or since):
+        if not since:
+            continue
+        oldest_revision = fetch_value(conn, _SQL.read_oldest_worker)
+        if oldest_revision and since > oldest_revision:
             raise ConflictError(
                 f"A worker that is still running does not know the filter {name}."
                 " Select by subscription and time until all workers are upgraded."
@@ -238,7 +241,8 @@ def _filter_to_sql(
     if not period:
         return filter_to_sql(scope)
     since, *end = map(datetime.fromisoformat, period)
-    conditions, params = filter_to_sql(replace(scope, until=None) if end else scope)
+    delivery_filter = replace(scope, until=None) if end else scope
+    conditions, params = filter_to_sql(delivery_filter)
     conditions = sql.SQL(_SQL.failed_since).format(conditions=conditions)
     if end:
         conditions = sql.SQL(_SQL.published_before).format(conditions=conditions)
@@ -262,11 +266,15 @@ def parse_past_time(conn: Connection[Any], name: str, text: str) -> datetime:
 
 
 def _strip_plaintext_reference(conn: Connection[Any], scope: DeliveryFilter) -> DeliveryFilter:
-    """Keep ``q`` only if it matches an id or idempotency key, to store no reference in clear."""
+    """Drop the search text ``q`` unless it matches an id or an idempotency key.
+
+    Otherwise the text may be a reference, which a draft must not store in plaintext.
+    """
     if scope.q is None:
         return scope
     by_text = replace(scope, ref_hash=())
-    by_hash = replace(scope, q=None, ref_hash=scope.ref_hash or (UUID(int=0),))  # 0: no match
+    # The zero UUID is a hash that matches no reference.
+    by_hash = replace(scope, q=None, ref_hash=scope.ref_hash or (UUID(int=0),))
     if not count_capped(conn, by_text, 0):
         return by_hash
     return scope if count_capped(conn, by_hash, 0) else by_text
@@ -292,7 +300,7 @@ def start(
     whole: B | None = None,
     **terms: object,
 ) -> B:
-    """Start a draft on its stored scope. Starting it again with the same values does nothing.
+    """Start a drafted bulk action. Starting it again with the same values does nothing.
 
     ``reason`` and the columns in ``terms`` override the draft's values unless they are None.
     The columns in ``cleared`` are set to NULL. In a fleet, ``whole`` is the action summed over all
@@ -325,7 +333,7 @@ def start(
         raise InvalidInputError("reason", f"reason is required: say why you {kind.thing} these")
     _check_tenant_not_moving(conn, action)
     started = _update_action(conn, action, _SQL.start, {"state": "RUNNING", **given}, actor=actor)
-    # The query hides these two from a tenant until the audit log has the start.
+    # Fill in started_by and reason: queries hide both from a tenant until the start is audited.
     started = replace(started, started_by=actor, reason=wanted.reason)
     logged = replace(started, filter=whole.filter, eligible=whole.eligible, nodes=whole.nodes)
     audit_action(conn, logged, "start", actor=actor, affected=whole.eligible)
@@ -338,7 +346,7 @@ def pause_resume_or_cancel(
     """Pause, resume or cancel a bulk action from its next batch on. This is idempotent.
 
     Raises:
-        ConflictError: its state does not allow the move.
+        ConflictError: the action's state does not allow the change.
     """
     from_states, values = TRANSITIONS[verb]
     action = lock_action(conn, kind, id_)
@@ -368,10 +376,10 @@ def run_batch(
     picked: sql.Composable,
     moves: sql.Composable,
 ) -> B:
-    """Run a batch of a locked bulk action. If some deliveries make it fail, set those aside.
+    """Run a batch of a locked bulk action. If some deliveries make the batch fail, set them aside.
 
-    A refused delivery ends up counted as skipped. A locked one is picked again once it is unlocked.
-    ``picked`` and ``moves`` are the parts of ``statement`` that select and update the deliveries.
+    A delivery that the database refuses counts as skipped. A locked one is retried once it is free.
+    The two keyword arguments are the parts of ``statement`` that select and update the deliveries.
 
     Raises:
         ConflictError: the action is no longer running.
@@ -389,9 +397,9 @@ def run_batch(
     except psycopg.errors.QueryCanceled:
         raise
     except psycopg.Error as error:
-        if refused_rows.is_server_or_network_error(conn, error) or not _skip_refused_deliveries(
-            conn, run, params, picked, moves
-        ):
+        if refused_rows.is_server_or_network_error(conn, error):
+            raise
+        if not _skip_refused_deliveries(conn, run, params, picked, moves):
             raise
     return run
 
@@ -406,9 +414,8 @@ def _skip_refused_deliveries(
     """Record the locked and refused deliveries of a batch, and return whether there are any."""
     trial = sql.SQL(_SQL.try_moves).format(moves=moves)
     with conn.transaction(force_rollback=True), conn.cursor(row_factory=scalar_row) as cur:
-        if (
-            cur.execute(_SQL.count_set_aside, {"id": run.id}).fetchone() or 0
-        ) >= MAX_SKIPPED_DELIVERIES:
+        skipped_count = cur.execute(_SQL.count_set_aside, {"id": run.id}).fetchone() or 0
+        if skipped_count >= MAX_SKIPPED_DELIVERIES:
             return False
         refused_rows.limit_lock_waits(conn)
         ids = cur.execute(sql.SQL(_SQL.read_picked).format(picked=picked), params).fetchall()
@@ -455,7 +462,7 @@ def _update_action(
 
 
 def wrong_state_error(action: BulkAction) -> ConflictError:
-    """Return the error for a move that the action's state does not allow."""
+    """Return the error for a start, pause, resume or cancel that the action's state forbids."""
     state = "still a draft" if action.state == "DRAFT" else action.state.lower()
     rest = " Start a new one for the rest." if action.state == "CANCELLED" else ""
     return ConflictError(f"Nothing was changed, because this {action.thing} is {state}.{rest}")
@@ -496,7 +503,8 @@ def audit_action(
     params = {"filter": action.filter, "reason": action.reason, **action.terms}
     if action.nodes and action.tenant is None:  # hide node names from tenants' audit logs
         params["nodes"] = list(nodes) or sorted(name for name, n in action.nodes.items() if n)
-        params |= {"nodes_left_out": action.left_out} if action.left_out else {}
+        if action.left_out:
+            params["nodes_left_out"] = action.left_out
     log_action(
         conn,
         actor=actor,
@@ -587,12 +595,17 @@ def redraft_replay(
         return redraft_backfill(conn, was, actor=actor)
     scope = _delivery_filter_of(was)
     if without_delivered and State.DELIVERED in scope.state:
-        states = tuple(each for each in scope.state if each is not State.DELIVERED)
-        # An empty list of states would mean the DLQ, and the DLQ alone would apply the time range
-        # to the time of DLQ entry. Adding RECEIVED prevents both, and matches no delivery.
+        states: tuple[State, ...] = tuple(
+            state for state in scope.state if state is not State.DELIVERED
+        )
+        # An empty list of states would mean the DLQ, and for the DLQ alone the time range applies
+        # to when deliveries entered it. Adding RECEIVED avoids both, and matches no delivery.
         is_ambiguous = states in ((), (State.DLQ,))
-        scope = replace(scope, state=(State.RECEIVED, *states) if is_ambiguous else states)
+        if is_ambiguous:
+            states = (State.RECEIVED, *states)
+        scope = replace(scope, state=states)
     is_first_draft = was.started_at is None and not is_redraft(was)
+    needs_new_snapshot = without_delivered and is_first_draft
     return draft(
         conn,
         Replay,
@@ -601,7 +614,7 @@ def redraft_replay(
         actor=actor,
         reason=was.reason,
         failed_since=time_from_filter(was.filter, FAILED_SINCE_KEY),
-        original=None if without_delivered and is_first_draft else was.id,
+        original=None if needs_new_snapshot else was.id,
         portion_of=portion_of,
         rate=was.rate_per_second,
         is_newest_first=was.is_newest_first,
@@ -635,9 +648,8 @@ def list_replay_parts(
 def summarize_replay_parts(conn: Connection[Any], replay_id: UUID) -> ReplayPartsSummary:
     """Return the number and size of a replay's parts."""
     with conn.cursor(row_factory=class_row(ReplayPartsSummary)) as cur:
-        return cur.execute(_SQL.measure_parts, {"id": replay_id}).fetchone() or ReplayPartsSummary(
-            0, 0, 0
-        )
+        summary = cur.execute(_SQL.measure_parts, {"id": replay_id}).fetchone()
+        return summary or ReplayPartsSummary(0, 0, 0)
 
 
 def start_replay(
@@ -652,7 +664,7 @@ def start_replay(
     is_unlimited: bool = False,
     whole: Replay | None = None,
 ) -> Replay:
-    """Start a replay like ``start``, optionally overriding or lifting its rate, and its order."""
+    """Start a drafted replay, optionally with another order, another rate or no rate limit."""
     if newest_first and MISSED_SINCE_KEY in get_action(conn, Replay, replay_id).filter:
         raise InvalidInputError("order", "order must be oldest_first for a backfill")
     return start(
@@ -687,10 +699,10 @@ def check_replay_rate(rate: object) -> float | None:
 
 @dataclass(frozen=True, slots=True)
 class PendingReplayWork:
-    """Pending replay work."""
+    """When the next replay batch is due, and whether replays' counters need updating."""
 
     due_in: float | None  # seconds until the next batch, or None if no replay is running
-    has_outcomes: bool  # there are outcomes that fold_outcomes has not counted yet
+    has_outcomes: bool  # update_replay_counters has outcomes of replayed deliveries to count
 
 
 @dataclass(frozen=True, slots=True)
@@ -702,7 +714,7 @@ class _SubscriptionCursor:
 
 
 def read_pending_replay_work(conn: Connection[Any]) -> PendingReplayWork:
-    """Return the pending replay work."""
+    """Return when the next replay batch is due, and whether replays' counters need updating."""
     with conn.cursor(row_factory=class_row(PendingReplayWork)) as cur:
         return cur.execute(_SQL.read_work).fetchone() or PendingReplayWork(None, has_outcomes=False)
 
@@ -717,7 +729,7 @@ def lock_due_replay(conn: Connection[Any]) -> Replay | None:
 def requeue_batch(conn: Connection[Any], replay: Replay, limit: int | None = None) -> Replay:
     """Requeue one subscription's next batch, in the transaction of ``lock_due_replay``.
 
-    Deliveries that have moved since the draft or can no longer be sent are skipped. Returns the
+    Deliveries that changed state since the draft or can no longer be sent are skipped. Returns the
     updated replay, which is unchanged if no part is due or ``run_batch`` set deliveries aside.
     """
     with conn.cursor(row_factory=class_row(_SubscriptionCursor)) as cur:
@@ -733,8 +745,8 @@ def requeue_batch(conn: Connection[Any], replay: Replay, limit: int | None = Non
     scope = _delivery_filter_of(replay)
     period = replay.filter.get(FAILED_SINCE_KEY, ())
     conditions, params = _filter_to_sql(scope, period)
-    # Failed deliveries have their own indexes. Using all conditions lets the scan use them, instead
-    # of walking over everything that was delivered.
+    # With a failed_since period, bound the scan by all conditions. It can then use the indexes of
+    # failed deliveries, instead of reading everything that was delivered.
     stretch = conditions if period else filter_to_sql(_indexed_part_of_filter(scope))[0]
     guard = unchanged_since_draft_sql(Replay)
     picked = sql.SQL(_SQL.pick_to_replay).format(
@@ -760,7 +772,7 @@ def requeue_batch(conn: Connection[Any], replay: Replay, limit: int | None = Non
 
 
 def _batch_size(replay: Replay, part: _SubscriptionCursor) -> int:
-    """Return about a second's worth of deliveries."""
+    """Return the size of a replay's batch: about a second's worth of deliveries at its rate."""
     if replay.rate_per_second is None:
         return MAX_BATCH_SIZE
     return max(1, min(MAX_BATCH_SIZE, int(replay.rate_per_second * part.fraction)))
@@ -785,16 +797,14 @@ def _keyset_condition(replay: Replay, part: _SubscriptionCursor, scope: Delivery
 
 def _order_by_sql(replay: Replay, scope: DeliveryFilter) -> str:
     if scope.is_by_entry:
-        return (
-            _PAGING_SQL.last_entered_first
-            if replay.is_newest_first
-            else _PAGING_SQL.first_entered_first
-        )
+        if replay.is_newest_first:
+            return _PAGING_SQL.last_entered_first
+        return _PAGING_SQL.first_entered_first
     return _PAGING_SQL.newest_first if replay.is_newest_first else _PAGING_SQL.oldest_first
 
 
 def update_replay_counters(conn: Connection[Any]) -> None:
-    """Add the outcomes that a trigger has collected to their replays' counters."""
+    """Add replayed deliveries' outcomes, which a trigger collects, to their replays' counters."""
     conn.execute(
         _SQL.fold_outcomes, {"recent": AUTO_PAUSE_SAMPLE_SIZE, "shown": Replay.max_failures}
     )
@@ -842,7 +852,7 @@ def draft_backfill(
 def redraft_backfill(
     conn: Connection[Any], was: Replay, *, actor: str, portion_of: UUID | None = None
 ) -> Replay:
-    """Draft what is still missing from a backfill's period, on the same terms."""
+    """Draft a backfill of what an earlier one has not sent, with its period, reason and rate."""
     sub = get_subscription(conn, UUID(was.filter["sub"][0]))
     return _draft_backfill(
         conn, sub, was.filter, was.reason, was.rate_per_second, actor=actor, portion_of=portion_of
@@ -884,7 +894,7 @@ def _backfill_parameters(sub: Subscription, stored: Mapping[str, list[str]]) -> 
 def _backfill_batch(
     conn: Connection[Any], replay: Replay, part: _SubscriptionCursor, limit: int
 ) -> Replay:
-    """Create a backfill's next deliveries, up to the confirmed count. On a lock, retry later."""
+    """Create a backfill's next deliveries, up to the confirmed count. If locked out, postpone."""
     query = sql.SQL(f"{_SQL.backfill_batch}\n{_SQL.advance}").format(
         range=sql.SQL(_SQL.backfill_range),
         wanted=sql.SQL(_SQL.wanted).format(range=sql.SQL(_DELIVERIES_SQL.any_row)),
@@ -943,7 +953,7 @@ def lock_running_discard(conn: Connection[Any]) -> Discard | None:
 def discard_batch(
     conn: Connection[Any], discard: Discard, limit: int = DISCARD_BATCH_SIZE
 ) -> Discard:
-    """Discard the next batch, skipping deliveries that have moved since the draft.
+    """Discard the next batch, skipping deliveries that have changed state since the draft.
 
     Returns the updated discard, which is unchanged if only locked deliveries remain or
     ``run_batch`` set some aside.
@@ -958,11 +968,11 @@ def discard_batch(
     return run_batch(conn, discard, _SQL.discard_batch, params, picked=picked, moves=moves)
 
 
-# A node's portion of a bulk action in a fleet. The caller logs changes, once for all nodes.
+# A node's portion of a bulk action in a fleet. The caller writes one audit log entry for all nodes.
 
 
 def count_by_subscription(conn: Connection[Any], id_: UUID) -> Mapping[UUID, int]:
-    """Return a replay's eligible count for each subscription. A discard has no parts."""
+    """Return a replay's count of eligible deliveries by subscription. For a discard it is empty."""
     return dict(conn.execute(_SQL.count_parts, {"id": id_}).fetchall())
 
 
@@ -977,7 +987,7 @@ def record_node_counts(
     nodes: Mapping[str, int | None],
     fractions: Mapping[UUID, float],
 ) -> B:
-    """Record every node's count in this node's drafted portion, which makes it startable."""
+    """Store each node's eligible count in this node's portion, which can then be started."""
     params = {"id": portion.id, "nodes": Jsonb(nodes), "life": DRAFT_LIFETIME}
     (joined,) = _query_actions(conn, type(portion), _SQL.join_portion, params)
     if fractions:
@@ -1019,10 +1029,10 @@ def change_state_on_node(
 
 
 def expire_tenant_drafts(conn: Connection[Any], tenant: str) -> None:
-    """Expire the drafts that cover a tenant, in the transaction that begins its move.
+    """Expire the drafts that may include a tenant's deliveries, as the tenant's move begins.
 
     Raises:
-        ConflictError: a running or paused bulk action covers it.
+        ConflictError: a running or paused bulk action may include the tenant's deliveries.
     """
     require_transaction(conn)
     for kind in (Replay, Discard):

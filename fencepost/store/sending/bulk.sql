@@ -5,7 +5,7 @@
 CASE WHEN fencepost_tenant() IS NULL OR {0} IS NULL THEN {0} ELSE 'there was a problem on our side' END AS failure
 
 -- name: if_own
--- An operator can start a tenant's draft. The tenant sees who started it and why only if its own audit log has the start.
+-- An operator can start a tenant's draft. The tenant sees started_by and reason only if the start is in the tenant's own audit log.
 CASE WHEN fencepost_tenant() IS NULL OR {started_at} IS NULL
        OR (SELECT true FROM (SELECT target, action, outcome FROM webhook_operator_actions) o
             WHERE o.target = {id}::text AND o.action IN ('replay.start', 'discard.start') AND o.outcome = 'done' LIMIT 1)
@@ -23,12 +23,12 @@ SELECT {columns} FROM {table} WHERE id = ANY (%(ids)s)
 -- name: list_started
 SELECT {columns}
   FROM {table}
- WHERE started_at IS NOT NULL AND {keyset}   -- excludes drafts, cancelled or not
+ WHERE started_at IS NOT NULL AND {keyset}   -- started_at excludes drafts, even cancelled ones
  ORDER BY {order}
  LIMIT %(limit)s
 
 -- name: lock_one
--- Serialises concurrent operators and the worker's batches.
+-- Locks a bulk action's row, so that operators' changes and the workers' batches run one at a time.
 SELECT {columns} FROM {table} WHERE id = %(id)s FOR NO KEY UPDATE
 
 -- name: start
@@ -84,7 +84,8 @@ UPDATE webhook_refused_rows
  WHERE step = %(step)s AND id = ANY (%(ids)s::uuid[])
 
 -- name: draft_discard
--- The counts and the stored snapshot come from one statement, so later transitions are excluded whatever the commit order.
+-- One statement counts the deliveries and stores its snapshot, so the discard can exclude exactly the transitions that the
+-- count did not see.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 counted AS MATERIALIZED (
@@ -121,7 +122,8 @@ SELECT {columns}
    FOR NO KEY UPDATE SKIP LOCKED
 
 -- name: rewind_discard
--- Reset the cursor once a delivery that was skipped as locked is free. Deliveries that changed since the draft are not picked again.
+-- Restart the discard's scan when a delivery that it skipped as locked has been unlocked. No delivery is handled twice, because
+-- those that changed state since the draft are never picked.
 WITH freed AS (
     DELETE FROM webhook_refused_rows n
      WHERE n.is_locked AND %(discard_id)s = ANY (n.bulk_ids)
@@ -146,11 +148,11 @@ picked AS MATERIALIZED (
 )
 
 -- name: discard_batch
--- Updates deliveries, trail, counters and cursor in one statement.
+-- Discards a batch of deliveries, and updates their trails and the discard's counters and cursor, in one statement.
 WITH
 {picked},
 {moves},
--- The discard is not done while a skipped delivery is still locked.
+-- Find a delivery that was skipped because it was locked. While there is one, the discard is not done.
 locked AS MATERIALIZED (
     SELECT FROM webhook_refused_rows n
      WHERE n.is_locked AND %(discard_id)s = ANY (n.bulk_ids)
@@ -175,8 +177,9 @@ UPDATE webhook_discards r
 RETURNING {columns}
 
 -- name: draft_replay
--- The counts and the stored snapshot come from one statement, so later transitions are excluded whatever the commit order.
--- The reasons for being ineligible mirror replay_moves in deliveries.sql.
+-- One statement counts the deliveries and stores its snapshot, so the replay can exclude exactly the transitions that the
+-- count did not see.
+-- The reasons why a delivery is ineligible must match replay_moves in history/deliveries.sql.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 counted AS MATERIALIZED (
@@ -206,7 +209,8 @@ drafted AS (
            %(reason)s, %(rate)s, c.matched, c.eligible, c.already_delivered, c.not_eligible, %(actor)s,
            coalesce(o.created_at, t.now), t.now + %(life)s
       FROM t
-      -- A redraft copies the snapshot and created_at of the first draft, so that it covers no delivery that the first did not.
+      -- A draft that continues an earlier replay copies that replay's snapshot and created_at, so that it covers no additional
+      -- delivery.
       LEFT JOIN webhook_replays o ON o.id = %(original)s
      CROSS JOIN (SELECT coalesce(sum(n), 0) AS matched,
                         coalesce(sum(n) FILTER (WHERE obstacle IS NULL), 0) AS eligible,
@@ -227,8 +231,8 @@ parts AS (
 SELECT {columns} FROM drafted
 
 -- name: unmoved_since_original
--- Makes a redraft count every delivery that its batches will be allowed to pick. This is unmoved_since_draft without the test on
--- xmin, which tenants' views do not have.
+-- For a draft that continues an earlier replay: counts only deliveries that are unchanged since that replay was drafted. This is
+-- unmoved_since_draft without the test on xmin, which tenants' views do not have.
 {conditions}
 AND d.updated_at < (SELECT r.created_at FROM webhook_replays r WHERE r.id = %(original)s)
     + CASE WHEN pg_visible_in_snapshot(d.moved_in, (SELECT r.snapshot FROM webhook_replays r WHERE r.id = %(original)s))
@@ -239,7 +243,7 @@ SELECT p.subscription_id, s.name, p.eligible, p.requeued, p.next_batch_at IS NUL
   FROM webhook_replay_parts p
   LEFT JOIN webhook_subscriptions s ON s.id = p.subscription_id
  WHERE p.replay_id = %(id)s
- ORDER BY round(p.eligible / p.fraction) DESC, p.subscription_id   -- the same order on every node
+ ORDER BY round(p.eligible / p.fraction) DESC, p.subscription_id   -- the fleet-wide size, so that every node has the same order
  LIMIT %(limit)s
 
 -- name: measure_parts
@@ -263,7 +267,7 @@ SELECT {columns}
    FOR NO KEY UPDATE OF r SKIP LOCKED
 
 -- name: read_work
--- An unstarted part is due at -infinity, which PostgreSQL before 17 cannot subtract from; hence greatest().
+-- A replay's unstarted part is due at -infinity. greatest() replaces that time, because PostgreSQL before 17 cannot subtract from it.
 SELECT (SELECT extract(epoch FROM min(p.due_at) - fencepost_now())
           FROM webhook_replays r
          CROSS JOIN LATERAL (
@@ -283,7 +287,8 @@ SELECT p.subscription_id, p.last_at, p.last_id, p.fraction
  LIMIT 1
 
 -- name: rewind_replay
--- Reset the cursor once a delivery that was skipped as locked is free. Deliveries that changed since the draft are not picked again.
+-- Restart the replay's scan when a delivery that it skipped as locked has been unlocked. No delivery is handled twice, because
+-- those that changed state since the draft are never picked.
 WITH freed AS (
     DELETE FROM webhook_refused_rows n
      WHERE n.is_locked AND %(replay_id)s = ANY (n.bulk_ids)
@@ -310,8 +315,8 @@ picked AS MATERIALIZED (
 )
 
 -- name: requeue_batch
--- Updates deliveries, trail, counters and cursor in one statement. It scans a bounded range of the index, and advances
--- the cursor even if few rows match.
+-- Requeues a batch of deliveries, and updates their trails and the replay's counters and cursor, in one statement. It scans a bounded
+-- range of the index, and advances the cursor even if few rows match.
 WITH
 {picked},
 {moves},
@@ -320,7 +325,7 @@ reached AS MATERIALIZED (
            count(*) < %(limit)s AND (SELECT count(*) FROM looked) < %(looks)s AS is_at_end
       FROM picked p
 ),
--- The part is not done while a skipped delivery is still locked.
+-- Find a delivery that was skipped because it was locked. While there is one, this subscription's part of the replay is not done.
 locked AS MATERIALIZED (
     SELECT FROM webhook_refused_rows n
      WHERE n.is_locked AND %(replay_id)s = ANY (n.bulk_ids)
@@ -339,8 +344,8 @@ part AS (
     UPDATE webhook_replay_parts p
        SET requeued = p.requeued + b.requeued,
            last_at = coalesce(b.last_at, p.last_at), last_id = coalesce(b.last_id, p.last_id),
-           -- Pace the batches by the rate. Make up for a lag of up to a second, but not for a pause or an outage. Without a rate,
-           -- the next batch is due now, so parts take turns.
+           -- Schedule the next batch by the replay's rate. Make up for a lag of up to a second, but not for a pause or an outage.
+           -- Without a rate, the next batch is due now, so subscriptions take turns.
            next_batch_at = CASE WHEN b.is_last THEN NULL
                                 WHEN b.is_at_end THEN t.now + interval '1 second'
                                 WHEN r.rate_per_second IS NULL THEN t.now
@@ -371,7 +376,8 @@ UPDATE webhook_replays r
 RETURNING {columns}
 
 -- name: fold_outcomes
--- Safe to run concurrently: only one worker can delete each outcome.
+-- Adds the outcomes of replayed deliveries to their replays' counters. Workers can run this concurrently, because only one of them can
+-- delete each outcome.
 WITH
 taken AS (DELETE FROM webhook_replay_outcomes RETURNING id, replay_id, delivery_id, delivered, failed, passed_on, is_failure),
 summed AS MATERIALIZED (
@@ -395,7 +401,7 @@ UPDATE webhook_replays r
  WHERE r.id = l.id
 
 -- name: pause_failing
--- Stops a replay from flooding a receiver that is still broken.
+-- Pauses replays whose recent attempts mostly failed, so that they do not flood a receiver that is still broken.
 WITH paused AS (
     UPDATE webhook_replays r
        SET state = 'PAUSED', paused_reason = f.failures || ' of its last ' || f.attempts || ' attempts failed'
@@ -464,11 +470,11 @@ part AS (
 SELECT {columns} FROM drafted
 
 -- name: hold_retention
--- Keep retention from running meanwhile: it could delete an event without seeing the deliveries that this backfill adds to it.
+-- Block retention during a backfill's batch: it could delete an event without seeing the deliveries that the batch adds.
 SELECT FROM webhook_retention FOR SHARE
 
 -- name: hold_subscription
--- NOWAIT, because a tenant's removal locks its subscriptions first and its replays second.
+-- NOWAIT avoids a deadlock: a backfill locks its replay and then the subscription, and a tenant's removal locks in the opposite order.
 SELECT FROM webhook_subscriptions WHERE id = %(subscription_id)s FOR SHARE NOWAIT
 
 -- name: postpone_backfill
@@ -488,7 +494,8 @@ edge AS MATERIALIZED (
      ORDER BY e.id
     OFFSET %(looks)s - 1 LIMIT 1
 ),
--- Read an event's position from its other deliveries: the outbox row that held it is gone.
+-- Scan the range's events in publishing order. An event's position in that order comes from its deliveries to other subscriptions,
+-- because the outbox row that held the position is gone.
 looked AS MATERIALIZED (
     SELECT e.id, own.subscription_id IS NULL AS is_missing, row_number() OVER published AS place,
            max(own.position) OVER published AS behind
@@ -540,7 +547,7 @@ made AS (
     SELECT h.delivery_id, h.id, s.id, h.event_type, 'ENCRYPTED', 2, s.max_attempts, t.now + (h.n - 1) * interval '1 microsecond',
            1, greatest(h.behind, b.position), s.ordered, nullif(s.tenant, '*'), %(replay_id)s, t.now, t.now
       FROM new h CROSS JOIN s CROSS JOIN t CROSS JOIN earlier b
-     ORDER BY h.id                                     -- concurrent backfills never deadlock
+     ORDER BY h.id                                     -- insert in event order, so that concurrent backfills cannot deadlock
         ON CONFLICT (event_id, subscription_id) DO NOTHING
     RETURNING id
 ),
@@ -556,7 +563,7 @@ trail AS (
                                                'sealed_by', h.sealed_by))) AS a(seq, state, detail)
      WHERE (h.delivery_id IN (SELECT id FROM made)) IS TRUE   -- IS TRUE forces a hashed subplan, whatever the estimates
 ),
--- Advance the cursor only when this range has no eligible events left.
+-- Advance the backfill's cursor only when the scanned range has no eligible events left.
 done AS MATERIALIZED (
     SELECT m.n AS requeued, NULL::timestamptz AS last_at, false AS is_at_end,
            CASE WHEN p.is_through THEN (SELECT id FROM edge) END AS last_id,
@@ -572,7 +579,8 @@ SELECT subscription_id, eligible FROM webhook_replay_parts WHERE replay_id = %(i
 SELECT DISTINCT CASE WHEN tenant_since IS NULL THEN nullif(tenant, '*') END FROM webhook_subscriptions WHERE id = ANY (%(subs)s)
 
 -- name: join_portion
--- A portion is drafted as already expired, so that it cannot start before it knows the other portions. This sets its real expiry.
+-- Stores the other nodes' counts and sets the portion's real expiry. A portion is drafted as already expired, so that it cannot start
+-- before it has those counts.
 UPDATE {table} SET nodes = %(nodes)s, expires_at = expires_at + %(life)s WHERE id = %(id)s RETURNING {columns}
 
 -- name: set_fractions

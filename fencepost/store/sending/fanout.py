@@ -43,11 +43,13 @@ _POLL_OUTBOX_SQL = _SQL.look.format(held=_SQL.held, is_ready=_IS_EVENT_READY_SQL
 _FAN_OUT_SQL = _SQL.fan_out.format(is_our_environment=IS_ACCEPTED_SQL)
 
 MAX_DELIVERIES_PER_TENANT: Final = 1000
-"""The most deliveries of one tenant in a batch. It keeps batches short, as new events must wait."""
+"""The most deliveries of one tenant in a fan-out batch. New events wait for a batch to end."""
 TENANTS_PER_BATCH: Final = 50
 
-MAX_INLINE_PAYLOAD_BYTES, MAX_BATCH_BYTES = 16 * 1024, 2 * 1024 * 1024
-"""The largest payload read with its outbox row, and a batch's byte limit for larger payloads."""
+MAX_INLINE_PAYLOAD_BYTES = 16 * 1024
+"""The largest payload that is read together with its outbox row."""
+MAX_BATCH_BYTES = 2 * 1024 * 1024
+"""The most bytes of larger payloads, which are read separately, in one fan-out batch."""
 
 _FIRST_FENCING_TOKEN: Final = 1
 _MAX_SUBSCRIPTION_SHARES: Final = 64
@@ -67,7 +69,7 @@ class OutboxRow:
     event_id: UUID
     event_type: str
     content_type: str
-    size: int  # of the payload, in bytes
+    size: int  # the payload's size in bytes
     tenant: str | None
     created_at: datetime
     traceparent: str | None
@@ -77,18 +79,18 @@ class OutboxRow:
     stored_size: int | None
     clear_refs: dict[str, str] | None = field(repr=False)
     sealed_refs: bytes | None = field(repr=False)
-    is_keyed: bool  # has an idempotency key
-    is_for_one: bool  # is addressed to one subscription
+    is_keyed: bool  # the event has an idempotency key
+    is_for_one: bool  # the event is addressed to one subscription
     was_refused: bool
-    is_checked: bool  # its event type has schema validation turned on
-    may_be_filtered: bool  # a subscription of its tenant, or for every tenant, has a filter
+    is_checked: bool  # the event's type has schema validation turned on
+    may_be_filtered: bool  # a subscription of the event's tenant, or of *, has a filter
 
     @property
     def needs_large_payload(self) -> bool:
         """Whether the payload is large and has to be read, to encrypt it or to apply a filter."""
-        return self.size > MAX_INLINE_PAYLOAD_BYTES and (
-            self.payload is not None or self.may_be_filtered
-        )
+        if self.size <= MAX_INLINE_PAYLOAD_BYTES:
+            return False
+        return self.payload is not None or self.may_be_filtered
 
     @property
     def refs(self) -> StoredRefs | None:
@@ -110,7 +112,7 @@ class NewlySealedPayload:
 def rows_within_delivery_limit(
     conn: Connection[Any], rows: Sequence[OutboxRow], *, maximum: int
 ) -> list[OutboxRow]:
-    """Return the oldest rows that yield at most ``maximum`` deliveries, but at least one row.
+    """Return the oldest rows whose deliveries fit within the limit, but at least one row.
 
     Unless an ordered subscription for every tenant forbids reordering, each tenant is limited to
     ``MAX_DELIVERIES_PER_TENANT`` deliveries, and tenants with few deliveries go first.
@@ -122,13 +124,16 @@ def rows_within_delivery_limit(
         rows = _interleave_tenants(rows, sizes)
     fitting = takewhile(lambda total: total <= maximum, accumulate(sizes[row.id] for row in rows))
     read = accumulate(row.size if row.needs_large_payload else 0 for row in rows)
-    count = min(sum(1 for _ in fitting), sum(total <= MAX_BATCH_BYTES for total in read))
+    count_by_deliveries = sum(1 for _ in fitting)
+    count_by_bytes = sum(total <= MAX_BATCH_BYTES for total in read)
+    count = min(count_by_deliveries, count_by_bytes)
     return sorted(rows[: max(1, count)], key=lambda row: row.id)
 
 
 def load_large_payloads(conn: Connection[Any], rows: Sequence[OutboxRow]) -> Sequence[OutboxRow]:
     """Read the large payloads that the fan-out needs, and drop rows that another worker took."""
-    if not (large := {row.event_id: row for row in rows if row.needs_large_payload}):
+    large = {row.event_id: row for row in rows if row.needs_large_payload}
+    if not large:
         return rows
     taken = set()  # events that another worker has fanned out since the rows were read
     for id_, payload, stored in fetch_rows_fast(
@@ -148,9 +153,13 @@ def _count_deliveries(conn: Connection[Any], rows: Sequence[OutboxRow]) -> dict[
     counts = {
         kind: count for kind, (count,) in _query_by_type_and_tenant(conn, _SQL.count_matches, rows)
     }
-    return {
-        row.id: 1 if row.is_for_one else counts.get((row.event_type, row.tenant), 0) for row in rows
-    }
+    counts_by_row: dict[int, int] = {}
+    for row in rows:
+        if row.is_for_one:
+            counts_by_row[row.id] = 1
+        else:
+            counts_by_row[row.id] = counts.get((row.event_type, row.tenant), 0)
+    return counts_by_row
 
 
 def _query_by_type_and_tenant(
@@ -190,7 +199,7 @@ def try_lock_fan_out(conn: Connection[Any]) -> bool:
 def read_outbox(
     conn: Connection[Any], batch: int, *, max_bytes: int | None = None, lock: bool = False
 ) -> list[OutboxRow]:
-    """Return the oldest outbox rows that are not set aside.
+    """Return the oldest outbox rows, except those that are held or set aside after an error.
 
     A payload above ``max_bytes`` is left for ``load_large_payloads``. With ``lock``, rows that
     another session has locked are skipped. That preserves the order only under the fan-out lock.
@@ -215,7 +224,7 @@ def add_other_tenants_rows(
     max_bytes: int | None = None,
     lock: bool = False,
 ) -> tuple[list[OutboxRow], str]:
-    """Add the oldest rows of the next waiting tenants, so that another's burst cannot delay them.
+    """Add the oldest outbox rows of the next tenants, so one tenant's burst cannot delay them.
 
     About as many rows are added as ``oldest`` has. Return all rows in publishing order, and the
     tenant to pass as ``after`` in the next call. Pass "" in the first call.
@@ -234,7 +243,8 @@ def add_other_tenants_rows(
         conn, _outbox_rows_sql(_SQL.turns, lock=lock), params, args_row(OutboxRow)
     )
     rows = sorted([*oldest, *others], key=lambda row: row.id)
-    return rows, tenants[-1] if len(tenants) == TENANTS_PER_BATCH else ""
+    next_after = tenants[-1] if len(tenants) == TENANTS_PER_BATCH else ""
+    return rows, next_after
 
 
 class SubscriptionFilter(NamedTuple):
@@ -246,7 +256,7 @@ class SubscriptionFilter(NamedTuple):
 
 
 class FilteredOutEvent(NamedTuple):
-    """An event that a subscription does not get, and the condition that was false."""
+    """An event that a subscription's filter rejected, and the condition that was false."""
 
     event_id: UUID
     subscription_id: UUID
@@ -267,8 +277,8 @@ def list_filters_by_event(
 class LeaseAllowance:
     """How many of a fan-out's new deliveries the worker may lease at once.
 
-    The worker's claims wait while a fan-out leases. So with ``is_bounded``, the fan-out creates at
-    most ``MAX_DELIVERIES_PER_TENANT`` deliveries.
+    The worker cannot claim while its fan-out takes leases. To keep that wait short, ``is_bounded``
+    limits the fan-out to ``MAX_DELIVERIES_PER_TENANT`` deliveries.
     """
 
     room: FreeCapacity
@@ -307,7 +317,7 @@ class FanOutResult:
     another transaction has ``locked`` an outbox row, or the deliveries would be ``too_many``.
     """
 
-    last_silent: int | None  # see Look.last_silent
+    last_silent: int | None  # the id of the last transaction that published without NOTIFY
     outcome: Literal["done", "taken", "locked", "too_many"]
     deliveries: int
     now: datetime
@@ -325,7 +335,7 @@ def fan_out(
     filtered: Sequence[FilteredOutEvent] = (),
     leasing: LeaseAllowance = NO_LEASE_ALLOWANCE,
 ) -> FanOutResult:
-    """Turn outbox rows into deliveries, and lease those that nothing holds back.
+    """Turn outbox rows into deliveries, and lease the deliveries that can be sent at once.
 
     ``rows`` are in publishing order, and each plaintext row is paired with its encrypted payload.
     If anything is leased, the commit is asynchronous: recording the attempts makes it durable.
@@ -394,46 +404,49 @@ class OutboxPoll:
     """One poll of the outbox, from a single snapshot."""
 
     is_waiting: bool  # there are events to fan out
-    is_marked: bool  # a worker has set the sleep mark
-    oldest_running: int  # every transaction with a lower id has ended, and its result was visible
-    # The last transaction to skip NOTIFY because another was notifying.
+    is_marked: bool  # an idle worker has asked producers to NOTIFY it
+    oldest_running: int  # all transactions with a lower id ended before this poll
+    # The id of the last producer's transaction that skipped NOTIFY because another was notifying.
     last_silent: int | None = None
 
 
 def poll_outbox(conn: Connection[Any]) -> OutboxPoll:
-    """Poll the outbox."""
+    """Return whether events await fan-out, and the state of the producers' notifications."""
     with conn.cursor(row_factory=class_row(OutboxPoll)) as cur:
         return cast("OutboxPoll", cur.execute(_POLL_OUTBOX_SQL).fetchone())
 
 
 def request_notifications(conn: Connection[Any], *, seconds: int) -> int:
-    """Set the sleep mark. Return a transaction id above those of producers that did not see it."""
+    """Ask producers to NOTIFY for the next ``seconds``, and return a new transaction id.
+
+    Only a producer with a lower transaction id can have missed the request.
+    """
     with conn.cursor(row_factory=scalar_row) as cur:
         return cast("int", cur.execute(_SQL.fall_asleep, {"seconds": seconds}).fetchone())
 
 
 def renew_notification_request(conn: Connection[Any], *, seconds: int) -> None:
-    """Renew the sleep mark."""
+    """Ask producers to keep sending NOTIFY for the next ``seconds``."""
     conn.execute(_SQL.stay_asleep, {"seconds": seconds})
 
 
 def cancel_notification_request(conn: Connection[Any]) -> None:
-    """Clear the sleep mark, so that producers stop notifying."""
+    """Tell producers to stop sending NOTIFY."""
     conn.execute(_SQL.wake_up)
 
 
 def send_test_notification(conn: Connection[Any]) -> None:
-    """Send a test notification."""
+    """Send a test NOTIFY on the channel that producers use."""
     conn.execute(_SQL.ring)
 
 
 def listen_for_notifications(conn: Connection[Any]) -> None:
-    """Listen for notifications. The connection must not go through a pooler."""
+    """LISTEN for producers' notifications. The connection must not go through a pooler."""
     with conn.cursor(row_factory=scalar_row) as cur:
         name = cast("str", cur.execute(_SQL.bell).fetchone())
         cur.execute(sql.SQL("LISTEN {}").format(sql.Identifier(name)))
 
 
 def unlisten(conn: Connection[Any]) -> None:
-    """Stop listening."""
+    """Stop listening for producers' notifications."""
     conn.execute("UNLISTEN *")

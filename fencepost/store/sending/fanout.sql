@@ -1,8 +1,8 @@
--- From the outbox to deliveries. Notifications only reduce latency; worker/fanout.py explains the protocol.
--- An array in a subquery hides its length from the planner, which then keeps one plan instead of planning every batch.
+-- Turns outbox rows into deliveries. Notifications only reduce latency; worker/fanout.py explains the protocol. Arrays are wrapped in
+-- subqueries to hide their length from the planner, which then keeps one plan instead of planning every batch.
 
 -- name: fall_asleep
--- Set the time until which this worker sleeps, and only then take a transaction id. The CTE enforces that order.
+-- Set the time until which producers must NOTIFY, and only then take a transaction id. The CTE enforces that order.
 WITH marked AS MATERIALIZED (
     SELECT setval('webhook_asleep_until', extract(epoch FROM fencepost_now())::bigint + %(seconds)s)
 )
@@ -49,7 +49,8 @@ held AS MATERIALIZED (
 )
 
 -- name: is_ready
--- The event is neither set aside nor held. Fencepost's own alerts are never held, since they may be reporting the hold.
+-- Whether an event is neither set aside after an error nor held for a configuration edit. Fencepost's own alerts are never held, since
+-- they may be reporting the hold.
 o.event_id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out' AND r.retry_at > fencepost_now())
 AND (NOT (SELECT tenants FROM held) && ARRAY[coalesce({tenant}, ''), '*']
      OR {tenant} IS NULL AND (SELECT starts_with(a.event_type, 'fencepost.') FROM webhook_events a WHERE a.id = o.event_id))
@@ -108,8 +109,8 @@ WITH RECURSIVE found AS (
 SELECT f.tenant FROM found f WHERE f.n > 0 ORDER BY f.n;
 
 -- name: turns
--- The oldest events of each tenant, and the oldest events without a tenant. BETWEEN instead of = keeps the planner off the
--- primary key. Hiding the LIMIT in a subquery keeps it from sorting all of a tenant's events.
+-- The oldest events of each tenant, and the oldest events without a tenant. BETWEEN instead of = keeps the planner from using the
+-- primary key. The LIMIT is hidden in a subquery so that the planner does not sort all of a tenant's events.
 SELECT * FROM (
     SELECT o.*
       FROM unnest(%(tenants)s::text[]) AS t(tenant)
@@ -127,8 +128,8 @@ SELECT * FROM (
  WHERE o.id <> ALL (%(known)s::bigint[])
 
 -- name: fan_out
--- If anything is leased, the commit is asynchronous. Committing the attempts makes it durable before any request is sent. A crash
--- in between undoes the deliveries with their leases. They are created again under new ids, so no fencing token is issued twice.
+-- If any delivery is leased, the commit is asynchronous. Recording the attempts makes the fan-out durable before any request is sent. A
+-- crash in between undoes the deliveries and their leases. They are created again under new ids, so no fencing token is issued twice.
 SELECT pg_sequence_last_value('webhook_silent_commits'), f.*,
        CASE WHEN f.id IS NOT NULL THEN set_config('synchronous_commit', 'off', true) END
   FROM webhook_fan_out(

@@ -59,7 +59,8 @@ _CLAIM_WITH_TENANTS_SQL = _SQL.claim_due.format(
     ),
     able=_SQL.able_with_tenants,
     summary=_SQL.summary_with_tenants,
-    by_key="OFFSET 0",  # without this, each claim would hash thousands of subscriptions
+    # OFFSET 0 forces lookups by key. Otherwise each claim would hash thousands of subscriptions.
+    by_key="OFFSET 0",
     is_open=_SQL.is_open,
     is_our_environment=IS_ACCEPTED_SQL,
 )
@@ -68,7 +69,7 @@ _READ_ENDPOINTS_SQL = _SQL.read_endpoints.format(
 )
 
 Party = UUID | str
-"""A subscription (a UUID) or a tenant (a string). Claims serve parties in turn, within limits."""
+"""The id of a subscription (a UUID) or of a tenant (a string). Claims serve these in turns."""
 
 START_CURSOR = UUID(int=0)
 _MAX_UUID = UUID(int=2**128 - 1)
@@ -76,30 +77,32 @@ _MAX_UUID = UUID(int=2**128 - 1)
 _BEHIND_THRESHOLD = timedelta(seconds=1)
 """A subscription is behind when one of its deliveries has been due for this long."""
 
-_SUBSCRIPTIONS_PER_TENANT, _NO_SUBSCRIPTION_LIMIT = 16, 2**31 - 1
-"""How many subscriptions with due deliveries a tenant's turn visits: normally, and when a claim
-that leased nothing is repeated. A tenant with little room gets half of the normal number, because
-other tenants are waiting and each visited endpoint has to be read and decrypted."""
+_SUBSCRIPTIONS_PER_TENANT = 16
+"""How many of a tenant's subscriptions with due deliveries one claim visits. A tenant with few free
+slots gets half as many: other tenants are waiting, and each endpoint must be read and decrypted."""
+
+_NO_SUBSCRIPTION_LIMIT = 2**31 - 1
+"""Replaces ``_SUBSCRIPTIONS_PER_TENANT`` when a claim that leased nothing is repeated."""
 
 _MAX_IDLE_SKIPS_PER_TENANT = 32
-"""A tenant's turn skips this many subscriptions with nothing due, then searches by due time."""
+"""A claim skips this many of a tenant's subscriptions with nothing due, then goes by due time."""
 
 _MAX_DELIVERIES_SEARCHED = 10_000
 """The most deliveries that one call of ``find_backlog_ends`` reads, over all its subscriptions."""
 
 
-# Claiming
+# Claiming deliveries
 
 
 class SplitClaimCursor(NamedTuple):
-    """A claim cursor among the tenants, plus where to resume the subscriptions without a tenant."""
+    """Where the next claim resumes: among the tenants, and among subscriptions without one."""
 
     tenant: str
     subscription: UUID
 
 
 Cursor = Party | SplitClaimCursor
-"""Where a claim starts. A pass visits the subscriptions without a tenant, then the tenants."""
+"""Where a claim starts. Claims visit the subscriptions without a tenant first, then the tenants."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +139,7 @@ class FreeCapacity:
     Attributes:
         share: how many slots a subscription may use, unless it has its own entry in ``shares``.
         held: this worker's open requests by subscription.
-        waited: why (``slot``, ``rate`` or ``order``) and when each party last had to wait.
+        waited: why (``slot``, ``rate``, ``order``) and when a subscription or tenant last waited.
         slots_full_at: when all slots were last in use, if ever.
         free: the number of free slots. A claim keeps some of them for tenants that come later,
             unless this is None.
@@ -165,12 +168,12 @@ class ClaimResult:
     """The result of one claim.
 
     Attributes:
-        visited: how many parties with waiting deliveries were examined.
-        cursor: the party after which the next claim starts, or ``START_CURSOR`` after a full pass.
-        kept_back: the parties held back by a limit that spans workers, each with the limit's name:
-            ``slot``, ``rate`` or ``order``.
+        visited: how many subscriptions and tenants with waiting deliveries were examined.
+        cursor: where the next claim starts, which is ``START_CURSOR`` after a full pass.
+        kept_back: the subscriptions and tenants held back by a limit that spans workers, each with
+            the limit's name: ``slot``, ``rate`` or ``order``.
         ready_in: seconds until the next rate-limit token, if a delivery is waiting for one.
-        due_in: seconds until a visited party's next delivery or a tenant's rate-limit token is due.
+        due_in: seconds until the next delivery that was seen, or a tenant's rate token, is due.
         needed: how many turns it took to fill the worker's free slots, or None if some stayed free.
         behind: subscriptions that had an overdue delivery, and so may have a backlog.
         has_tenants: whether any tenant exists. Passing it to the next claim saves a statement.
@@ -201,13 +204,13 @@ def claim_due_deliveries(
     has_tenants: bool = False,
     environment: str | None = None,
 ) -> ClaimResult:
-    """Lease a share of the due deliveries of up to ``visits`` parties after ``cursor``.
+    """Lease due deliveries of up to ``visits`` subscriptions and tenants after ``cursor``.
 
-    ``turn``, from 0 to 4, decides whether live deliveries or replays get the slots that are left
-    after dividing by five. It must be random: a counter could fall in step with the cursor and
-    starve some subscriptions. ``live`` comes from ``find_backlog_ends`` and marks the deliveries
-    that overtake their subscription's backlog. Nothing is leased if ``environment`` is not the
-    database's.
+    A fifth of a subscription's slots is reserved for replays and backlog. ``turn``, from 0 to 4,
+    decides whether that fifth is rounded up or down. It must be random: a counter could fall in
+    step with the cursor and starve some subscriptions. ``live`` comes from ``find_backlog_ends``
+    and marks the deliveries that overtake their subscription's backlog. Nothing is leased if
+    ``environment`` is not the database's.
     """
     params = {
         "worker_id": worker_id,
@@ -229,7 +232,8 @@ def claim_due_deliveries(
         params["only"] = None if only is None else uuid_array(only)
         with RawCursor(conn, row_factory=tuple_row) as cur:
             rows = cur.execute(*to_positional_params(statement, params), binary=True).fetchall()
-            summary = dict_row(cur)(rows.pop([row[0] is None for row in rows].index(True)))
+            summary_index = [row[0] is None for row in rows].index(True)
+            summary = dict_row(cur)(rows.pop(summary_index))
         if summary["has_tenants"] and not has_tenants:
             has_tenants = True
             return claim(only)
@@ -237,10 +241,11 @@ def claim_due_deliveries(
 
     try:
         summary, rows = claim(None)
-        # The worker sleeps after an empty claim, so first search these tenants' other
-        # subscriptions. If all of the tenants have open requests, leave that to the next claims:
+        unsearched = summary.get("may_have_more")
+        # The worker sleeps after an empty claim, so first finish searching the tenants that may
+        # have more due deliveries. If they all have open requests, leave that to the next claims:
         # a full search of a thousand hanging endpoints would slow down every claim.
-        if not rows and (unsearched := summary.get("may_have_more")):
+        if not rows and unsearched:
             if room.tenant_rooms.keys() >= set(unsearched):
                 summary["due_in"] = 0.0
             else:
@@ -259,20 +264,25 @@ def claim_due_deliveries(
             raise
     accepted = _skip_refused_deliveries(conn, list(picked), claim)
     claims = _parse_claim_result(claim(accepted), worker_id, room, cursor, visits)
-    # The refused rows used up their subscription's turn, and more deliveries may be due behind
-    # them. So advance the cursor, and have the worker claim again at once.
+    # Deliveries that the database refused used up their subscription's turn, and more may be due
+    # behind them. So advance the cursor, and have the worker claim again at once.
     if tenant := trial.get("picked_tenant"):
-        return replace(
-            claims, cursor=_join_cursor(_split_cursor(claims.cursor)[0], tenant), due_in=0.0
-        )
+        after_subscription, _ = _split_cursor(claims.cursor)
+        return replace(claims, cursor=_join_cursor(after_subscription, tenant), due_in=0.0)
     return replace(claims, cursor=max(picked.values()), due_in=0.0)
 
 
 def _cursor_parameters(cursor: Cursor, *, is_common_full: bool) -> dict[str, object]:
-    """Return the cursors, skipping the subscriptions without a tenant if full or out of turn."""
+    """Return the claim's two cursor parameters.
+
+    Subscriptions without a tenant are skipped if they have no free slots, or if it is the tenants'
+    turn.
+    """
     after, after_tenant = _split_cursor(cursor)
     skips_common = is_common_full or after_tenant is not None
-    return {"cursor": _MAX_UUID if skips_common else after, "tenant_cursor": after_tenant or ""}
+    if skips_common:
+        after = _MAX_UUID
+    return {"cursor": after, "tenant_cursor": after_tenant or ""}
 
 
 def _capacity_parameters(room: FreeCapacity) -> dict[str, object]:
@@ -294,7 +304,7 @@ def _capacity_parameters(room: FreeCapacity) -> dict[str, object]:
 def _subscription_tenant_params(
     room: FreeCapacity, live: Mapping[UUID, BacklogEnd]
 ) -> dict[str, object]:
-    """Return what the worker knows of subscriptions and tenants, as parallel arrays."""
+    """Return the worker's state per subscription and per tenant, as parallel array parameters."""
     waited = dict(room.waited)
     of_tenants = _tenant_parameters(room, waited)
     known = list({**room.held, **room.shares, **live})
@@ -330,7 +340,7 @@ def _tenant_parameters(
 def find_backlog_ends(
     conn: Connection[Any], starts: Mapping[UUID, BacklogEnd], *, since: datetime
 ) -> dict[UUID, BacklogEnd]:
-    """Find the first live delivery of each active, unordered subscription that is still behind.
+    """Find the first new delivery of each active, unordered subscription with a backlog.
 
     ``starts`` holds the previous results and must not be empty. Events published before the
     database time ``since`` count as backlog.
@@ -369,7 +379,9 @@ def _split_cursor(cursor: Cursor) -> tuple[UUID, str | None]:
     """Return the subscription and the tenant (None before the tenants' turn) to start after."""
     if isinstance(cursor, SplitClaimCursor):
         return cursor.subscription, cursor.tenant
-    return (START_CURSOR, cursor) if isinstance(cursor, str) else (cursor, None)
+    if isinstance(cursor, str):
+        return START_CURSOR, cursor
+    return cursor, None
 
 
 def _join_cursor(subscription: UUID, tenant: str | None) -> Cursor:
@@ -387,10 +399,11 @@ def _advance_cursor(
     is_common_full: bool,
     visits: int,
 ) -> Cursor:
-    """Return where the next claim starts. ``served`` maps each turn that leased to its party.
+    """Return where the next claim starts.
 
-    The subscriptions without a tenant count as one party. Once any of them is served, every tenant
-    gets a turn before they get another, which resumes at the subscription where they stopped.
+    ``served`` maps the number of each turn that leased a delivery to its subscription or tenant.
+    The subscriptions without a tenant are treated like one more tenant: once any of them is served,
+    every tenant gets a turn before they continue, at the subscription where they stopped.
     """
     last = served[max(served)] if served else None
     if is_full and (last is None or not summary["has_tenants"]):
@@ -404,7 +417,8 @@ def _advance_cursor(
         is_cut_short = is_common_full or (is_full and last == common)
         after = _next_cursor_without_tenant(after, common, summary, is_cut_short=is_cut_short)
     if is_full:
-        return _join_cursor(after, last if isinstance(last, str) else "")
+        last_tenant = last if isinstance(last, str) else ""
+        return _join_cursor(after, last_tenant)
     if is_over or not (common or summary["is_walk_over"]):
         return after
     return _join_cursor(after, summary["last_tenant"])
@@ -438,14 +452,18 @@ def _parse_claim_result(
         one = ClaimedDelivery(Lease(id_, worker_id, token), *row[4:14])
         claimed.append(one)
         if is_late:
-            behind[one.subscription_id.int] = one.subscription_id  # a UUID is slow to hash
-        if not one.is_suspect:  # a suspect can come from any turn, so it must not move the cursor
+            # The key is an int, because hashing a UUID is slow.
+            behind[one.subscription_id.int] = one.subscription_id
+        # Suspects are leased out of turn, so they must not advance the claim's cursor.
+        if not one.is_suspect:
             served[turn] = one.tenant or one.subscription_id
     is_full = len(claimed) == room.slots
-    is_common_full = summary["has_tenants"] and room.common_room == sum(
-        one.tenant is None for one in claimed
-    )
-    # With no room left, further visits were wasted, unless they would have reached the tenants.
+    is_common_full = False
+    if summary["has_tenants"]:
+        claimed_without_tenant = sum(one.tenant is None for one in claimed)
+        is_common_full = claimed_without_tenant == room.common_room
+    # Whether the claim ran out of slots, so that its further visits were wasted. If only the
+    # subscriptions without a tenant are full, visits that went on to the tenants were not wasted.
     is_used_up = is_full or (is_common_full and not summary["is_walk_over"])
     kept_back = dict(zip(summary["subscriptions"] or (), summary["reasons"] or (), strict=True))
     kept_back.update(
@@ -467,12 +485,12 @@ def _parse_claim_result(
     )
 
 
-# Attempting, renewing and reaping
+# Recording attempts, renewing leases and reclaiming expired leases
 
 
 @dataclass(slots=True)
 class AttemptStartResult:
-    """The result of recording an attempt. If a flag is set, only ``id`` is valid: do not send.
+    """The result of recording an attempt. If a flag is set, do not send: only ``id`` is valid.
 
     Attributes:
         attempt_count: includes this attempt.
@@ -512,7 +530,7 @@ def record_attempt_starts(
     worker_id: str,
     lease: timedelta,
 ) -> dict[UUID, AttemptStartResult]:
-    """Validate and renew leases, and count their attempts. Commit before sending.
+    """Check and renew leases, and record that their attempts begin. Commit before sending.
 
     A delivery missing from the result has lost its lease and must not be sent; the fenced write is
     recorded.
@@ -554,7 +572,7 @@ def record_attempt_starts(
             )
             for id_, error in errors.items()
         ]
-    # ``rows`` goes last and wins, because check_attempts reports the rows just written as repeats.
+    # The written rows go last, to override check_attempts, which reports them as already recorded.
     return {row.id: row for row in missed + rows}
 
 
@@ -563,7 +581,9 @@ def renew_many(
 ) -> frozenset[Lease]:
     """Renew leases and return the lost ones. Locked rows are left for the next heartbeat."""
     missed = _select_leases(conn, _SQL.renew_many, leases, worker_id=worker_id, lease=lease)
-    return missed and _select_leases(conn, _SQL.list_lost, missed, worker_id=worker_id)
+    if not missed:
+        return missed
+    return _select_leases(conn, _SQL.list_lost, missed, worker_id=worker_id)
 
 
 def _select_leases(
@@ -618,10 +638,10 @@ def reap_expired(
     batch: int = 200,
     rng: Random | None = None,
 ) -> list[ReclaimedDelivery]:
-    """Reclaim up to ``batch`` expired leases. ``deliveries.crashes`` decides what follows.
+    """Reclaim up to ``batch`` expired leases. ``deliveries.crashes`` chooses a retry or the DLQ.
 
-    ``kept`` exempts the leases that this worker still renews, which can expire while their rows are
-    locked. Another worker's leases are reclaimed only if its heartbeat is older than ``silence``.
+    Pass the leases that this worker still renews to exempt them: they can expire while their rows
+    are locked. Another worker's leases are reclaimed only after ``silence`` without a heartbeat.
     """
     params = {
         "worker_id": worker_id,
@@ -630,7 +650,8 @@ def reap_expired(
         "silence": silence,
         "batch": batch,
     }
-    if not (expired := fetch_rows_fast(conn, _SQL.find_expired, params, args_row(_ExpiredLease))):
+    expired = fetch_rows_fast(conn, _SQL.find_expired, params, args_row(_ExpiredLease))
+    if not expired:
         return []
     jitter = rng or Random()  # noqa: S311 - no secret
 
@@ -650,7 +671,7 @@ def reap_expired(
 
 
 def read_server_start(conn: Connection[Any]) -> tuple[datetime, datetime]:
-    """Return the server's start time and its current time."""
+    """Return the PostgreSQL server's start time and its current time."""
     row = conn.execute(_SQL.server_start).fetchone()
     assert row is not None  # noqa: S101 - a SELECT without FROM has one row
     return row[0], row[1]
@@ -684,7 +705,7 @@ class SealedPayload:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SealedEndpoint(SendingOptions):
-    """A subscription as the sender needs it, its secrets newest first."""
+    """A subscription's settings for sending, still encrypted. Signing secrets are newest first."""
 
     id: UUID
     endpoint_sealed: bytes = field(repr=False)

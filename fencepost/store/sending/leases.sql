@@ -14,7 +14,7 @@
 -- write moves first_attempt_at forward by any other wait: for a worker, a pause or a limit, or after a failure on our side.
 
 -- name: attempt_many
--- Validate and renew each lease and count the attempt before sending. "details" holds one JSON value for the trail per
+-- Check and renew each lease, and record its attempt, before the request is sent. "details" holds the trail row's JSON for each
 -- endpoint, written as for attempt 1. "endpoints" gives each delivery's index into "details".
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
@@ -81,8 +81,8 @@ SELECT i.id, 0, t.now, t.now, i.is_ours IS NOT NULL AS is_repeat, i.is_ours IS N
  WHERE i.is_ours OR i.is_locked;
 
 -- name: renew_many
--- Returns the leases that were not renewed, including locked ones. Fresh leases are skipped, so that the heartbeat does
--- not lock them just as their attempt or outcome is being written.
+-- Renews leases, and returns those that were not renewed, including locked ones. Recently taken or renewed leases are skipped, so that
+-- the heartbeat does not lock them just as their attempt or outcome is being written.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 i AS MATERIALIZED (SELECT * FROM unnest(%(ids)s::uuid[], %(tokens)s::bigint[]) AS i(id, token)),
@@ -105,19 +105,20 @@ renewed AS (
      WHERE d.id = h.id
     RETURNING d.id, d.fencing_token
 )
--- Match the token too: after a stall, a process can hold a stale and a current lease on one delivery.
+-- Match the fencing token as well as the id: after a freeze, a worker can hold a stale and a current lease on one delivery.
 SELECT i.id, i.token FROM i WHERE NOT EXISTS (SELECT FROM renewed r WHERE r.id = i.id AND r.fencing_token = i.token);
 
 -- name: list_lost
--- Takes no lock, because a row that is merely locked is not lost.
+-- Returns the leases that this worker has lost. It takes no lock, so a delivery that another session has locked is not reported as
+-- lost.
 SELECT i.id, i.token
   FROM unnest(%(ids)s::uuid[], %(tokens)s::bigint[]) AS i(id, token)
   LEFT JOIN webhook_deliveries d ON d.id = i.id
  WHERE (d.worker_id, d.fencing_token) IS DISTINCT FROM (%(worker_id)s::text, i.token);
 
 -- name: find_expired
--- A live worker's lease expires if its row was locked or if the worker abandoned it. Only that worker knows which, so other
--- workers leave the lease alone. The lock here only serves to skip the rows that reap_expired could not lock either.
+-- Finds expired leases. A running worker's lease expires if its row was locked or if the worker abandoned it. Only that worker knows
+-- which, so other workers leave the lease alone. SKIP LOCKED leaves out the rows that reap_expired could not lock either.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 expired AS MATERIALIZED (
@@ -150,7 +151,8 @@ SELECT e.id, e.fencing_token, e.expiries + 1, earlier.crashes + (e.worker_id <> 
                 WHERE f.delivery_id = e.id AND f.worker_id = a.worker_id AND f.fencing_token = a.fencing_token) IS NULL) earlier;
 
 -- name: reap_expired
--- Refunds the attempt, and extends the retry schedule by the time that was lost. A delivery whose delay is NULL goes to the DLQ.
+-- Ends expired leases. The interrupted attempt does not count toward max_attempts, and the retry schedule is extended by the lost time.
+-- A delivery whose delay is NULL goes to the DLQ.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 expired AS MATERIALIZED (
@@ -200,9 +202,9 @@ SELECT m.id, m.current_state, m.from_state, m.holder, m.reason FROM moved m;
 SELECT pg_postmaster_start_time() AS started_at, fencepost_now() AS now;
 
 -- name: claim_due
--- Lease due deliveries. Subscriptions and tenants take turns, so that one's backlog never delays another. "The claim" in
--- docs/reference/architecture.md explains the steps. n numbers the turns, and k the subscriptions within a tenant's turn.
--- The parts visited, able and summary each have a cheaper variant for installations without tenants.
+-- Lease due deliveries. Subscriptions and tenants take turns, so that no backlog delays the others. "The claim" in
+-- docs/reference/architecture.md explains the steps. n numbers the turns, and k the subscriptions within a tenant's turn. The CTEs
+-- visited, able and summary each have a cheaper variant for installations without tenants.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 refused AS MATERIALIZED (
@@ -222,9 +224,10 @@ visitable AS MATERIALIZED (
      CROSS JOIN t
      WHERE (({is_open}) OR s.removed_at IS NOT NULL)
        AND {is_our_environment}
-       AND s.id <> ALL ((SELECT webhook_held_subscriptions())::uuid[])   -- an edit has not reached this node yet
+       AND s.id <> ALL ((SELECT webhook_held_subscriptions())::uuid[])   -- skip those whose latest edit has not reached this node
 ),
--- An ordered subscription can start only its head, the oldest unfinished delivery.
+-- Find each subscription's free slots and its next deliveries. An ordered subscription can start only its head, the oldest unfinished
+-- delivery.
 open AS MATERIALIZED (
     SELECT v.*, h.waited_at, h.waited_for, h.live_at, h.live_position,
            CASE WHEN v.due_by = 'infinity' THEN %(slots)s
@@ -238,14 +241,14 @@ open AS MATERIALIZED (
                        %(known_live_at)s::timestamptz[], %(known_live_positions)s::bigint[])
                 AS h(subscription_id, held, share, waited_at, waited_for, live_at, live_position)
         ON h.subscription_id = v.subscription_id
-      -- The next delivery of each lane, even if not yet due: an idle worker sleeps until then. ORDER BY with LIMIT
-      -- keeps the plan stable. In measurements, EXISTS hashed the whole index and an unordered LIMIT scanned the table.
+      -- Find the next delivery of each lane, even if it is not due yet: an idle worker sleeps until it is due. ORDER BY with LIMIT
+      -- keeps the plan stable, whereas EXISTS can hash the whole index and an unordered LIMIT can scan the table.
      CROSS JOIN LATERAL (
            SELECT CASE WHEN v.lane = 0 AND NOT v.is_ordered THEN v.due_at END AS due_at) live
       LEFT JOIN LATERAL (
            SELECT d.lane FROM webhook_deliveries d
             WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = v.subscription_id
-              AND d.lane >= 1    -- keeps the probe from reading live deliveries
+              AND d.lane >= 1    -- lane 0 holds live deliveries, which this lookup must not scan
             ORDER BY d.lane DESC, d.next_attempt_at DESC LIMIT 1) top ON true
       LEFT JOIN LATERAL (
            SELECT d.next_attempt_at AS due_at FROM webhook_deliveries d
@@ -258,8 +261,8 @@ open AS MATERIALIZED (
               AND d.subscription_id = v.subscription_id AND v.is_ordered
             ORDER BY d.subscription_id, d.position, d.id LIMIT 1) head ON true
 ),
--- Apply the limits that span workers. The locked webhook_flows row must have the version in our snapshot. Otherwise another
--- claim has run since, and the in-flight counts are stale.
+-- Apply each subscription's limits that span workers: rate, concurrency and order. The locked webhook_flows row must have the version
+-- in our snapshot. Otherwise another claim has run since, and the in-flight counts are stale.
 flows AS MATERIALIZED (
     SELECT o.subscription_id, o.rate, b.tokens,
            least(o.room, least(o.max_in_flight, CASE WHEN o.is_ordered THEN 1 END) - k.held,
@@ -290,7 +293,8 @@ allowed AS (
       LEFT JOIN flows f ON f.subscription_id = o.subscription_id
 ),
 {able},
--- A suspect may crash its worker, so a worker takes one group at a time. The group halves with each further expiry.
+-- A suspect delivery may crash its worker, so a worker leases only one group of suspects at a time. The group's size halves with each
+-- further lease expiry, to isolate the culprit.
 suspects AS MATERIALIZED (
     SELECT place, subscription_id, n, k, tenant, due_by, resumed_at, waited_at, waited_for
       FROM (SELECT *, row_number() OVER so_far AS place_in_group, max(expiries) OVER so_far AS max_expiries
@@ -322,7 +326,8 @@ rooms AS MATERIALIZED (
 due AS (
     SELECT d.place, l.subscription_id, l.n, l.k, l.tenant, l.due_by, l.resumed_at, l.waited_at, l.waited_for
       FROM (SELECT *, (room + %(turn)s) / 5 AS fifth FROM rooms ORDER BY head_id IS NOT NULL AND tenant IS NULL, n, k) l
-      -- First take the live deliveries that may overtake a backlog in their lane, starting where find_live saw the first one.
+      -- First take newly published deliveries, which may overtake their subscription's backlog. Start where find_live saw the first of
+      -- them.
      CROSS JOIN LATERAL (
            SELECT ARRAY(
                   SELECT d.ctid AS place FROM webhook_deliveries d
@@ -353,7 +358,7 @@ due AS (
                      FOR NO KEY UPDATE OF d SKIP LOCKED) d
             WHERE l.head_id IS NULL
            UNION ALL
-           -- If an ordered subscription's head is locked or set aside, nothing overtakes it: the subscription waits.
+           -- If an ordered subscription's oldest delivery is locked or set aside after an error, no later delivery overtakes it.
            SELECT d.place
              FROM (SELECT d.ctid AS place FROM webhook_deliveries d
                     WHERE l.head_id IS NOT NULL AND d.id = l.head_id AND d.current_state IN ('ENCRYPTED', 'RETRIED') AND d.lane <> 2
@@ -362,7 +367,7 @@ due AS (
            LIMIT l.room) d
      LIMIT %(slots)s - (SELECT count(*) FROM suspects)
 ),
--- Pass the rows through an array, which the planner estimates at ten rows, so that the update never scans the table. The
+-- Pass the locked deliveries through an array, which the planner estimates at ten rows, so that the UPDATE never scans the table. The
 -- planner's estimate for "due" itself grows with the backlog.
 picked AS MATERIALIZED (
     SELECT p.*, (SELECT array_agg(resumed_at) FROM tenants)[v.n] AS tenant_resumed_at,
@@ -448,11 +453,12 @@ SELECT m.id, m.fencing_token, m.n, m.is_late, m.event_id, m.event_type, m.subscr
          FROM t CROSS JOIN summary v CROSS JOIN kept_back k CROSS JOIN coming c) s ON false;
 
 -- name: is_open
--- Whether this worker may send for a subscription: it is not paused, and has no option that is newer than the worker.
+-- Whether this worker may send for a subscription: the subscription is not paused, and uses no option that needs a newer worker.
 s.state = 'active' AND (s.needs_revision > %(revision)s) IS NOT TRUE
 
 -- name: visited_without_tenants
--- Returns no rows if any tenant exists. claim_due in leases.py then runs the variant with tenants.
+-- Finds the subscriptions with waiting deliveries. If any tenant exists it returns no rows, and leases.py runs the variant with
+-- tenants.
 visited AS (
     (SELECT 1 AS n, 0 AS k, NULL::text AS tenant, d.subscription_id, d.lane, d.next_attempt_at AS due_at
        FROM webhook_deliveries d
@@ -493,8 +499,8 @@ d.worker_id IS NULL AND isfinite(d.next_attempt_at)::int <> 0 AND length(d.tenan
 coalesce(d.tenant, '') = v.tenant AND coalesce(d.tenant, '') <> '' AND coalesce(d.worker_id, '') = ''
 
 -- name: visited_with_tenants
--- Walk the subscriptions that have waiting deliveries, and mark those that belong to a tenant: these are served in their tenant's
--- turn.
+-- Walk the subscriptions that have waiting deliveries. Those that belong to a tenant are marked is_owned, and are served in their
+-- tenant's turn instead.
 walked AS (
     SELECT %(cursor)s::uuid AS subscription_id, 0::smallint AS lane, NULL::timestamptz AS due_at, false AS is_owned, 0 AS n
     UNION ALL
@@ -554,8 +560,8 @@ tenants AS MATERIALIZED (
         ON h.tenant = v.tenant
      WHERE v.first_id IS NOT NULL AND s.paused_reason IS NULL
 ),
--- A tenant's turn goes round-robin through its subscriptions. It stops after a full circle, after "depth" subscriptions with
--- something due, or after "skips" with nothing due. A tenant without room is not walked, so its size costs nothing.
+-- A tenant's turn goes round-robin through its subscriptions. It stops after a full circle, after "depth" subscriptions with something
+-- due, or after "skips" with nothing due. A tenant without free slots is skipped, so its many subscriptions cost nothing.
 circled AS (
     SELECT tenant, n, first_id, first_due_at, served AS subscription_id, NULL::uuid AS start_id,
            NULL::timestamptz AS due_at, false AS is_due, 0 AS k, 0 AS skipped
@@ -588,8 +594,8 @@ stopped AS MATERIALIZED (
              ORDER BY d.next_attempt_at LIMIT 1) AS next_due_at
       FROM circled v WHERE v.skipped = %(skips)s
 ),
--- A turn in "stopped" also visits the subscriptions of the tenant's oldest and newest due deliveries. Their order is shuffled
--- for each turn.
+-- The subscriptions with something due. For a tenant in "stopped", add the subscriptions of its oldest and newest due deliveries, in an
+-- order that is shuffled for each turn.
 found AS (
     SELECT n, k, tenant, subscription_id FROM circled WHERE is_due
     UNION ALL
@@ -625,7 +631,7 @@ visited AS (
 )
 
 -- name: able_with_tenants
--- "wanted" is how many deliveries a subscription could start if its tenant's room were unlimited.
+-- "wanted" is how many deliveries a subscription could start if its tenant had unlimited slots.
 wanting AS MATERIALIZED (
     SELECT o.*,
            CASE WHEN o.is_ordered
@@ -658,7 +664,7 @@ turns AS MATERIALIZED (
               AND f.version = v.version                -- guard: nobody has taken from the tenant since
               FOR NO KEY UPDATE OF f SKIP LOCKED) f ON true
 ),
--- Each subscription gets what is left of its tenant's room after the subscriptions that were visited before it.
+-- Each subscription gets the slots of its tenant that the subscriptions visited before it have left.
 able AS MATERIALIZED (
     SELECT o.*,
            greatest(0, least(o.own_allowance, coalesce(u.room, %(common_room)s::bigint) + o.wanted
@@ -680,8 +686,8 @@ tenants_left AS MATERIALIZED (
       FROM tenants v
       LEFT JOIN tenants_taken m ON m.tenant = v.tenant
 ),
--- Store each tenant's tokens and where its turn ended. A turn that leased nothing although slots were free also advances, so
--- that the next turn starts after the subscriptions that could not send.
+-- Store each tenant's rate-limit tokens, and the subscription where its turn ended. That position also advances if the turn leased
+-- nothing although slots were free, so that the next turn starts after the subscriptions that could not send.
 tenants_spent AS (
     UPDATE webhook_tenant_flows f
        SET version = f.version + 1, tokens = coalesce(l.tokens, f.tokens), refilled_at = (SELECT now FROM t),
@@ -708,9 +714,9 @@ summary AS MATERIALIZED (
 )
 
 -- name: find_live
--- For each subscription that is still behind: its first live delivery, or else where to continue the search.
--- A delivery is live if it was never claimed, and its event was published after the subscription and its tenant were
--- last resumed and after the worker began to claim. Nothing is written, however large the backlog.
+-- For each subscription with overdue deliveries, returns its first live delivery, or else where to continue the search. A delivery is
+-- live if it was never claimed, and its event was published after the subscription and its tenant were last resumed and after the
+-- worker began to claim. Nothing is written, however large the backlog.
 WITH t AS MATERIALIZED (SELECT fencepost_now() AS now)
 SELECT s.id, coalesce(live.due_at, greatest(b.start, searched.until)) AS due_at, live.position
   FROM unnest(%(subscriptions)s::uuid[], %(starts)s::timestamptz[]) AS i(id, start)
@@ -735,8 +741,8 @@ SELECT s.id, coalesce(live.due_at, greatest(b.start, searched.until)) AS due_at,
         WHERE d.current_state = 'ENCRYPTED'
           AND (SELECT e.created_at < b.since FROM webhook_events e WHERE e.id = d.event_id) IS NOT TRUE
         ORDER BY d.next_attempt_at, d.position LIMIT 1) live ON true
-  -- Where to continue the search. Fan-outs commit in the order of their due times, but a fan-out that is still running can add
-  -- deliveries that are due before a retry seen here. So retries from the last five seconds do not advance the position.
+  -- The due time at which the next search for a live delivery starts. A fan-out that is still running can add deliveries that are due
+  -- before a retry seen here, so retries from the last five seconds are ignored. Fan-outs themselves commit in due-time order.
  CROSS JOIN LATERAL (
        SELECT max(d.next_attempt_at) + interval '1 microsecond' AS until
          FROM (SELECT d.next_attempt_at, d.current_state FROM webhook_deliveries d

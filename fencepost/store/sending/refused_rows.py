@@ -42,7 +42,7 @@ _STEP_WORDING: Final[Mapping[str, str]] = {
     "fan-out": "fan out",
     "expire": "delete",
 }
-"""Wording for the steps whose names an operator would not understand."""
+"""How messages word the worker's steps whose internal names an operator would not understand."""
 
 MIN_RETRY_DELAY: Final = timedelta(seconds=5)
 MAX_RETRY_DELAY: Final = timedelta(minutes=5)
@@ -52,7 +52,7 @@ _RECORD_RETENTION: Final = timedelta(minutes=2)
 """How long a refusal's record is kept after its retry time. Another refusal extends that."""
 
 _LOCK_TIMEOUT: Final = "100ms"
-"""The lock timeout for each part while a refused batch is bisected."""
+"""The lock timeout for each sub-batch while a batch that the database refused is bisected."""
 
 
 _MAX_REASONS_LISTED: Final = 5
@@ -60,7 +60,7 @@ _MAX_REASONS_LISTED: Final = 5
 
 @dataclass(frozen=True, slots=True)
 class RefusedGroup:
-    """Rows that are set aside for the same reason.
+    """Deliveries or events that workers skip for now, after the same database error.
 
     Attributes:
         example: the id of one delivery, or of one event for ``fan-out`` and ``expire``.
@@ -76,14 +76,15 @@ class RefusedGroup:
 
     @property
     def thing(self) -> str:
-        """Return what ``example`` is the id of."""
+        """Return the kind of the refused rows: "event" or "delivery"."""
         return "event" if self.step in {"fan-out", "expire"} else "delivery"
 
     @property
     def summary(self) -> str:
         """Return what failed and why, without a capital or a full stop."""
         plural = "events" if self.thing == "event" else "deliveries"
-        rows = f"{self.count:,} {self.thing if self.count == 1 else plural}"
+        noun = self.thing if self.count == 1 else plural
+        rows = f"{self.count:,} {noun}"
         return f"could not {_STEP_WORDING.get(self.step, self.step)} {rows}: {self.error}"
 
     @property
@@ -102,14 +103,14 @@ def is_server_or_network_error(conn: Connection[Any], error: psycopg.Error) -> b
 
 
 def is_transient(error: psycopg.Error) -> bool:
-    """Return whether an error is a lock timeout, a cancellation, a deadlock or a conflict."""
+    """Return whether an error is a lock timeout, cancellation, deadlock or serialization error."""
     return error.sqlstate in {"55P03", "57014", "40P01", "40001"}
 
 
 def transient_retry_delay(count: int) -> timedelta:
     """Return the delay after ``count`` transient errors: a second, doubling up to about 30.
 
-    Most locks are released quickly. A lasting lock stalls its step at every try, hence the backoff.
+    Most locks are released quickly. A long-held lock stalls the worker at each try, so back off.
     """
     return timedelta(seconds=2 ** min(count - 1, 5))
 
@@ -133,7 +134,8 @@ def write_batch_bisecting(
     """
     is_nested = conn.info.transaction_status != TransactionStatus.IDLE
     try:
-        with conn.transaction() if is_nested else nullcontext():
+        savepoint = conn.transaction() if is_nested else nullcontext()
+        with savepoint:
             return list(write(rows)), []
     except psycopg.Error as error:
         if is_server_or_network_error(conn, error):
@@ -180,30 +182,30 @@ def record_refused_rows(
 
 
 def read_refused_groups(conn: Connection[Any]) -> Sequence[RefusedGroup]:
-    """Read what is set aside, by step and reason, the most frequent reasons first."""
+    """Return the refused rows grouped by step and error, the largest groups first."""
     with conn.cursor(row_factory=class_row(RefusedGroup)) as cur:
         return cur.execute(_SQL.read_refused, {"few": _MAX_REASONS_LISTED}).fetchall()
 
 
 def read_refusals_of_row(conn: Connection[Any], id_: UUID) -> Sequence[RefusedGroup]:
-    """Read why one delivery or event is set aside, if it is."""
+    """Return the database errors for which workers currently skip one delivery or event."""
     with conn.cursor(row_factory=class_row(RefusedGroup)) as cur:
         return cur.execute(_SQL.read_refusals, {"steps": [*get_args(Step)], "id": id_}).fetchall()
 
 
 def clear_written_rows(conn: Connection[Any], step: Step, ids: Sequence[UUID]) -> None:
-    """Delete the records of rows that have now been written."""
+    """Delete the refusal records of rows that have now been written successfully."""
     if ids:
         conn.execute(_SQL.clear_refused, {"step": step, "ids": list(ids)})
 
 
 def delete_stale_refusals(conn: Connection[Any]) -> None:
-    """Delete the records of rows that are no longer refused."""
+    """Delete the refusal records of rows that the database no longer refuses."""
     conn.execute(_SQL.forget_refused, {"after": _RECORD_RETENTION})
 
 
 def _split_in_half(rows: Sequence[Row]) -> list[Sequence[Row]]:
-    """Split rows for a stack, with the first half on top."""
+    """Split rows in half. The first half comes last, so that a stack pops it first."""
     middle = len(rows) // 2
     return [rows[middle:], rows[:middle]]
 

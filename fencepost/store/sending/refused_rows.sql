@@ -1,8 +1,8 @@
--- Rows that the database refuses to write. A step passes over the rows noted for it until their retry_at:
+-- Rows that the database refuses to write. Each step of a worker (claim, reap, ...) skips its refused rows until their retry_at:
 --   AND d.id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'reap' AND r.retry_at > now)
 
 -- name: note_refused
--- The retry delay equals the time since the first refusal, within the given bounds.
+-- Records refused rows. A row's retry delay equals the time since its first refusal, within the given bounds.
 INSERT INTO webhook_refused_rows AS r (step, id, error, since, refused_at, retry_at)
 SELECT %(step)s, i.id, i.error, t.now, t.now, t.now + %(shortest)s
   FROM unnest(%(ids)s::uuid[], %(errors)s::text[]) AS i(id, error)
@@ -21,7 +21,7 @@ SELECT r.step, r.error, count(*) AS count, min(r.since) AS since, min(r.id::text
  LIMIT %(few)s;
 
 -- name: read_refusals
--- Ignores the refusal if the delivery has changed state since, because it is then no longer stuck.
+-- The refusals of one delivery or event. A refusal is ignored if the delivery has changed state since, and so is no longer stuck.
 SELECT r.step, r.error, 1 AS count, r.since, r.id AS example, r.is_locked
   FROM webhook_refused_rows r
  WHERE r.step = ANY (%(steps)s) AND r.id = %(id)s

@@ -36,12 +36,12 @@ _PLAIN_SUCCESS_FIELDS: Final = (State.ATTEMPTED, Cause.SUCCEED, None, None)
 
 _MAX_MISSING_KEYS_LISTED: Final = 5
 _MISSING_KEY_RETENTION: Final = timedelta(hours=1)
-"""How long a missing-key record is kept: much longer than a worker's retry delay."""
+"""How long to keep the record that a delivery's key is missing. Workers retry much sooner."""
 
 
-@dataclass(slots=True)  # built for every delivery, and frozen dataclasses are slow to build
+@dataclass(slots=True)  # not frozen: one is built per delivery, and frozen ones are slow to build
 class LeaseOutcome:
-    """How a lease ends.
+    """How a lease ends: with an attempt's outcome, or without a request.
 
     Attributes:
         state: the state that the holder expects, LEASED or ATTEMPTED.
@@ -73,7 +73,7 @@ class LeaseOutcome:
 
 @dataclass(slots=True)
 class SettleResult:
-    """The result of one settlement. If no flag is set, an earlier try had already written it.
+    """The result of recording a LeaseOutcome. With no flag set, an earlier try had recorded it.
 
     Attributes:
         locked: another session has locked the row, so the write must be retried.
@@ -94,7 +94,7 @@ class SettleResult:
 def record_lease_outcomes(
     conn: Connection[Any], settlements: Sequence[LeaseOutcome], *, worker_id: str
 ) -> list[SettleResult]:
-    """Record outcomes, refusals and releases, each guarded by its own lease.
+    """Record how each lease ends. Each write succeeds only if its lease is still held.
 
     State and trail are written by one idempotent statement that skips locked rows. A lost lease
     only adds a fenced write. Pass each lease at most once; batches of 100 to 400 are cheapest.
@@ -116,9 +116,8 @@ def record_lease_outcomes(
     if len(numbers) < len(leases):
         written = {leases[n] for n in numbers}
         missed = {n: item for n, item in enumerate(settlements) if item.lease not in written}
-        for n, row in zip(
-            missed, _write_lease_outcomes(conn, [*missed.values()], worker_id), strict=True
-        ):
+        missed_results = _write_lease_outcomes(conn, [*missed.values()], worker_id)
+        for n, row in zip(missed, missed_results, strict=True):
             settled[n] = row
     return settled
 
@@ -131,19 +130,21 @@ def _write_lease_outcomes(
     conn: Connection[Any], settlements: Sequence[LeaseOutcome], worker_id: str
 ) -> list[SettleResult]:
     moves = [move(item.state, item.cause) for item in settlements]
+    facts = (step.rows[0] if isinstance(step.rows[0], Fact) else None for step in moves)
+    delays = (None if item.delay is None else item.delay.total_seconds() for item in settlements)
+    intended_writes = (
+        "heartbeat" if item.was_aborted else step.to
+        for item, step in zip(settlements, moves, strict=True)
+    )
     params = {
         "worker_id": worker_id,
         "ids": uuid_array(item.lease.delivery_id for item in settlements),
         "tokens": bigint_array(item.lease.fencing_token for item in settlements),
         "from_states": text_array(item.state for item in settlements),
         "to_states": text_array(step.to for step in moves),
-        "facts": text_array(
-            step.rows[0] if isinstance(step.rows[0], Fact) else None for step in moves
-        ),
+        "facts": text_array(facts),
         "is_outcomes": bool_array(item.cause in _ATTEMPT_OUTCOME_CAUSES for item in settlements),
-        "delays": float_array(
-            None if item.delay is None else item.delay.total_seconds() for item in settlements
-        ),
+        "delays": float_array(delays),
         "refunds": bigint_array(item.is_ours for item in settlements),
         "statuses": bigint_array(item.status for item in settlements),
         "latencies": bigint_array(item.latency_ms for item in settlements),
@@ -153,10 +154,7 @@ def _write_lease_outcomes(
         "reasons": text_array(item.reason for item in settlements),
         "responses": bytea_array(item.response for item in settlements),
         "pauses": bool_array(item.pauses for item in settlements),
-        "notes": text_array(
-            "heartbeat" if item.was_aborted else step.to
-            for item, step in zip(settlements, moves, strict=True)
-        ),
+        "notes": text_array(intended_writes),
     }
     rows = fetch_rows_fast(conn, _SQL.settle_many, params, args_row(SettleResult))
     by_lease = {(row.id, row.token): row for row in rows}
@@ -175,20 +173,20 @@ def _trail_row_detail(item: LeaseOutcome) -> Mapping[str, object]:
 def pause_after_410_gone(
     conn: Connection[Any], ids: Collection[UUID], *, worker_id: str
 ) -> set[UUID]:
-    """Pause subscriptions that returned 410 Gone. Return those that are still locked."""
+    """Pause subscriptions that returned 410 Gone. Return the ids that a lock kept from pausing."""
     with conn.cursor(row_factory=scalar_row) as cur:
         rows = cur.execute(_SQL.pause_gone, {"worker_id": worker_id, "ids": list(ids)})
         return set(rows.fetchall())
 
 
 def record_missing_keys(conn: Connection[Any], whys: Mapping[UUID, str]) -> None:
-    """Record which missing key each delivery was released for."""
+    """Record, for each delivery that could not be sent, which encryption key is missing."""
 
     def write(ids: Sequence[UUID]) -> Sequence[UUID]:
         conn.execute(_SQL.note_keyless, {"ids": list(ids), "whys": [whys[id_] for id_ in ids]})
         return ids
 
-    # If the database refuses a record, drop it: the delivery's trail has the same reason.
+    # Ignore any record that the database refuses: the delivery's trail also names the missing key.
     write_batch_bisecting(conn, list(whys), write)
 
 

@@ -1,5 +1,5 @@
--- Ending leases. The trail records the worker id and token that the caller passed, not the delivery row's, so that a broken guard
--- would be visible in the trail.
+-- Statements that end leases. The trail records the worker id and fencing token that the caller passed, not the delivery row's, so that
+-- a write that slipped past the fencing check would be visible in the trail.
 
 -- name: deliver_many
 -- A fast path of settle_many for plain successes, with a much lower start-up cost. Returns the "numbers" of the rows it wrote.
@@ -36,7 +36,7 @@ trail AS (
 SELECT ARRAY(SELECT n FROM moved);
 
 -- name: settle_many
--- Handles every way a holder can end its lease, guarded as in leases.sql. Locked rows are skipped and reported.
+-- Records every way in which a worker can end its lease, fenced as in leases.sql. Locked deliveries are skipped and reported.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 i AS MATERIALIZED (
@@ -108,7 +108,7 @@ kept AS (
     INSERT INTO webhook_responses (delivery_id, attempt, sealed, created_at)
     SELECT m.id, m.attempt_count, m.response, t.now FROM moved m CROSS JOIN t WHERE m.response IS NOT NULL
 ),
--- Skip a locked subscription, so that it cannot block the whole batch. pause_gone pauses it later.
+-- The subscriptions to pause after a 410 Gone. A locked one is skipped so that it cannot block the batch; pause_gone pauses it later.
 gone AS MATERIALIZED (
     SELECT s.id
       FROM webhook_subscriptions s
@@ -129,11 +129,12 @@ noted AS (
            jsonb_build_object('reason', p.paused_reason), 1, 'done'
       FROM paused p
 ),
--- Match the token too: after a stall, one batch can end two leases on the same delivery.
+-- The outcomes that were not written. Match the fencing token too: after a freeze, one batch can end two leases on the same delivery.
 missed AS MATERIALIZED (
     SELECT i.* FROM i WHERE (i.id, i.token) NOT IN (SELECT id, token FROM moved)
 ),
--- If the lease is still ours in this snapshot, the row was only locked. If it was lost just now, the next try finds that out.
+-- An unwritten outcome whose lease is still ours in this snapshot was skipped because its row was locked. If the lease was lost just
+-- now, the retry finds that out.
 locked AS MATERIALIZED (
     SELECT i.id, i.token
       FROM missed i
@@ -149,8 +150,8 @@ fenced AS (
            jsonb_strip_nulls(jsonb_build_object('status', i.status, 'latency_ms', i.latency, 'error', i.error)), t.now
       FROM missed i
      CROSS JOIN t
-      -- A write that an earlier try committed is not fenced. Look for its fact row (such as FAILED), because this worker's
-      -- reaper also writes RETRIED and DLQ rows.
+      -- Do not record a fenced write if an earlier try committed this outcome. Look for the trail row that explains the outcome (such
+      -- as FAILED), because this worker also writes RETRIED and DLQ rows when it reclaims expired leases.
       LEFT JOIN LATERAL (
            SELECT true AS is_ours FROM webhook_delivery_attempts a
             WHERE a.delivery_id = i.id AND a.worker_id = %(worker_id)s
@@ -161,7 +162,8 @@ fenced AS (
     ON CONFLICT ON CONSTRAINT webhook_fenced_writes_once DO NOTHING
     RETURNING delivery_id, fencing_token
 )
--- Use IN, which PostgreSQL hashes. A join that expects few rows would compare every pair.
+-- Return one row per outcome. The locked and fenced flags use IN, which PostgreSQL hashes; a join that expects few rows would compare
+-- every pair.
 SELECT m.id, m.token, true AS settled, false AS locked, false AS fenced, p.id IS NOT NULL AS paused,
        CASE WHEN m.pauses AND p.id IS NULL THEN m.subscription_id END AS still_to_pause
   FROM moved m
@@ -200,8 +202,8 @@ SELECT s.id
    AND NOT EXISTS (SELECT FROM paused p WHERE p.id = s.id);
 
 -- name: note_keyless
--- A record is valid until its delivery's seq advances. One more claim and release adds three trail rows, so "since" is kept if
--- seq grew by at most three.
+-- Records that deliveries lack an encryption key. A record is valid until its delivery's seq advances. One more claim and release adds
+-- three trail rows, so "since" is kept if seq grew by at most three.
 INSERT INTO webhook_keyless_deliveries AS k (delivery_id, seq, why, since, noted_at)
 SELECT d.id, d.seq, i.why, fencepost_now(), fencepost_now()
   FROM unnest(%(ids)s::uuid[], %(whys)s::text[]) AS i(id, why)
@@ -213,7 +215,7 @@ ON CONFLICT (delivery_id) DO UPDATE
        since = CASE WHEN excluded.seq <= k.seq + 3 THEN k.since ELSE excluded.since END;
 
 -- name: read_keyless
--- Checks a limited sample of the records, and scales the counts up to the whole table.
+-- Counts the deliveries that wait for each missing key. It checks only a sample of the records, and scales up to the whole table.
 SELECT k.why, (count(*) * greatest(1, (SELECT count(*) FROM webhook_keyless_deliveries)::numeric / %(maximum)s))::bigint AS count,
        min(k.since) AS since
   FROM (SELECT delivery_id, seq, why, since FROM webhook_keyless_deliveries LIMIT %(maximum)s) k

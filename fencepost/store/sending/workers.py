@@ -1,4 +1,4 @@
-"""The worker registry: heartbeats, health, and the keys that workers have."""
+"""The worker registry: heartbeats, health, and which encryption keys each worker has."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class Beat:
         trouble: the reason why the worker cannot claim work, if any.
         clock: the Unix time on the worker's machine.
         key_checks: from ``Keyring.checks``. None means that the worker may have any key.
-        conventions: from ``Conventions.of_workers``.
+        conventions: from ``Conventions.worker_overrides``.
         failing_jobs: the last error of each background job that keeps failing.
     """
 
@@ -95,7 +95,7 @@ def record_heartbeat(conn: Connection[Any], what: Beat) -> Sequence[str]:
 
 
 def has_work(conn: Connection[Any]) -> bool:
-    """Return whether anything is under way that workers must poll for."""
+    """Return whether there are leases or background jobs that workers must keep polling for."""
     return bool(fetch_value(conn, _SQL.has_work))
 
 
@@ -109,17 +109,18 @@ def list_failing_jobs(conn: Connection[Any]) -> Sequence[FailingJob]:
 def find_settings_mismatches(
     conn: Connection[Any], conventions: Conventions
 ) -> dict[str, list[str]]:
-    """Return the running workers whose conventions differ, each with the settings that differ."""
+    """Return the running workers whose sending conventions differ, with the settings' names."""
     ours = conventions.worker_overrides
     params = {"ours": Jsonb(ours), "silence": WORKER_HEARTBEAT_TIMEOUT}
-    return {
-        id_: [f"FENCEPOST_{k.upper()}" for k in sorted(ours | its) if ours.get(k) != its.get(k)]
-        for id_, its in conn.execute(_SQL.find_unlike_workers, params)
-    }
+    mismatches: dict[str, list[str]] = {}
+    for worker_id, theirs in conn.execute(_SQL.find_unlike_workers, params):
+        names = [name for name in sorted(ours | theirs) if ours.get(name) != theirs.get(name)]
+        mismatches[worker_id] = [f"FENCEPOST_{name.upper()}" for name in names]
+    return mismatches
 
 
 class SlowdownCause(NamedTuple):
-    """The outcome that halved a subscription's share."""
+    """The failed attempt that made a worker halve a subscription's share of its slots."""
 
     error: str
     status: int | None
@@ -142,7 +143,7 @@ def write_slowdowns(
     worker_id: str,
     now: float,
 ) -> None:
-    """Record a worker's changed slowdowns, and delete those that are no longer ``current``."""
+    """Record which subscriptions a worker has slowed down, and delete those not in ``current``."""
     rows = [
         {"id": str(id_), "age": now - one.since, "share": one.share, **one.failure._asdict()}
         for id_, one in changed.items()
@@ -154,7 +155,7 @@ def write_slowdowns(
 def read_slowdowns(
     conn: Connection[Any], subscription_ids: Collection[UUID]
 ) -> dict[UUID, EndpointSlowdown]:
-    """Return those of the subscriptions that a running worker has slowed down."""
+    """Return the slowdown of each given subscription that a running worker has slowed down."""
     params = {"ids": uuid_array(subscription_ids), "silence": WORKER_HEARTBEAT_TIMEOUT}
     found = fetch_all(conn, EndpointSlowdown, _SQL.read_slowdowns, params)
     return {slowdown.subscription_id: slowdown for slowdown in found}
@@ -176,5 +177,8 @@ def find_workers_without_key(
 
 
 def keyring_for_workers(conn: Connection[Any], keyring: Keyring, purpose: Purpose) -> Keyring:
-    """Return a keyring that seals with the first key workers have, or raise KeyUnavailableError."""
+    """Return a keyring that encrypts with the first of its keys that the workers also have.
+
+    Raises KeyUnavailableError if there is none.
+    """
     return keyring.preferring_worker_keys(conn.execute(_SQL.read_worker_keys).fetchall(), purpose)

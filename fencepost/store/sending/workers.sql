@@ -1,7 +1,7 @@
 -- The worker registry. It plays no part in fencing: only leases decide which worker may write.
 
 -- name: list_workers
--- Cheap, because the index of leased deliveries is small.
+-- Lists workers with their leases and fenced writes. Counting the leases is cheap, because the index of leased deliveries is small.
 WITH held AS MATERIALIZED (
     SELECT d.worker_id, count(*) AS leases, min(d.updated_at) AS oldest_at,
            count(*) FILTER (WHERE d.lease_expires_at < fencepost_now()) AS overdue
@@ -76,7 +76,7 @@ ON CONFLICT (subscription_id, worker_id) DO UPDATE
        has_retry_after = excluded.has_retry_after, noted_at = excluded.noted_at;
 
 -- name: read_slowdowns
--- Combines the reports of several workers: the earliest start, the smallest share and the latest cause.
+-- Combines the workers' reports of each slowed-down subscription: the earliest start, the smallest share and the latest cause.
 SELECT DISTINCT ON (subscription_id)
        subscription_id, min(since) OVER reports AS since, min(share) OVER reports AS share, error, status, has_retry_after
   FROM webhook_reported_slowdowns

@@ -1,1 +1,1 @@
-"""Statements that maintain and read the rollups, and count the backlog."""
+"""SQL that maintains and reads the rollups (statistics by period), and counts the backlog."""

@@ -39,12 +39,12 @@ from fencepost.store.statistics.figures import COUNTERS_ONLY, read_figures, read
 _SQL = load_sql_file("statistics/backlog.sql")
 
 COUNT_CAP_PER_SUBSCRIPTION: Final = 1_000
-"""Replaces ``MAX_ROWS_COUNTED`` when many subscriptions are counted separately."""
+"""Where counting stops for each subscription, when many subscriptions are counted separately."""
 
 DELIVERY_PHASES: Final = ("waiting", "held", "sleeping", "in_flight")
 MAX_EXACT_COUNT: Final = 100_000
 SAMPLED_TABLE_PAGES: Final = 4_000
-"""A larger backlog is estimated from this many pages of the table, which are 32 MB."""
+"""A backlog above ``MAX_EXACT_COUNT`` is estimated from this many table pages, which are 32 MB."""
 
 RECENT_PERIOD: Final = timedelta(hours=1)
 
@@ -57,17 +57,18 @@ STATUS_SAMPLE_SIZE: Final = 2_000
 _DISCARDED_SCAN_LIMIT: Final = 100
 
 MAX_DLQ_COUNTED_LIVE: Final = 10_000
-"""Up to this many dead letters are counted live (about 10 ms). Larger counts come from a worker."""
+"""Up to this many dead letters are counted on request (10 ms). Workers cache larger counts."""
 
 MAX_DLQ_GROUPS: Final = 50
 
 MAX_DLQ_GROUPS_MERGED: Final = 1_000
-"""How many groups of dead letters are merged into causes."""
+"""How many groups of dead letters are read to work out the causes of failures."""
 
 MAX_FAILURES_SEARCHED: Final = 3_000
 """How many of the newest failed deliveries are searched for those that are being retried."""
 
-_MAX_ROLLUPS_SEARCHED: Final = 1_000  # rollups searched for the last success; as hours, 41 days
+_MAX_ROLLUPS_SEARCHED: Final = 1_000
+"""How many rollups are searched for a subscription's last success. 1,000 hours are 41 days."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +97,7 @@ class Backlog:
 
     @classmethod
     def merged(cls, parts: Sequence[Backlog]) -> Backlog:
-        """Return the backlog of several nodes."""
+        """Add up the backlogs of several nodes."""
         counts = (*DELIVERY_PHASES, "dead", "dead_lately")
         return cls(
             **_sum_capped_fields(parts, counts, MAX_ROWS_COUNTED),
@@ -136,7 +137,7 @@ class DueDeliveryCount:
 
     @classmethod
     def merged(cls, parts: Sequence[Sequence[DueDeliveryCount]]) -> Sequence[DueDeliveryCount]:
-        """Merge the lists of several nodes."""
+        """Add up several nodes' counts by subscription, largest first."""
 
         def add(same: Sequence[DueDeliveryCount]) -> DueDeliveryCount:
             since = min(each.since for each in same)
@@ -178,16 +179,15 @@ class SubscriptionHealth:
 
     @classmethod
     def merged(cls, parts: Sequence[SubscriptionHealth]) -> SubscriptionHealth:
-        """Merge one subscription's state from several nodes. It is paused if any node paused it."""
+        """Merge one subscription's health from several nodes. A pause on any node counts."""
         answered = [(part.at, place) for place, part in enumerate(parts) if part.at]
-        streaks = [
-            FailureStreak(
-                part.id, part.failing_since, None if part.failing_since else part.at, part.at
-            )
-            for part in parts
-        ]
+        streaks = []
+        for part in parts:
+            last_success_at = None if part.failing_since else part.at
+            streaks.append(FailureStreak(part.id, part.failing_since, last_success_at, part.at))
+        latest_index = max(answered)[1] if answered else 0
         return replace(
-            parts[max(answered)[1] if answered else 0],
+            parts[latest_index],
             paused_at=earliest(part.paused_at for part in parts),
             tenant_paused_at=parts[0].tenant_paused_at,
             failing_since=FailureStreak.merged(streaks).failing_since,
@@ -230,7 +230,7 @@ class FencedWriteCount:
 
     @classmethod
     def merged(cls, parts: Sequence[FencedWriteCount]) -> FencedWriteCount:
-        """Return the count of several nodes."""
+        """Add up the fenced writes of several nodes."""
         last_at = latest(part.last_at for part in parts)
         last_id = next((part.last_id for part in parts if part.last_at == last_at), None)
         return cls(
@@ -250,7 +250,7 @@ class StatusCount:
 
     @classmethod
     def merged(cls, parts: Sequence[Sequence[StatusCount]]) -> Sequence[StatusCount]:
-        """Add up the samples of several nodes."""
+        """Add up several nodes' counts by status and error, most frequent first."""
         counts = Counter[tuple[int | None, str | None]]()
         for part in parts:
             counts.update({(row.status, row.error): row.count for row in part})
@@ -274,7 +274,8 @@ def read_backlog(
 ) -> Backlog:
     """Return the backlog. Counts stop one above ``cap``, by default ``MAX_ROWS_COUNTED``."""
     maximum = (cap or MAX_ROWS_COUNTED) + 1
-    scope = by_time = sql.SQL(_SQL.everything if sub is None else _SQL.of_one).format()
+    condition = _SQL.everything if sub is None else _SQL.of_one
+    scope = by_time = sql.SQL(condition).format()
     lanes = sql.SQL(_SQL.busy_lanes)
     lane = sql.SQL("lane")
     if tenant is not None:
@@ -300,9 +301,8 @@ def read_backlog(
 def count_or_estimate_backlog(conn: Connection[Any]) -> Backlog:
     """Return the whole backlog, without dead letters. Above ``MAX_EXACT_COUNT`` it is estimated."""
     counted = read_backlog(conn, counts_dead=False, cap=MAX_EXACT_COUNT)
-    if not (
-        capped := [name for name in DELIVERY_PHASES if getattr(counted, name) > MAX_EXACT_COUNT]
-    ):
+    capped = [name for name in DELIVERY_PHASES if getattr(counted, name) > MAX_EXACT_COUNT]
+    if not capped:
         return counted
     percent = cast("float", fetch_value(conn, _SQL.sample_percent, {"pages": SAMPLED_TABLE_PAGES}))
     with conn.cursor(row_factory=dict_row) as cur:
@@ -325,10 +325,9 @@ def read_subscription_backlogs(
 
 def _fill_lanes_into_sql(statement: str, tenant: str | None) -> sql.Composed:
     """Fill in the lanes to scan. The per-tenant index has the tenant in place of the lane."""
-    return sql.SQL(statement).format(
-        lane=sql.SQL("lane" if tenant is None else "tenant"),
-        lanes=sql.SQL("0, 1, 2" if tenant is None else "%(tenant)s::text"),
-    )
+    if tenant is None:
+        return sql.SQL(statement).format(lane=sql.SQL("lane"), lanes=sql.SQL("0, 1, 2"))
+    return sql.SQL(statement).format(lane=sql.SQL("tenant"), lanes=sql.SQL("%(tenant)s::text"))
 
 
 def count_due_by_subscription(
@@ -336,9 +335,9 @@ def count_due_by_subscription(
 ) -> Sequence[DueDeliveryCount]:
     """List the subscriptions with due deliveries, largest capped count first."""
     lanes = _SQL.busy_lanes if tenant is None else _SQL.tenant_lanes
+    lane_column = sql.SQL("lane") if tenant is None else sql.SQL("tenant")
     query = sql.SQL(_SQL.count_waiting).format(
-        lanes=sql.SQL(lanes).format(scope=sql.SQL(_SQL.everything)),
-        lane=sql.SQL("lane" if tenant is None else "tenant"),
+        lanes=sql.SQL(lanes).format(scope=sql.SQL(_SQL.everything)), lane=lane_column
     )
     subs = list(read_rollup_ids(conn, None, tenant))
     params = {"subs": subs, "tenant": tenant, "maximum": COUNT_CAP_PER_SUBSCRIPTION + 1}
@@ -348,7 +347,7 @@ def count_due_by_subscription(
 def read_failure_streaks(
     conn: Connection[Any], subs: Collection[UUID]
 ) -> Mapping[UUID, FailureStreak]:
-    """Return each subscription's failure streak. Its last success may be early, but never late."""
+    """Return each subscription's failure streak. ``last_success_at`` may be rounded down."""
     params = {
         "subs": uuid_array(subs),
         "newest": RECENT_DELIVERIES_SEARCHED,
@@ -397,9 +396,9 @@ def count_fenced_writes(
         "lately": RECENT_PERIOD,
     }
     found = cast("FencedWriteCount", fetch_one(conn, FencedWriteCount, _SQL.count_fenced, params))
-    if (sub or tenant) and count_fenced_writes(
-        conn
-    ).count > COUNT_CAP_PER_SUBSCRIPTION:  # others' writes hit the cap
+    # The query caps all fenced writes before it filters them. If that cap was reached, the filtered
+    # count may be too low, so consult the rollups too.
+    if (sub or tenant) and count_fenced_writes(conn).count > COUNT_CAP_PER_SUBSCRIPTION:
         now = read_database_time(conn)
         rolled = read_figures(
             conn, TimeWindow(now - RECENT_PERIOD, now), sub, of=COUNTERS_ONLY, tenant=tenant
@@ -423,7 +422,9 @@ def count_by_http_status(
 
 def list_tenants_of(conn: Connection[Any], subs: Sequence[UUID]) -> Sequence[str]:
     """Return the tenants of these subscriptions, once each and in the same order."""
-    return fetch_column(conn, _SQL.list_affected, {"subs": uuid_array(subs)}) if subs else []
+    if not subs:
+        return []
+    return fetch_column(conn, _SQL.list_affected, {"subs": uuid_array(subs)})
 
 
 # Dead letter groups
@@ -435,7 +436,7 @@ def is_dlq_recount_due(conn: Connection[Any]) -> bool:
 
 
 def recount_dead_letters(conn: Connection[Any]) -> None:
-    """Recount all groups unless another worker is doing so. Needs a transaction of its own.
+    """Recount the dead letter groups unless another worker is. Needs its own transaction.
 
     Unlike a running total, a full count cannot drift, and it only reads the dead letter index.
     """
@@ -491,7 +492,7 @@ def read_dead_letter_groups(
     groups = [
         DeadGroup(**row, **samples[row["sample_id"]])
         for row in rows[:maximum]
-        if row["sample_id"] in samples  # drop a group whose sample was just deleted
+        if row["sample_id"] in samples  # drop a group whose example delivery was just deleted
     ]
     newest = newest if is_all else MAX_DLQ_COUNTED_LIVE
     columns = itemgetter(*(field.name for field in fields(FailureTally)))
@@ -502,7 +503,7 @@ def read_dead_letter_groups(
 
 
 def read_failure_causes(conn: Connection[Any], scope: DeliveryFilter, dead: DeadGroups) -> Causes:
-    """Merge the tallies of ``dead`` and the failures that are being retried, by cause."""
+    """Group the dead letters in ``dead`` and the deliveries being retried by cause of failure."""
     scope = replace(
         lists.resolve_relative_times(conn, scope), state=(State.RETRIED,), discarded=None
     )
@@ -540,9 +541,8 @@ def count_dead_letters(conn: Connection[Any]) -> tuple[int, datetime | None]:
     conditions, params = _cached_count_conditions(DeliveryFilter())
     as_of = _read_cached_count_time(conn, conditions, params)
     if as_of is None:
-        return count_capped(
-            conn, DeliveryFilter(state=(State.DLQ,), discarded=False), MAX_DLQ_COUNTED_LIVE
-        ), None
+        dead_letters = DeliveryFilter(state=(State.DLQ,), discarded=False)
+        return count_capped(conn, dead_letters, MAX_DLQ_COUNTED_LIVE), None
     return int(fetch_value(conn, _SQL.count_counted) or 0), as_of
 
 
@@ -562,7 +562,7 @@ def _can_use_cached_counts(scope: DeliveryFilter) -> bool:
 
 
 def _cached_count_conditions(scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
-    """Build the filter's conditions on the cached group counts."""
+    """Translate a delivery filter to SQL conditions on the cached counts of dead letter groups."""
     wanted = {_SQL.of_sub: scope.sub, _SQL.of_err: scope.err, _SQL.of_code: scope.code}
     conditions = [_SQL.everything, *(each for each, values in wanted.items() if values)]
     params = {

@@ -8,12 +8,12 @@ SELECT due_at <= fencepost_now() FROM webhook_dead_groups_counted
 SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_dead_groups', 0))
 
 -- name: pin_plan
--- Force an index-only scan, which takes a third of the time even if half the rows are dead letters. Use no parallel workers: the
--- count is not urgent, and deliveries need the cores.
+-- Force an index-only scan for the recount of dead letters: it takes a third of the time even if half the rows are dead letters. Use no
+-- parallel workers, because the count is not urgent and sending needs the cores.
 SELECT set_config('enable_seqscan', 'off', true), set_config('max_parallel_workers_per_gather', '0', true)
 
 -- name: recount
--- Unchanged rows are not rewritten.
+-- Recounts the dead letters into webhook_dead_groups. Groups that have not changed are not rewritten.
 WITH
 counted AS MATERIALIZED (
     SELECT d.subscription_id, coalesce(d.last_error, '') AS error, coalesce(d.last_status, 0) AS status,
@@ -70,8 +70,8 @@ EXISTS (SELECT FROM unnest(%(f_code_low)s::bigint[], %(f_code_high)s::bigint[]) 
          WHERE c.status BETWEEN r.low AND r.high)
 
 -- name: of_tally
--- The largest groups by the cached counts. For those that are shown, the first and last dead letter are read live from the index,
--- and a group that has none left is dropped.
+-- The largest dead letter groups by their cached counts. For the groups that are displayed, the first and last dead letter are read
+-- from the index, and a group that has none left is dropped.
 WITH
 largest AS MATERIALIZED (
     SELECT c.*, row_number() OVER () AS rank
@@ -105,7 +105,7 @@ SELECT c.subscription_id, webhook_error(c.error, c.status) AS error, c.status, c
  ORDER BY c.rank
 
 -- name: of_latest
--- A live count of the newest dead letters.
+-- Counts the newest dead letters by group, without using the cached counts.
 SELECT d.subscription_id, d.error, d.status, count(*) AS count, min(d.dead_at) AS first_at, max(d.dead_at) AS last_at,
        (array_agg(d.id ORDER BY d.dead_at DESC, d.id DESC))[1] AS sample_id,
        sum(count(*)) OVER () < %(newest)s AS is_all
@@ -120,8 +120,8 @@ SELECT d.subscription_id, d.error, d.status, count(*) AS count, min(d.dead_at) A
  LIMIT %(maximum)s
 
 -- name: describe
--- Each sample's last error message, and whether its subscription still exists. The ids are repeated so that the planner
--- can prune the trail's daily partitions.
+-- For each group's example delivery: its last error message, and whether its subscription still exists. The ids are repeated so that
+-- the planner can prune the trail's daily partitions.
 SELECT d.id, d.tenant, s.name AS subscription, s.removed_at IS NOT NULL OR s.id IS NULL AS is_removed, f.error_message AS said
   FROM webhook_deliveries d
   LEFT JOIN webhook_subscriptions s ON s.id = d.subscription_id
@@ -145,7 +145,8 @@ SELECT s.tenant
 d.subscription_id = %(sub)s
 
 -- name: of_many
--- Exclude the deliveries from before a subscription had a tenant. The coalesce keeps that test from affecting the choice of index.
+-- A tenant's deliveries, without those from before their subscription had a tenant. The coalesce keeps that test from affecting the
+-- choice of index.
 d.subscription_id = ANY (%(subs)s::uuid[]) AND coalesce(d.tenant, '') <> ''
 
 -- name: of_tenant
@@ -181,7 +182,7 @@ SELECT s.id AS subscription_id, %(tenant)s::text AS lane, d.next_attempt_at AS h
         LIMIT 1) d
 
 -- name: read_backlog
--- Within each lane, due deliveries sort first.
+-- Counts the backlog lane by lane. A lane is indexed by due time, so its due and its not yet due deliveries are each one range.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 lane AS ({lanes}),
@@ -237,7 +238,7 @@ SELECT (SELECT count(*) FROM (SELECT FROM due LIMIT %(maximum)s) c) AS waiting,
           FROM (SELECT
                   FROM webhook_deliveries d
                  WHERE d.dead_at IS NOT NULL AND d.discarded_at IS NULL AND {scope}
-                 -- Matches the group index, for an index-only scan.
+                 -- This order matches the index of dead letter groups, which allows an index-only scan.
                  ORDER BY d.subscription_id, coalesce(d.last_error, ''), coalesce(d.last_status, 0)
                  LIMIT %(max_dead)s) c) AS dead,
        (SELECT count(*)
@@ -355,8 +356,8 @@ SELECT s.id, CASE WHEN s.state = 'paused' THEN s.paused_at END AS paused_at, n.p
  WHERE s.id = ANY (%(subs)s)
 
 -- name: read_streaks
--- The time of the last success is not indexed. It is exact if it is among the newest deliveries; otherwise the rollups give its
--- minute or hour.
+-- The time of the last success is not indexed. It is exact if the success is among the newest deliveries; otherwise the rollups give
+-- its minute or hour.
 SELECT o.id, f.began_at AS failing_since,
        CASE WHEN f.began_at IS NOT NULL THEN (
            SELECT coalesce(d.dead_at, d.updated_at) FROM webhook_deliveries d
@@ -384,7 +385,7 @@ SELECT o.id, f.began_at AS failing_since,
                 LIMIT 5) d) recent
 
 -- name: count_waiting
--- Counts are capped and so often equal. Among equal counts, the longest wait comes first.
+-- Counts each subscription's due deliveries. The counts are capped and so often equal; then the longest wait comes first.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 lane AS ({lanes})

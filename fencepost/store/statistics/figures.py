@@ -51,10 +51,10 @@ _SQL = load_sql_file("statistics/figures.sql")
 ALL_MEASURES: Final = frozenset(DurationKind)
 
 COUNTERS_ONLY: Final = None
-"""Pass this as ``of`` to read only the counters, which is several times as fast."""
+"""Pass as ``of`` to read only the counters and no duration histograms, which is much faster."""
 
 _DLQ_REASON_CELL_COUNT: Final = len(figures.CELL_BY_DLQ_REASON) + 1
-"""The number of cells that count DLQ reasons, including ``OTHER_DLQ_REASON_CELL``."""
+"""How many of a rollup's array cells count DLQ reasons, including ``OTHER_DLQ_REASON_CELL``."""
 
 DEFAULT_WINDOW: Final = timedelta(hours=24)
 
@@ -85,20 +85,20 @@ class RollupCoverage:
 
 
 def read_rollup_coverage(conn: Connection[Any], subs: Iterable[UUID] = ()) -> RollupCoverage:
-    """Return the time range that the rollups cover. A bound request must pass ``subs``."""
+    """Return the time range that the rollups cover. A tenant's session must pass ``subs``."""
     params = {"everything": ALL_SUBSCRIPTIONS_ID, "subs": uuid_array(subs)}
     return cast("RollupCoverage", fetch_one(conn, RollupCoverage, _SQL.read_reach, params))
 
 
 def read_rolled_up_until(conn: Connection[Any]) -> datetime:
-    """Return how current the rollups are. This lags while workers are down or catching up."""
+    """Return the time up to which the rollups are complete. It lags while workers are down."""
     return cast("datetime", fetch_value(conn, _SQL.read_as_of))
 
 
 def read_change_checksum(
     conn: Connection[Any], window: TimeWindow, sub: UUID | None = None, *, tenant: str | None = None
 ) -> int:
-    """Return a cheap checksum that changes whenever this window's figures do."""
+    """Return a cheap checksum that changes whenever the statistics of a time window do."""
     params = _rollup_params(conn, read_rollup_ids(conn, sub, tenant), window)
     column = _SQL.written_in if tenant is None else _SQL.activity
     return cast("int", fetch_value(conn, _compose_sql(_SQL.read_pulse, column), params))
@@ -117,7 +117,7 @@ def read_figures(
     of: Collection[DurationKind] | None = ALL_MEASURES,
     tenant: str | None = None,
 ) -> Figures:
-    """Return the figures of a window."""
+    """Return the counters and duration histograms of a time window."""
     runs = _rollup_params(conn, read_rollup_ids(conn, sub, tenant), window)
     return _query_figures(conn, _SQL.together, runs, of).get(True, Figures())
 
@@ -130,7 +130,7 @@ def read_subscription_figures(
     of: Collection[DurationKind] | None = ALL_MEASURES,
     tenant: str | None = None,
 ) -> Mapping[UUID, Figures]:
-    """Return a window's figures for each of these subscriptions, including idle ones."""
+    """Return a time window's statistics for each of the subscriptions, including idle ones."""
     wanted = list(subs)
     runs = _rollup_params(conn, _query_rollup_ids(conn, wanted, tenant), window)
     sums = _query_figures(conn, _SQL.by_subscription, runs, of)
@@ -147,7 +147,7 @@ def read_time_series(
     of: Collection[DurationKind] = ALL_MEASURES,
     tenant: str | None = None,
 ) -> TimeSeries:
-    """Return a window's figures in total and per step, from one read.
+    """Return a time window's statistics in total and per time step, from one query.
 
     ``step`` and ``begins_at`` are whole minutes, and the window starts within the first step. Data
     older than a day is hourly: with shorter steps, each hour is reported in its first step.
@@ -161,7 +161,8 @@ def read_time_series(
     runs = _rollup_params(conn, sources, window, lengths)
     sums = _query_figures(conn, _SQL.by_time, runs | {"step": step, "begins_at": begins_at}, of)
     whole = Figures.added_up(sums.values())
-    begins = (begins_at + n * step for n in range(-((begins_at - window.until) // step)))
+    step_count = -((begins_at - window.until) // step)  # ceiling division
+    begins = (begins_at + n * step for n in range(step_count))
     return TimeSeries(whole, [(at, sums.get(at, Figures())) for at in begins])
 
 
@@ -172,19 +173,25 @@ def read_subscription_series(
     runs = _rollup_params(conn, _query_rollup_ids(conn, list(subs), tenant), window, (HOUR,))
     steps = {"begins_at": window.since, "seconds": step.total_seconds()}
     sums = _query_figures(conn, _SQL.by_subscription_and_time, runs | steps, COUNTERS_ONLY)
-    return {(UUID(key.split()[0]), int(key.split()[1])): each for key, each in sums.items()}
+    series: dict[tuple[UUID, int], Figures] = {}
+    for key, counters in sums.items():
+        subscription_id, step_number = key.split()
+        series[UUID(subscription_id), int(step_number)] = counters
+    return series
 
 
 def read_rollup_ids(conn: Connection[Any], sub: UUID | None, tenant: str | None) -> _Sources:
     """Return the ids of the rollups to read for a subscription, a tenant or everything."""
-    return _query_rollup_ids(conn, None if sub is None else [sub], tenant)
+    subs = None if sub is None else [sub]
+    return _query_rollup_ids(conn, subs, tenant)
 
 
 def _query_rollup_ids(
     conn: Connection[Any], subs: list[UUID] | None, tenant: str | None
 ) -> _Sources:
     if tenant is None:
-        return dict.fromkeys([ALL_SUBSCRIPTIONS_ID] if subs is None else subs)
+        ids = [ALL_SUBSCRIPTIONS_ID] if subs is None else subs
+        return dict.fromkeys(ids)
     return dict(conn.execute(_SQL.read_sources, {"tenant": tenant, "subs": subs}).fetchall())
 
 
@@ -206,7 +213,8 @@ def _rollup_params(
         since = max(since, reach.kept_from or since)
         until = max(until, reach.kept_from or until)
     runs = [PeriodRange(MINUTE, figures.floor(first, MINUTE), last)]
-    if HALF_HOUR in lengths and list(sources) == [ALL_SUBSCRIPTIONS_ID] and last - first > 2 * HOUR:
+    has_half_hour_sums = HALF_HOUR in lengths and list(sources) == [ALL_SUBSCRIPTIONS_ID]
+    if has_half_hour_sums and last - first > 2 * HOUR:
         runs = _use_half_hour_rollups(conn, runs[0])
     whole_hours = [length for length in lengths if length >= HOUR]
     summed = min(max(since, summed_upto), until)
@@ -224,7 +232,7 @@ def _rollup_params(
 
 
 def _use_half_hour_rollups(conn: Connection[Any], minutes: PeriodRange) -> list[PeriodRange]:
-    """Replace the middle of a run of minutes with half-hour sums, where those exist."""
+    """Replace the middle of a range of minute rollups with half-hour sums, where those exist."""
     summed = cast(
         "TimeWindow",
         fetch_one(conn, TimeWindow, _SQL.read_halves, {"kept": MINUTE_ROLLUP_RETENTION}),
@@ -260,7 +268,8 @@ def _query_figures(
     cells = _SQL.some_cells if of else _SQL.reasons_alone
     if ALL_MEASURES.issubset(of):
         cells = _SQL.all_cells
-    low, high = int(min(of, default=0)), int(max(of, default=0))
+    low = int(min(of, default=0))
+    high = int(max(of, default=0))
     cells_sql = sql.SQL(cells).format(
         width=figures.CELLS_PER_MEASURE, reasons=_DLQ_REASON_CELL_COUNT, low=low, high=high
     )
@@ -351,7 +360,9 @@ def _count_deliveries_by_state(
     to. The total comes from the rollups for ``hours``, and from an index for the time before them.
     Only the first minute and the last two hours are counted row by row.
     """
-    scope = DeliveryFilter(sub=(sub,) if sub else (), tenant=() if tenant is None else (tenant,))
+    subs = (sub,) if sub else ()
+    tenants = () if tenant is None else (tenant,)
+    scope = DeliveryFilter(sub=subs, tenant=tenants)
     conditions, params = filter_to_sql(scope)
     within = sql.SQL(_SQL.within).format(conditions=conditions)
 

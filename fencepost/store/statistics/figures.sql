@@ -15,8 +15,8 @@ SELECT p.begun_at, p.summed_upto, p.as_of,
   FROM webhook_rollup_progress p
 
 -- name: read_halves
--- The time range that has half-hour sums. It starts late enough that its minutes cannot be folded into hours before the sums are
--- read, which would count them twice.
+-- The time range that has half-hour sums. It starts late enough that its minute rollups cannot be compacted into hours before the sums
+-- are read, which would count those minutes twice.
 SELECT greatest(p.folded_upto, date_bin('1 hour', fencepost_now() - %(kept)s, 'epoch')) + interval '1 hour' AS since,
        p.halves_upto AS until
   FROM webhook_rollup_progress p
@@ -29,11 +29,11 @@ SELECT coalesce(sum(r.written_in), 0)::bigint FROM {runs} CROSS JOIN LATERAL ({r
 r.xmin::text::bigint AS written_in
 
 -- name: activity
--- Replaces written_in for a tenant, whose views have no xmin. The sum of the counters also rises with every change.
+-- A tenant's views have no xmin, so their checksum uses the sum of the counters, which also rises with every change.
 r.received::bigint + r.attempts + r.ended + r.failed + r.lease_expiries + r.replayed + r.discarded + r.fenced AS written_in
 
 -- name: read_sources
--- Removed subscriptions are included, because their history still counts for the tenant.
+-- A tenant's subscriptions, including removed ones, whose history still counts for the tenant.
 SELECT s.id, s.tenant_since
   FROM webhook_subscriptions s
  WHERE s.tenant = %(tenant)s AND (%(subs)s::uuid[] IS NULL OR s.id = ANY (%(subs)s))
@@ -59,7 +59,8 @@ greatest(date_bin(%(step)s, r.starts_at, %(begins_at)s), %(begins_at)s)
 SELECT unnest(r.cells) AS cell, unnest(r.counts) AS count
 
 -- name: some_cells
--- Cells are sorted, so a binary search (width_bucket) finds the DLQ reasons at the start, and the range of the requested measures.
+-- A rollup's cell numbers are sorted, so a binary search (width_bucket) finds the cells to read: the DLQ reasons at the start, and the
+-- histogram buckets of the requested durations.
 SELECT u.cell, u.count
   FROM (SELECT unnest(r.cells[:c.reasons] || r.cells[c.first:c.last]) AS cell,
                unnest(r.counts[:c.reasons] || r.counts[c.first:c.last]) AS count
@@ -68,13 +69,14 @@ SELECT u.cell, u.count
  WHERE u.cell < {width} OR u.cell / {width} = ANY (%(measures)s::integer[])
 
 -- name: reasons_alone
--- Read only the DLQ reasons, which are the first few cells.
+-- Read only the counts of DLQ reasons, which are the first few cells of a rollup's arrays.
 SELECT u.cell, u.count
   FROM (SELECT unnest(r.cells[:{reasons}]) AS cell, unnest(r.counts[:{reasons}]) AS count) u
  WHERE u.cell < {width}
 
 -- name: read_figures
--- Two unnest() calls in the SELECT list cost half as much as one in FROM.
+-- Sums the rollups' counters and histograms by key. The cells are unpacked by two unnest() calls in a SELECT list, which cost half as
+-- much as one in FROM.
 WITH
 r AS MATERIALIZED (
     SELECT {key} AS key, r.*
@@ -94,7 +96,7 @@ SELECT t.*, coalesce(p.cells, '{{}}') AS cells, coalesce(p.counts, '{{}}') AS co
   LEFT JOIN packed p ON p.key = t.key
 
 -- name: read_counters
--- Read only the counters, and skip the compressed arrays that make up most of a row.
+-- Read only the rollups' counters, and skip the compressed histogram arrays that make up most of a row.
 SELECT {key} AS key, {sums} FROM {runs} CROSS JOIN LATERAL ({rows}) r GROUP BY 1
 
 -- name: sums
@@ -127,7 +129,7 @@ SELECT f.received + coalesce(r.received, 0) AS received, f.attempts + coalesce(r
         WHERE r.subscription_id = %(everything)s AND r.minutes = ANY ('{1,60}')) r
 
 -- name: count_made
--- Ids contain the creation time, so this is an index range.
+-- Counts the deliveries created in a time window, by state. Ids contain the creation time, so the window is an index range.
 SELECT d.current_state, count(*)
   FROM webhook_deliveries d
  WHERE d.id >= fencepost_uuid7_floor(%(since)s) AND d.created_at >= %(since)s
@@ -136,11 +138,11 @@ SELECT d.current_state, count(*)
  GROUP BY d.current_state
 
 -- name: within
--- A creation time range by id alone, which is exact because the bounds are whole minutes.
+-- Selects deliveries by creation time using only their ids, which is exact because the bounds are whole minutes.
 d.id >= fencepost_uuid7_floor(%(since)s) AND d.id < fencepost_uuid7_floor(%(until)s) AND {conditions}
 
 -- name: count_all
--- Count from indexes alone, because finished deliveries are scattered over the table. The indexes used lack the event type, so the
+-- Count deliveries from indexes alone, because finished ones are scattered over the table. Those indexes lack the event type, so the
 -- few deliveries of Fencepost's own events are counted separately and subtracted.
 SELECT (SELECT count(*) FROM webhook_deliveries d WHERE {scope})
      - (SELECT count(*) FROM webhook_deliveries d WHERE d.event_type LIKE 'fencepost.%%' AND {scope})

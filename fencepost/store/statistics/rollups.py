@@ -15,7 +15,7 @@ Clocks play no part: a row that commits an hour late is still added to its own m
 transaction delays nothing else. A row's contribution depends only on itself and its predecessor,
 which is immutable and committed first, so it does not matter which run counts it.
 
-Call ``roll_up``, ``fold`` and the sums in the READ COMMITTED transaction of ``try_lock_rollups``.
+Call the functions that write in the READ COMMITTED transaction of ``try_lock_rollups``.
 """
 
 from __future__ import annotations
@@ -53,10 +53,10 @@ ALL_SUBSCRIPTIONS_ID: Final = UUID(int=0)
 """The subscription id under which the totals of all subscriptions are stored."""
 
 MINUTE_ROLLUP_RETENTION: Final = timedelta(hours=25)
-"""Older minutes are folded into hours.
+"""How long per-minute rollups are kept before they are compacted into hourly ones.
 
-A busy subscription's minute has about 80 cells (0.8 kB). That makes 1.2 MB for the minutes, 1.5 MB
-for 30 days of hours, and a sixth of that for days and weeks.
+A busy subscription needs about 0.8 kB per minute. That makes 1.2 MB for the minutes, 1.5 MB for 30
+days of hours, and a sixth of that for days and weeks.
 """
 
 EVENT_TYPE_SCAN_BATCH_SIZE = 100_000
@@ -67,7 +67,7 @@ _MAX_XID: Final = 2**63 - 1
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """How much of the trail has been counted.
+    """How much of the trail has been counted into the rollups.
 
     Attributes:
         newest: the current snapshot's xmax.
@@ -93,14 +93,14 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class RollupResult:
-    """The number of trail rows that a run counted, and whether none are left to count."""
+    """How many trail rows one ``roll_up`` counted, and whether none are left to count."""
 
     rows: int
     is_caught_up: bool
 
 
 def read_time_since_last_run(conn: Connection[Any]) -> timedelta:
-    """Return the time since any worker's last run."""
+    """Return the time since any worker last updated the rollups."""
     idle = fetch_value(conn, _SQL.read_idle_time)
     return timedelta.max if idle is None else idle
 
@@ -111,7 +111,7 @@ def try_lock_rollups(conn: Connection[Any]) -> bool:
 
 
 def read_progress(conn: Connection[Any]) -> Progress:
-    """Return how much of the trail has been counted."""
+    """Return how much of the trail has been counted into the rollups."""
     params = {"kept": MINUTE_ROLLUP_RETENTION, "everything": ALL_SUBSCRIPTIONS_ID}
     progress = fetch_one(
         conn, Progress, _SQL.read_progress.format(is_restored=_SQL.is_restored), params
@@ -122,13 +122,13 @@ def read_progress(conn: Connection[Any]) -> Progress:
 
 
 def roll_up(conn: Connection[Any], *, transactions: int) -> RollupResult:
-    """Count the rows committed since the last run, from at most ``transactions`` transactions.
+    """Add new trail rows to the rollups, from at most ``transactions`` transactions.
 
     Also record the types of newly published events.
     """
     at = read_progress(conn)
-    # Planner statistics are stale during a backlog, and a plan made for an empty trail would scan
-    # the whole table.
+    # Force index scans. Planner statistics are stale during a backlog, and a plan made for an empty
+    # trail would scan the whole table.
     conn.execute(_SQL.pin_plan)
     conn.execute(_SQL.note_types, {"batch": EVENT_TYPE_SCAN_BATCH_SIZE}, prepare=False)
     stop = _MAX_XID if at.is_restored else at.upto + transactions
@@ -146,7 +146,10 @@ def roll_up(conn: Connection[Any], *, transactions: int) -> RollupResult:
 
 
 def compact_minutes_to_hours(conn: Connection[Any], *, before: datetime, keep: timedelta) -> bool:
-    """Fold a batch of minutes into hours and expire hours after ``keep``. Return True when done."""
+    """Compact a batch of minute rollups into hourly ones, and return whether that is finished.
+
+    After the last batch, hourly rollups that are older than ``keep`` are deleted.
+    """
     params = {"before": before, "batch": COMPACTION_BATCH_SIZE}
     folded = fetch_value(conn, _compose_sql("fold_minutes"), params) or 0
     if folded == COMPACTION_BATCH_SIZE:
@@ -157,7 +160,7 @@ def compact_minutes_to_hours(conn: Connection[Any], *, before: datetime, keep: t
 
 
 def write_day_and_longer_sums(conn: Connection[Any], day: datetime) -> None:
-    """Write the sums of a day, and of each longer period that ends with it."""
+    """Write the rollups of a day, and of each longer period that ends with that day."""
     until = day + DAY
     for part, length in pairwise(ROLLUP_PERIOD_LENGTHS):
         if floor(until, length) == until:
@@ -177,7 +180,7 @@ def write_half_hour_sums(conn: Connection[Any]) -> None:
 
 @cache
 def _compose_sql(name: str) -> sql.Composed:
-    """Fill the segment rules, cell numbers and bucket bounds into a statement."""
+    """Fill the timeline's segment rules and the histograms' layout into a named statement."""
     rules = sql.SQL(", ").join(
         sql.SQL("({}, {}, {})").format(
             sql.Literal(str(rule.state)),

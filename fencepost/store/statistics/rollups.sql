@@ -1,10 +1,10 @@
--- Writers hold the lock of take_rollup. rollups.py explains why each trail row is counted exactly once.
+-- Statements that write rollups need the lock from take_rollup. rollups.py explains why each trail row is counted exactly once.
 
 -- name: read_idle_time
 SELECT fencepost_now() - p.ran_at FROM webhook_rollup_progress p
 
 -- name: take_rollup
--- A separate statement, so that the following ones see what the previous lock holder committed.
+-- The lock is taken in a statement of its own, so that the following statements see what the previous lock holder committed.
 SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_rollup', 0)) AS is_ours
 
 -- name: is_restored
@@ -32,14 +32,14 @@ SELECT p.upto, p.pending, p.begun_at, p.ran_at, n.newest, n.newest - ((n.newest 
         LIMIT 1) d ON true
 
 -- name: pin_plan
--- Force index scans, hash joins and hash aggregates regardless of statistics; lateral lookups still loop. A batch needs
--- about 15 MB, which would spill to disk with the default work_mem of 4 MB.
+-- Force index scans, hash joins and hash aggregates for roll_up, regardless of statistics; lateral lookups still loop. Raise work_mem,
+-- because a batch needs about 15 MB and would spill to disk with the default of 4 MB.
 SELECT set_config(name, 'off', true), set_config('work_mem', '32MB', true)
   FROM unnest('{enable_seqscan, enable_nestloop, enable_mergejoin, enable_sort, jit}'::text[]) AS name
 
 -- name: restart_after_restore
--- After counting the rows restored from another cluster, continue with this cluster's transaction ids. They will repeat
--- those of restored rows, so begun_at keeps these from being counted again.
+-- After counting the trail rows restored from another cluster, continue with this cluster's transaction ids. New ids will repeat those
+-- of restored rows, so begun_at is advanced to keep the restored rows from being counted again.
 UPDATE webhook_rollup_progress p
    SET upto = %(noted_in)s, pending = '{}',
        begun_at = greatest(p.begun_at, %(ran_at)s, (
@@ -48,7 +48,7 @@ UPDATE webhook_rollup_progress p
 
 -- name: roll_up
 WITH
--- This statement's own snapshot.
+-- Take this statement's snapshot, which tells which transactions are still running and must be counted by a later run.
 s AS MATERIALIZED (SELECT fencepost_now() AS now, pg_current_snapshot() AS snapshot),
 reach AS MATERIALIZED (
     SELECT s.now, least(%(stop)s, pg_snapshot_xmax(s.snapshot)::text::bigint) AS upto,
@@ -80,8 +80,8 @@ new_fenced AS MATERIALIZED (
             OR f.written_in = ANY (%(pending)s::bigint[]))
        AND f.noted_at >= %(begun_at)s
 ),
--- One index lookup per delivery, regardless of the planner's estimate. Test events and alerts are not customer traffic
--- and are left out.
+-- Find each delivery's subscription by one index lookup, regardless of the planner's estimate. Test events and alerts are not customer
+-- traffic and are left out.
 concerned AS NOT MATERIALIZED (
     SELECT i.*, d.subscription_id
       FROM touched i
@@ -89,7 +89,8 @@ concerned AS NOT MATERIALIZED (
            SELECT d.subscription_id FROM webhook_deliveries d
             WHERE d.id = i.delivery_id AND d.event_type NOT LIKE 'fencepost.%%' OFFSET 0) d
 ),
--- For plain trails: the duration of the segment that each new row ends, and the total time. Rows from earlier runs are looked up.
+-- Histogram counts for plain trails (successes at the first attempt): the time from each new row's predecessor to that row, and the
+-- total time. Rows that earlier runs counted are looked up.
 plain AS MATERIALIZED (
     SELECT c.subscription_id, date_bin('1 minute', g.finish, 'epoch') AS minute, {cell} AS cell, count(*) AS count
       FROM concerned c
@@ -110,14 +111,14 @@ plain AS MATERIALIZED (
      WHERE c.is_plain AND g.finish >= %(begun_at)s AND g.begin IS NOT NULL
      GROUP BY 1, 2, 3
 ),
--- For trails that are not plain: their new rows, and the earlier rows needed to compute durations.
+-- For all other trails, such as those with a failure: their new rows, and the earlier rows needed to compute durations.
 told AS MATERIALIZED (
     SELECT c.subscription_id, c.delivery_id, a.*
       FROM concerned c
      CROSS JOIN LATERAL (
            SELECT a.seq, a.state, a.created_at,
                   (a.written_in >= %(upto)s AND a.written_in < %(stop)s) OR a.written_in = ANY (%(pending)s::bigint[]) AS is_new,
-                  -- The one detail needed from each kind of row.
+                  -- Extract the one field of "detail" that the statistics need from each kind of trail row.
                   a.detail ->> CASE a.state WHEN 'LEASED' THEN 'waited_for' WHEN 'ATTEMPTED' THEN 'attempt'
                                             WHEN 'RECEIVED' THEN 'backfill' WHEN 'RETRIED' THEN 'due_at'
                                             WHEN 'FAILED' THEN 'class' WHEN 'DLQ' THEN 'reason' END AS note
@@ -127,7 +128,7 @@ told AS MATERIALIZED (
            OFFSET 0) a
      WHERE NOT c.is_plain
 ),
--- Each new row with the row before it.
+-- Pair each new trail row with the row before it.
 pair AS MATERIALIZED (
     SELECT n.subscription_id, date_bin('1 minute', n.created_at, 'epoch') AS minute, n.delivery_id, n.seq, n.state,
            n.created_at AS at, n.note, b.state AS last_state, b.created_at AS last_at, b.note AS last_note,
@@ -140,7 +141,8 @@ finish AS MATERIALIZED (
     SELECT p.* FROM pair p
      WHERE p.state = 'DELIVERED' OR (p.state = 'DLQ' AND p.last_state <> 'DISCARDED')
 ),
--- The segment that each row ends, split by timeline.SEGMENT_RULES, and the total time of finished deliveries.
+-- The durations to count: from each new trail row's predecessor to that row, split by timeline.SEGMENT_RULES, and the total time of
+-- finished deliveries.
 span AS (
     SELECT p.subscription_id, p.minute,
            CASE WHEN r.measure = {waiting} THEN CASE p.note {waits} END ELSE r.measure END AS measure,
@@ -154,7 +156,7 @@ span AS (
     UNION ALL
     SELECT f.subscription_id, f.minute, {total}, t.created_at, f.at
       FROM finish f
-      JOIN told t ON t.delivery_id = f.delivery_id AND t.seq = 1 AND t.note IS NULL   -- not backfilled
+      JOIN told t ON t.delivery_id = f.delivery_id AND t.seq = 1 AND t.note IS NULL   -- exclude backfilled deliveries
      WHERE NOT EXISTS (SELECT FROM told x
                         WHERE x.delivery_id = f.delivery_id AND x.state = 'REPLAYED' AND x.seq < f.seq)
 ),
@@ -209,7 +211,7 @@ counted AS MATERIALIZED (
       FROM happened h
      GROUP BY GROUPING SETS ((h.subscription_id, h.minute), (h.minute))
 ),
--- Add the new cells to the minute's existing ones. The rollup lock rules out a concurrent writer.
+-- Add the new histogram counts (cells) to those that the minute's rollup already has. The rollup lock rules out a concurrent writer.
 merged AS (
     SELECT m.subscription_id, m.minute, m.cell, sum(m.count) AS count
       FROM (SELECT c.subscription_id, c.minute, c.cell, c.count FROM cell c
@@ -255,7 +257,7 @@ g.measure * {width}
 + least({last}, ceil(ln(greatest(1, date_part('epoch', g.finish - g.begin) / {smallest})) / {log_gamma}))::integer
 
 -- name: add
--- On conflict, add to the existing counters but replace the cells, which the statement has already merged.
+-- If the rollup exists, add to its counters but replace its histogram cells, which the statement has already merged with the old ones.
 ON CONFLICT (subscription_id, minutes, starts_at) DO UPDATE
    SET received = r.received + EXCLUDED.received, attempts = r.attempts + EXCLUDED.attempts,
        ended = r.ended + EXCLUDED.ended, retries = r.retries + EXCLUDED.retries,
@@ -266,8 +268,8 @@ ON CONFLICT (subscription_id, minutes, starts_at) DO UPDATE
        fenced = r.fenced + EXCLUDED.fenced, cells = EXCLUDED.cells, counts = EXCLUDED.counts
 
 -- name: fold_minutes
--- Fold a batch of old minute rollups into their hours. Subscriptions are found through their old rows, so idle ones cost nothing.
--- They are folded one after another, so an hour is rarely written twice.
+-- Compact a batch of old minute rollups into hourly ones. Subscriptions are found through their old rollups, so idle ones cost nothing.
+-- One subscription is finished before the next begins, so an hour is rarely written twice.
 WITH
 whose AS MATERIALIZED (
     SELECT DISTINCT r.subscription_id AS id
@@ -330,7 +332,7 @@ written AS (
       LEFT JOIN packed p ON p.subscription_id = c.subscription_id AND p.hour = c.hour
     {add}
 ),
--- Late data changes a day that was already summed, so sum again from that day on.
+-- If late data has changed an hour of a day that was already summed, have the sums redone from that day on.
 late AS (
     UPDATE webhook_rollup_progress p SET summed_upto = date_bin('24 hours', c.first, 'epoch')
       FROM (SELECT min(c.hour) AS first FROM counted c) c
@@ -339,8 +341,8 @@ late AS (
 SELECT count(*) FROM old
 
 -- name: forget_hours
--- Delete the expired hours. The sums of longer periods are deleted once they have fully expired; until then, readers use their
--- remaining hours.
+-- Delete the expired hourly rollups. The sum of a longer period is deleted once the whole period has expired; until then, readers use
+-- the period's remaining hourly rollups.
 WITH
 whose AS (SELECT s.id FROM webhook_subscriptions s UNION ALL SELECT {everything}),
 hours AS (
@@ -354,7 +356,8 @@ DELETE FROM webhook_rollup_sums r
  WHERE r.subscription_id = w.id AND r.minutes = l.minutes AND r.starts_at <= %(before)s - l.minutes * interval '1 minute'
 
 -- name: rows
--- One subscription's rollups of one length that start in a time range. The length decides which of the two tables is read.
+-- One subscription's rollups of one period length that start in a time range. Minutes and hours are in webhook_rollups, and all other
+-- lengths in webhook_rollup_sums.
 SELECT {columns} FROM webhook_rollups r
  WHERE s.minutes IN (1, 60) AND r.subscription_id = o.id AND r.minutes = s.minutes
    AND r.starts_at >= s.since AND r.starts_at < s.until
@@ -409,8 +412,8 @@ ON CONFLICT (subscription_id, minutes, starts_at) DO UPDATE
 UPDATE webhook_rollup_progress SET summed_upto = %(upto)s
 
 -- name: take_halves
--- Return the range of half hours to sum next, and delete the sums whose minutes were folded into hours. The range ends at least a
--- minute before as_of, because most trail rows are counted within a minute.
+-- Return the range of half hours to sum next, and delete the half-hour sums whose minutes were compacted into hours. The range ends at
+-- least a minute before as_of, because most trail rows are counted within a minute.
 WITH
 due AS MATERIALIZED (
     SELECT greatest(p.halves_upto, p.folded_upto) AS since, p.folded_upto,
@@ -427,14 +430,14 @@ UPDATE webhook_rollup_progress SET halves_upto = due.until FROM due RETURNING du
 UPDATE webhook_rollup_progress SET folded_upto = %(upto)s
 
 -- name: note_types
--- Record when each event type was last published. This reads the events themselves, because an event that no subscription gets has
--- no trail. Each pass has its own lag, so the later ones find events that committed late.
+-- Record when each event type was last published. This reads the events themselves, because an event that no subscription gets has no
+-- trail. The events are scanned several times, each with a longer lag, to find those that committed late.
 WITH
 passes AS MATERIALIZED (
     SELECT p.lag, p.last_id, fencepost_uuid7(fencepost_now() - p.lag + interval '1 millisecond') AS stop FROM webhook_type_passes p
 ),
 seen AS MATERIALIZED (
-    SELECT p.lag, e.event_type, max(e.created_at) AS at, (max(ARRAY[e.id]))[1] AS last_id   -- uuid has no max
+    SELECT p.lag, e.event_type, max(e.created_at) AS at, (max(ARRAY[e.id]))[1] AS last_id   -- PostgreSQL has no max(uuid)
       FROM passes p
      CROSS JOIN LATERAL (
            SELECT e.id, e.event_type, e.created_at FROM webhook_events e

@@ -50,7 +50,7 @@ class OldestOutboxEvent:
 def read_backlog_trend(
     conn: Connection[Any], sub: UUID | None = None, *, tenant: str | None = None
 ) -> BacklogTrend:
-    """Return the backlog (waiting, sleeping and in flight) and how it is changing."""
+    """Return the number of unfinished deliveries, and how it is changing."""
     scope, params = _filter_conditions(sub, tenant)
     query = sql.SQL(_SQL.count_unfinished).format(scope=scope, lane=_lane_or_tenant_column(tenant))
     size = cast("int", fetch_value(conn, query, params | {"maximum": MAX_BACKLOG_COUNTED + 1}))
@@ -79,10 +79,11 @@ def list_overdue(
     """
     scope, params = _filter_conditions(sub, None)
     lanes = _BACKLOG_SQL.busy_lanes if tenant is None else _BACKLOG_SQL.tenant_lanes
+    lane_condition = _SQL.live_lane if is_live and tenant is None else "true"
     query = sql.SQL(_SQL.list_overdue).format(
         lanes=sql.SQL(lanes).format(scope=scope),
         due=sql.SQL(_SQL.due).format(lane=_lane_or_tenant_column(tenant)),
-        wanted=sql.SQL(_SQL.live_lane if is_live and tenant is None else "true"),
+        wanted=sql.SQL(lane_condition),
     )
     subs = list(read_rollup_ids(conn, sub, tenant))
     params |= {"subs": subs, "tenant": tenant, "is_live": is_live, "limit": limit}
@@ -90,20 +91,20 @@ def list_overdue(
 
 
 def merge_overdue(parts: Sequence[Sequence[OverdueDelivery]]) -> Sequence[OverdueDelivery]:
-    """Merge the nodes' ``list_overdue``. A delivery that is being moved is listed once."""
+    """Merge the nodes' overdue deliveries, listing one that is moving between nodes only once."""
     rows = {row.id: row for part in parts for row in part}
     return sorted(rows.values(), key=lambda row: (row.next_attempt_at, row.id))
 
 
 def read_oldest_outbox_event(conn: Connection[Any]) -> OldestOutboxEvent | None:
-    """Return the oldest event in the outbox, ignoring our own."""
+    """Return the oldest event in the outbox, ignoring Fencepost's own alerts and test events."""
     return fetch_one(conn, OldestOutboxEvent, _SQL.read_outbox_head)
 
 
 def _filter_conditions(sub: UUID | None, tenant: str | None) -> tuple[sql.Composed, dict[str, Any]]:
-    return filter_to_sql(
-        DeliveryFilter(sub=(sub,) if sub else (), tenant=(tenant,) if tenant else ())
-    )
+    subs = (sub,) if sub else ()
+    tenants = (tenant,) if tenant else ()
+    return filter_to_sql(DeliveryFilter(sub=subs, tenant=tenants))
 
 
 def _lane_or_tenant_column(tenant: str | None) -> sql.SQL:
