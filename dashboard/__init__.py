@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 def create_app(settings: Settings, *, streams: int = 40) -> Flask:
-    """Import and create the application. gunicorn's master imports only this package."""
+    """Create the application. The import is lazy, so that gunicorn's master never loads Flask."""
     from fencepost.dashboard import app  # noqa: PLC0415
 
     return app.create_app(settings, streams=streams)

@@ -39,15 +39,15 @@ if TYPE_CHECKING:
     from fencepost.dashboard.runtime import Runtime
     from fencepost.settings import Settings
 
-# Threads start on demand. Live streams and pages leave 80 of them for publishing and probes.
+# Threads start on demand. Live streams and pages can take all but 80 threads, which stay free for
+# publishing and health probes.
 THREADS_PER_PROCESS: Final = 480
 MAX_LIVE_STREAMS: Final = 80  # per process, leaving the other threads free for requests
 GUNICORN_VERSION_LIMIT: Final = (27, 1)  # the upper version bound in pyproject.toml
 
-_CONNECTION_LIMIT_RANGE: Final = range(
-    900, 10_001
-)  # per process, as far as the limit on open files allows
-_RESERVED_FILE_DESCRIPTORS: Final = 124  # database connections, pipes and the like
+# A process accepts as many client connections in this range as its limit on open files allows.
+_CONNECTION_LIMIT_RANGE: Final = range(900, 10_001)
+_RESERVED_FILE_DESCRIPTORS: Final = 124  # kept free for database connections, pipes and the like
 _GUNICORN_OPTIONS: Final[Mapping[str, object]] = {
     "threads": THREADS_PER_PROCESS,
     "timeout": 30,
@@ -55,7 +55,8 @@ _GUNICORN_OPTIONS: Final[Mapping[str, object]] = {
     # Each process loads the application after the fork, so processes share no connections.
     "preload_app": False,
     "limit_request_line": 4094,
-    "forwarded_allow_ips": "",  # ProxyFix reads these headers, with an exact number of hops
+    # gunicorn must ignore X-Forwarded-* headers: ProxyFix reads them, with an exact number of hops.
+    "forwarded_allow_ips": "",
     "proc_name": "fencepost dashboard",
     "control_socket_disable": True,
 }
@@ -76,7 +77,7 @@ class StartupSettings(NamedTuple):
 
     @classmethod
     def of(cls, settings: Settings) -> StartupSettings:
-        """Build a plan from the settings."""
+        """Extract what gunicorn's master needs from the settings, and pickle them all."""
         return cls(
             str(settings.bind),
             settings.dashboard_processes,
@@ -89,7 +90,7 @@ class StartupSettings(NamedTuple):
 
     def settings(self) -> Settings:
         """Unpickle the full settings, which imports the modules that define them."""
-        settings: Settings = pickle.loads(self.pickled)  # noqa: S301  # pickled by Plan.of
+        settings: Settings = pickle.loads(self.pickled)  # noqa: S301  # this class pickled them
         return settings
 
     def __repr__(self) -> str:
@@ -99,7 +100,7 @@ class StartupSettings(NamedTuple):
 class ServerLog(Logger):  # type: ignore[misc]  # gunicorn has no types
     """Sends gunicorn's messages to our log.
 
-    ``logconfig_dict`` would also turn on the access log, whose paths contain login links.
+    gunicorn's ``logconfig_dict`` option would also turn on the access log, exposing login links.
     """
 
     def setup(self, cfg: object) -> None:
@@ -118,8 +119,8 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
         """Serve until told to stop."""
         from fencepost.dashboard.server.fast_path import FastPath
 
-        # Of the connections beyond THREADS, keep-alive and the waiting room each get half, so that
-        # neither can keep the server from accepting new connections.
+        # Idle keep-alive connections and waiting requests may each take half of the connections
+        # that have no thread, so that neither can keep the server from accepting new clients.
         self.max_keepalived = (self.worker_connections - THREADS_PER_PROCESS) // 2
         self._fast_path = FastPath(self, waiting_places=self.max_keepalived)
         super().run()
@@ -135,7 +136,7 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
         self._fast_path.begin(conn)
 
     def handle(self, conn: TConn) -> object:
-        """Handle a request and, if its connection ends, close that gracefully in this thread.
+        """Handle a request. If the connection is not kept alive, close it in this thread.
 
         gunicorn would wait for the client to hang up in its event loop, blocking the loop for 2 s.
         """
@@ -152,7 +153,7 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
         super().finish_request(conn, fs)
 
     def murder_keepalived(self, *args: object, **options: object) -> None:
-        """Enforce timeouts. gunicorn calls this at least once a second."""
+        """Time out slow and idle connections. gunicorn calls this at least once a second."""
         self._fast_path.pass_on_slow_clients()
         if not self.alive:
             self._fast_path.room.clear()
@@ -231,7 +232,7 @@ class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
         super().__init__()
 
     def load_config(self) -> None:
-        """Set what gunicorn would read from its command line."""
+        """Set gunicorn's options, which it would otherwise read from its command line."""
         hooks = {
             "worker_class": Worker,
             "logger_class": ServerLog,
@@ -282,8 +283,8 @@ def end_streams_on_signals(worker: ThreadWorker) -> None:
         inner: Any = signal.getsignal(number)
 
         def end(signum: int, frame: FrameType | None) -> None:
-            # Stop the hub from another thread: the interrupted thread may hold the lock that
-            # hub.stop needs.
+            # End the live streams from a new thread: the thread that this signal interrupted may
+            # hold the lock that hub.stop needs.
             threading.Thread(target=runtime.hub.stop, daemon=True).start()
             if callable(inner):
                 inner(signum, frame)
@@ -326,7 +327,7 @@ def load_startup_settings() -> StartupSettings:
         try:
             with os.fdopen(writing, "wb") as answer:
                 pickle.dump(_settings_or_error(), answer)
-        except Exception:  # noqa: BLE001  # printed here, since the child must never return
+        except Exception:  # noqa: BLE001  # print the error here, as the child must never return
             traceback.print_exc()
         finally:
             os._exit(0)

@@ -27,11 +27,13 @@ from fencepost.resources import resource_path
 from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore
 
-MAX_FORM_BYTES = 2 * 1024 * 1024  # the API sets its own limits
+MAX_FORM_BYTES = 2 * 1024 * 1024  # limits HTML forms only; API routes set their own limits
 _COALESCE_SECONDS_PER_STREAM: Final = 0.01
 _MAX_COALESCE_SECONDS: Final = 0.25
-"""Seconds a shared region waits to coalesce requests. Pages refresh about once a second, so a few
-viewers barely wait, and any number of them cost the database no more than four do."""
+"""The longest that a request for a page fragment waits for identical requests to share its result.
+
+Pages refresh about once a second, so any number of viewers cost the database no more than four do.
+"""
 
 
 class Dashboard(Flask):
@@ -57,7 +59,7 @@ class KeyStore:
         return self._reachable_key_store().read(purpose)
 
     def add(self, purpose: Purpose, key: WrappedKey) -> bool:
-        """Add a key. Return False if another process took its number first."""
+        """Add a key. Return False if another process first added a key with the same number."""
         return self._reachable_key_store().add(purpose, key)
 
     def _reachable_key_store(self) -> DatabaseKeyStore:
@@ -66,15 +68,13 @@ class KeyStore:
 
 
 def _coalescing_delay_seconds(hub: StreamHub) -> float:
-    """Return the seconds that a shared region waits for identical requests to join it.
+    """Return how long a request for a page fragment waits for identical requests to join it.
 
-    Tenants do not wait: the request would hold one of the tenant's slots, which the others need.
+    A tenant's request does not wait, as it would hold a quota slot that its other requests need.
     """
-    return (
-        0
-        if g.actor.tenant
-        else min(_MAX_COALESCE_SECONDS, hub.viewers * _COALESCE_SECONDS_PER_STREAM)
-    )
+    if g.actor.tenant:
+        return 0
+    return min(_MAX_COALESCE_SECONDS, hub.viewers * _COALESCE_SECONDS_PER_STREAM)
 
 
 def create_app(settings: Settings, *, streams: int = 40) -> Flask:

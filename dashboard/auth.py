@@ -96,7 +96,7 @@ class Role(StrEnum):
 
     VIEWER = "viewer"  # reads everything but payloads
     OPERATOR = "operator"  # replays, discards, pauses, resumes, tests
-    ADMIN = "admin"  # endpoints and their secrets, people and tokens
+    ADMIN = "admin"  # manages endpoints and their secrets, users and tokens
 
     def may(self, needed: Role) -> bool:
         """Return whether this role includes ``needed``."""
@@ -139,7 +139,8 @@ class Actor:
 class TenantConverter(PathConverter):
     """Matches any text as a tenant's id, for ``authorize`` to check."""
 
-    # These suffixes belong to routes. A tenant id that ends in one is hex-encoded in URLs.
+    # Do not match the action suffixes of tenant routes, such as /pause, as part of the id. A tenant
+    # id that really ends in such a suffix is hex-encoded in URLs.
     regex = r"[\s\S]+?(?<!/pause)(?<!/resume)(?<!/portal-link)(?<!/end-sessions)"
     part_isolating = False
 
@@ -149,12 +150,12 @@ class TenantConverter(PathConverter):
         return bytes.fromhex(match[1]).decode(errors="surrogateescape") if match else value
 
     def to_url(self, value: str) -> str:
-        """Quote the id."""
+        """Encode a tenant id for use in a URL path."""
         return tenant_path_segment(value)
 
 
 def resolve_acting_tenant(asked: str | None, actor: Actor | None = None) -> str | None:
-    """Return the tenant to act for. A bound actor gets its own, or 403 if it asks for another."""
+    """Return the tenant to act for. A bound actor gets its own tenant, and 403 for any other."""
     return (actor or cast("Actor", g.actor)).caller.resolve_tenant(asked)
 
 
@@ -214,21 +215,22 @@ def init_app(app: Flask) -> None:
 
 def _enforce_portal_routes() -> None:
     view = current_app.view_functions.get(request.endpoint or "")
-    if not is_in_portal(view) if is_portal() else is_only_in_portal(view):
+    is_served_here = is_in_portal(view) if is_portal() else not is_only_in_portal(view)
+    if not is_served_here:
         raise NotFound("There is no such page.")
 
 
 def _redirect_to_login_prefix() -> Response | None:
-    """Redirect a portal URL without a login key to one with it, so a reload keeps the login."""
+    """Redirect a portal URL to add its missing /s/<key> prefix, so a reload keeps the login."""
     is_visit = request.method == "GET" and "text/html" in request.headers.get("Accept", "")
-    if not (
+    if (
         tabs.lacks_login_prefix()
         and is_visit
         and "actor" in g
         and "HX-Request" not in request.headers
     ):
-        return None
-    return redirect(page_url(), 303)
+        return redirect(page_url(), 303)
+    return None
 
 
 def page_url() -> str:
@@ -251,8 +253,8 @@ def authorize() -> None:
     needed = declared_role(current_app.view_functions[request.endpoint])
     if needed == PUBLIC_ROLE:
         return
-    # Each step fails over to another node separately: once the request is bound to a tenant, the
-    # earlier steps cannot be run again.
+    # Each step of authorization fails over to another node separately, because the earlier steps
+    # cannot be run again once the request is bound to a tenant.
     actor = fleet.run_with_failover(authenticate)
     if actor is None:
         admission.note_tenant_and_take_slot(None)
@@ -309,11 +311,12 @@ def _denial_reason(actor: Actor, needed: str | None, named: str | None) -> str |
         named not in {None, actor.tenant} or _is_operator_only_route()
     ):
         return WRONG_TENANT_MESSAGE
-    return _deny_privilege_escalation(actor.token) if actor.token and needed is Role.ADMIN else None
+    admin_token = actor.token if needed is Role.ADMIN else None
+    return _deny_privilege_escalation(admin_token) if admin_token else None
 
 
 def _sufficient_scopes() -> set[str]:
-    """Return the scopes of which a limited token needs one for this route."""
+    """Return the scopes that allow this route. A token with scopes needs any one of them."""
     if request.endpoint == "api.create_portal_link":
         return {_required_scope(), PORTAL_LINKS_SCOPE}
     return {_required_scope()}
@@ -326,7 +329,8 @@ def _deny_privilege_escalation(token: ApiToken) -> str | None:
     action = audit_action_name(request.method, str(request.url_rule), request.view_args or {})
     if action in _USER_GRANTING_ACTIONS and (token.scopes or token.expires_at):
         return "A user has neither scopes nor an expiry, so this needs a token without them."
-    # Tokens without created_by are exempt, so that an upgrade does not break their portal links.
+    # A portal link needs a token with all the scopes that the link grants. Older tokens, which have
+    # no created_by, are exempt so that an upgrade does not break them.
     if action == "tenant.portal_link" and token.scopes and token.created_by:
         missing = ", ".join(
             each for each in customers.PORTAL_LINK_SCOPES if each not in token.scopes
@@ -353,11 +357,9 @@ def authenticate() -> Actor | None:
 
 def session_cookie() -> str | None:
     """Return this request's session cookie. In the portal, the key in the URL selects it."""
-    return (
-        tabs.current_session_cookie()
-        if is_portal()
-        else request.cookies.get(cookie_name(_SESSION_COOKIE))
-    )
+    if is_portal():
+        return tabs.current_session_cookie()
+    return request.cookies.get(cookie_name(_SESSION_COOKIE))
 
 
 def actor_from_session() -> Actor | None:
@@ -365,7 +367,7 @@ def actor_from_session() -> Actor | None:
     cookie = session_cookie()
     if not cookie:
         return None
-    with transaction() as conn:  # also updates the session's last use
+    with transaction() as conn:  # reading a session also writes the time of its last use
         user = None if is_portal() else logins.read_session(conn, cookie)
         if is_portal() and (guest := logins.read_guest_session(conn, cookie)):
             role = Role(guest.role)
@@ -399,7 +401,8 @@ def begin_session(
         end_session()
     ctx.put_in_force()
     rights = {"tenant": tenant, "role": role}
-    if tenant is None or not rights.items() <= session.items():
+    has_same_rights = tenant is not None and rights.items() <= session.items()
+    if not has_same_rights:
         session.clear()
     if tenant is not None:
         session.update(rights)
@@ -451,7 +454,7 @@ def set_test_cookie(response: Response) -> None:
 
 
 def has_lost_test_cookie() -> bool:
-    """Return whether the form's page came with a probe cookie that the browser did not keep."""
+    """Return whether the form's page set a test cookie that the browser did not send back."""
     return "probe" in request.form and cookie_name(_TEST_COOKIE) not in request.cookies
 
 
@@ -463,7 +466,7 @@ def _set_cookie(response: Response, name: str, value: str, max_age: int, **more:
 def _actor_from_token(header: str) -> Actor | None:
     if header[: len(_BEARER_PREFIX)].lower() != _BEARER_PREFIX:
         return None
-    with transaction() as conn:  # also updates the token's last use
+    with transaction() as conn:  # reading a token also writes the time of its last use
         token = accounts.read_token(conn, header[len(_BEARER_PREFIX) :].strip())
     if token is None:
         return None
@@ -524,10 +527,10 @@ def audit_action_name(method: str, rule: str, arguments: Mapping[str, Any]) -> s
         placeholder = _PATH_PARAMETER_PATTERN.fullmatch(word)
         if placeholder is None:
             words.append(word)
-        elif placeholder[1]:  # an any(...) converter, not an id
+        elif placeholder[1]:  # an any(...) placeholder holds a word of the action, not an id
             words.append(str(arguments[placeholder[2]]))
     subject, *rest = words
-    if len(rest) > 1:  # acts on a sub-resource, as in payload.reveal
+    if len(rest) > 1:  # the route acts on a sub-resource, as in payload.reveal
         return ".".join(rest)
     noun = _IRREGULAR_SINGULARS.get(subject, subject.removesuffix("s"))
     verb = rest[0] if rest else _AUDIT_VERBS_BY_METHOD[method]
@@ -554,7 +557,8 @@ def store_pending_sso_logins(response: Response, pending: Mapping[str, list[str]
     kept = list(pending.items())
     while len(value := _sso_signer().dumps(kept)) > _MAX_SSO_COOKIE_BYTES:
         del kept[0]
-    _set_cookie(response, _SSO_COOKIE, value, _SSO_COOKIE_SECONDS if kept else 0)
+    max_age = _SSO_COOKIE_SECONDS if kept else 0
+    _set_cookie(response, _SSO_COOKIE, value, max_age)
 
 
 def _sso_signer() -> URLSafeTimedSerializer:

@@ -126,7 +126,8 @@ class RequestContext(Context):
             flash(
                 f"Your change is saved, but not in force{where} yet. Until it is, webhooks may be"
                 " sent as before.",
-                # Tag the message with its tenant, because a browser's portal tabs share the cookie.
+                # Tag the message with its tenant: flashed messages are kept in a cookie that all of
+                # a browser's portal tabs share.
                 category=f"for {g.actor.tenant or ''}",
             )
 

@@ -109,9 +109,11 @@ def claim(conn: Connection[Any]) -> None:
     If the key was already used, raise KeyUsedError, or for a form ConflictError.
     """
     if request.endpoint in ROUTES_ACCEPTING_KEY and (text := _read_key_and_check_param()):
-        # Prefix a customer's keys, so that they cannot collide with those that the application's
-        # backend uses for the same tenant.
-        key = idempotency.Key(g.actor.tenant, f"customer {text}" if g.actor.is_customer else text)
+        # Prefix a customer's idempotency keys, so that they cannot collide with the keys that the
+        # application's backend uses for the same tenant.
+        if g.actor.is_customer:
+            text = f"customer {text}"
+        key = idempotency.Key(g.actor.tenant, text)
         request.environ[_CLAIM_ENVIRON_KEY] = _ClaimedKey(key, current_node())
         if not idempotency.claim(conn, key):
             raise KeyUsedError
@@ -138,7 +140,8 @@ def store_response(response: Response) -> Response:
             idempotency.save_response(
                 conn, runtime().endpoint_keyring, claimed.key, json.dumps(answer).encode()
             )
-    except DATABASE_ERRORS as error:  # the caller still gets the response; only a retry cannot
+    # If storing fails, the caller still gets this response, but a retry cannot get it again.
+    except DATABASE_ERRORS as error:
         log.warning("api.answer_not_kept error=%r", " ".join(str(error).split()))
     return response
 
@@ -169,7 +172,8 @@ def _wait_for_response(claimed: _ClaimedKey) -> bytes:
                 break
             if time.monotonic() > until:
                 raise OverloadedError("The first request with this key has not finished yet.")
-            db.session.close()  # the first call needs a connection to store its response
+            # Free the connection while waiting: the first call needs one to store its response.
+            db.session.close()
             threading.Event().wait(_POLL_SECONDS)
     raise ResponseLostError(
         "The first request with this idempotency key took effect, but its answer was lost."

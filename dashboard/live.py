@@ -1,7 +1,7 @@
 """Live updates: one thread per process polls for changes and wakes the affected streams.
 
-A fleet has no common position to resume from, so its streams always begin with ``resync``. A
-tenant's streams do too, because tenants are not sent the position.
+A stream that reconnects resumes from its "mark", a position in the trail. Without a mark it begins
+with the signal ``resync``: a fleet has no common position, and tenants are not sent the position.
 """
 
 from __future__ import annotations
@@ -33,7 +33,8 @@ from fencepost.store.history.changes import Changes
 log = logging.getLogger(__name__)
 
 _FAILURE_BACKOFF_SECONDS: Final = 5.0
-_NODE_POLL_WAIT_SECONDS: Final = 0.2  # a later poll collects the result of a node that takes longer
+# A poll of the fleet waits this long for each node. A later poll collects a slower node's result.
+_NODE_POLL_WAIT_SECONDS: Final = 0.2
 DELIVERY_TOPIC_PREFIX: Final = "delivery:"
 REPLAY_TOPIC_PREFIX: Final = "replay:"
 _FENCED_WRITES_SUBQUERY: Final = (
@@ -45,9 +46,9 @@ _FENCED_WRITES_SUBQUERY: Final = (
 
 
 Signals: TypeAlias = Mapping[str, Mapping[str, Any]]
-"""Event name to data; several changes of one kind are one signal."""
+"""The data of server-sent events by event name. Several changes of one kind share one event."""
 _Watched = dict[UUID, tuple[tuple[object, ...], dict[str, Any]]]
-"""By id: the values compared to detect a change, and the data sent to the page."""
+"""For each watched delivery or replay: the values that reveal a change, and the page's data."""
 
 
 @dataclass(eq=False, slots=True)
@@ -58,8 +59,8 @@ class OpenStream:
     mark: int | None = None  # the trail position up to which changes have been signalled
     session: bytes | None = None
     pending: dict[str, Mapping[str, Any]] = field(default_factory=dict)
-    is_new: bool = True  # not yet included in a poll
-    is_over: bool = False  # its session has ended
+    is_new: bool = True  # no poll for changes has included this stream yet
+    is_over: bool = False  # the viewer's login session has ended, so the stream must close
     tenant: str | None = None
 
     def ids_in_topics(self, prefix: str) -> frozenset[UUID]:
@@ -71,12 +72,12 @@ class OpenStream:
 
 @dataclass(frozen=True, slots=True)
 class PollQuery:
-    """The combined query of all viewers."""
+    """What one poll must read to serve all open streams."""
 
     deliveries: frozenset[UUID] = frozenset()
     replays: frozenset[UUID] = frozenset()
     sessions: frozenset[bytes] = frozenset()
-    since: int | None = None  # the oldest mark among resuming viewers
+    since: int | None = None  # the oldest trail position that a reconnecting stream resumes from
     by_tenant: bool = False
 
 
@@ -85,13 +86,13 @@ class TrailChanges:
     """A summary of new trail rows."""
 
     moved: bool = False
-    died: int = 0  # deliveries that entered the DLQ
+    died: int = 0  # how many deliveries entered the DLQ
     queue_changed: bool = False  # whether any delivery entered or left the DLQ
     tenants: Mapping[str, Sequence[int]] = field(default_factory=dict)
     is_full: bool = field(default=False, compare=False)  # too many new rows to count them by tenant
 
     def of(self, tenant: str | None) -> TrailChanges:
-        """Return the part that concerns a tenant."""
+        """Return the changes that concern a tenant, or all changes for None."""
         if tenant is None:
             return self
         if self.is_full:
@@ -101,7 +102,7 @@ class TrailChanges:
 
     @classmethod
     def merged(cls, parts: Sequence[TrailChanges]) -> TrailChanges:
-        """Return the summary of several nodes."""
+        """Combine the summaries of several nodes."""
         return cls(
             any(part.moved for part in parts),
             sum(part.died for part in parts),
@@ -120,13 +121,13 @@ class PollResult:
 
     now: datetime | None  # by the database's clock; None if no node responded in time
     mark: int | None  # the trail position to resume from; None in a fleet
-    trail: TrailChanges = field(default_factory=TrailChanges)  # since the previous poll
-    # The changes since Wanted.since; None if not requested, or if too many rows changed.
+    trail: TrailChanges = field(default_factory=TrailChanges)  # the changes since the previous poll
+    # The changes that reconnecting streams missed; None if not requested, or if there are too many.
     resumed: TrailChanges | None = None
     watched: Mapping[UUID, Mapping[str, Any]] = field(default_factory=dict)
     changed: frozenset[UUID] = frozenset()
-    over: frozenset[bytes] = frozenset()  # sessions that have ended
-    has_gap: bool = False  # a node went away or came back, so every viewer must resync
+    over: frozenset[bytes] = frozenset()  # the keys of the login sessions that have ended
+    has_gap: bool = False  # a node went down or came back, so every page must reload its data
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,7 +176,8 @@ class StreamHub:
                 return None
             viewer = OpenStream(topics, mark=mark, session=session, tenant=tenant)
             self._viewers.add(viewer)
-            if self._thread is None:  # started lazily, because threads do not survive a fork
+            # Start the polling thread on first use, because threads do not survive a fork.
+            if self._thread is None:
                 self._thread = threading.Thread(target=self._run, name="live-hub", daemon=True)
                 self._thread.start()
             self._changed.notify_all()
@@ -231,7 +233,9 @@ class StreamHub:
                     continue
                 watched = True
                 viewers = tuple(self._viewers)
-            self._stopping.wait(self._interval if self._poll(viewers) else _FAILURE_BACKOFF_SECONDS)
+            has_succeeded = self._poll(viewers)
+            delay = self._interval if has_succeeded else _FAILURE_BACKOFF_SECONDS
+            self._stopping.wait(delay)
         with self._changed:
             self._changed.notify_all()
 
@@ -239,11 +243,12 @@ class StreamHub:
         """Poll once and queue each viewer's signals. Return False if the poll failed."""
         try:
             poll = self._source.look(combine_stream_queries(viewers))
-        except Exception as error:  # if this thread died, every page would freeze
+        except Exception as error:  # if the polling thread died, no page would update again
             is_outage = isinstance(error, FencepostError)
             log.warning("live.look_failed reason=%s", error, exc_info=not is_outage)
             self._source.forget()
-            with self._changed:  # viewers may miss changes, so they must resync
+            # The failed poll may have lost changes, so make every page reload its data.
+            with self._changed:
                 for viewer in viewers:
                     viewer.is_new = True
                     viewer.mark = None
@@ -268,7 +273,7 @@ class DatabasePoller:
         self.forget()
 
     def forget(self) -> None:
-        """Drop the baseline, so that the next poll reports no changes."""
+        """Forget the previous poll, so that the next poll starts afresh from the current state."""
         self._last: Changes | None = None
         self._watched: dict[UUID, tuple[object, ...]] = {}
 
@@ -278,15 +283,15 @@ class DatabasePoller:
             new = changes.read_changes(
                 unwrap_psycopg_connection(conn), self._last, by_tenant=wanted.by_tenant
             )
-            # Read this second, so that a resuming viewer misses nothing between the two reads.
+            # Read what reconnecting streams missed after reading the new changes, so that no change
+            # can fall between the two reads.
             resumed = _read_missed_changes(unwrap_psycopg_connection(conn), wanted)
             deliveries = _read_deliveries(conn, wanted.deliveries)
             replays = _read_replays(conn, wanted.replays)
-            is_open = (
-                filter_valid_token_hashes(unwrap_psycopg_connection(conn), wanted.sessions)
-                if wanted.sessions
-                else frozenset()
-            )
+            ended_sessions = wanted.sessions
+            if wanted.sessions:
+                valid = filter_valid_token_hashes(unwrap_psycopg_connection(conn), wanted.sessions)
+                ended_sessions = wanted.sessions - valid
         state = {id_: state for id_, (state, _) in (deliveries | replays).items()}
         changed = {id_ for id_ in state if state[id_] != self._watched.get(id_)}
         self._last = new
@@ -298,7 +303,7 @@ class DatabasePoller:
             resumed=resumed,
             watched={id_: data for id_, (_, data) in (deliveries | replays).items()},
             changed=frozenset(changed),
-            over=wanted.sessions - is_open,
+            over=ended_sessions,
         )
 
 
@@ -323,14 +328,14 @@ class _NodePoller:
         def run() -> None:
             try:
                 poll.set_result(self._source.look(wanted))
-            except Exception as error:  # noqa: BLE001 - handled in collect
+            except Exception as error:  # noqa: BLE001 - handled when the result is collected
                 poll.set_exception(error)
 
         threading.Thread(target=run, name=f"live {self._node.name}", daemon=True).start()
         return poll
 
     def collect(self) -> PollResult | None:
-        """Return the poll if it has succeeded."""
+        """Return the started poll's result, or None if it is still running or has failed."""
         if self._poll is None or not self._poll.done():
             return None
         poll = self._poll
@@ -359,7 +364,7 @@ class FleetPoller:
         self._followers: dict[Node, _NodePoller] = {}
 
     def forget(self) -> None:
-        """Drop the baselines, so that the next poll reports no changes."""
+        """Forget each node's previous poll, so that the next poll starts afresh."""
         self._single.forget()
         self._followers = {}
 
@@ -396,15 +401,16 @@ class FleetPoller:
         begun: list[Future[PollResult]] = []
         for follower in self._followers.values():
             if follower.rests_until < time.monotonic():
-                begun += filter(None, [follower.begin(wanted)])
-                # Only the first node checks for ended sessions.
+                if future := follower.begin(wanted):
+                    begun.append(future)
+                # Ask only the first node which login sessions have ended.
                 wanted = replace(wanted, sessions=frozenset())
         wait(begun, timeout=_NODE_POLL_WAIT_SECONDS)
         return [one.result() for one in begun if one.done() and not one.exception()]
 
 
 def _merge_rows_across_nodes(same: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
-    """Sum a replay's counts over nodes, or pick the newer row of a delivery that is on two."""
+    """Sum a replay's counts over nodes, or pick the newer row of a delivery found on two nodes."""
     if "seq" in same[0]:
         return max(same, key=lambda data: data["seq"])
     sums = {name: sum(data[name] for data in same) for name in ("requeued", "total")}
@@ -434,7 +440,7 @@ def _read_deliveries(conn: Connection, ids: frozenset[UUID]) -> _Watched:
 def _read_replays(conn: Connection, ids: frozenset[UUID]) -> _Watched:
     if not ids:
         return {}
-    # Outcome counters lag behind the trail, so they have to be compared too.
+    # Watch the replay's outcome counters too, because they change later than the trail does.
     numbers = (Replay.requeued, Replay.skipped, Replay.delivered, Replay.failed, Replay.passed_on)
     columns = (Replay.id, Replay.eligible, Replay.state.label("state"), *numbers)
     return {
@@ -463,7 +469,7 @@ def _summarize_changes(new: Changes) -> TrailChanges:
 
 
 def combine_stream_queries(viewers: Sequence[OpenStream]) -> PollQuery:
-    """Combine the viewers' queries. Resuming viewers share the oldest mark."""
+    """Combine what the streams watch. All that reconnect resume from the oldest position."""
     none: frozenset[UUID] = frozenset()
     marks = [viewer.mark for viewer in viewers if viewer.is_new and viewer.mark is not None]
     return PollQuery(
@@ -478,7 +484,8 @@ def combine_stream_queries(viewers: Sequence[OpenStream]) -> PollQuery:
 def signals_for_stream(poll: PollResult, viewer: OpenStream) -> dict[str, Mapping[str, Any]]:
     """Select the signals for one viewer.
 
-    A resuming viewer always gets its delivery and replay, whose pages show more than the trail.
+    A stream that reconnects is always signalled for the delivery or replay that it watches, because
+    those pages also show data that is not in the trail.
     """
     trail = poll.resumed if viewer.is_new else poll.trail
     if trail is None or (viewer.is_new and viewer.mark is None):
@@ -493,6 +500,7 @@ def signals_for_stream(poll: PollResult, viewer: OpenStream) -> dict[str, Mappin
         watched = viewer.ids_in_topics(prefix) & poll.watched.keys()
         # Any trail change may be a failure that a replay's page lists, so refresh that page.
         is_stale = viewer.is_new or (prefix == REPLAY_TOPIC_PREFIX and trail.moved)
-        for id_ in sorted(watched if is_stale else watched & poll.changed):
+        to_refresh = watched if is_stale else watched & poll.changed
+        for id_ in sorted(to_refresh):
             events[name] = poll.watched[id_]
     return events

@@ -21,7 +21,7 @@ from fencepost.publish import Producer
 from fencepost.settings import Settings
 
 PORTAL_PATH: Final = "/portal"
-# A key of the WSGI environment; its value is the portal's path.
+# In a portal request, the WSGI environment holds the portal's root path under this key.
 PORTAL_ENVIRON_KEY: Final = "fencepost.portal"
 _CROSS_SITE_COOKIE_FLAGS: Final = frozenset({"Secure", "SameSite=None", "Partitioned"})
 _LOOPBACK_HOST_PATTERN: Final = re.compile(r"((.+\.)?localhost|127(\.\d+){3}|\[::1\])(:\d+)?")
@@ -56,7 +56,7 @@ class Runtime:
     replica: Replica = field(repr=False)
 
     def pagination_cursors(self) -> CursorCodec:
-        """Return the pagination cursors for this request's actor."""
+        """Return the codec for this actor's pagination cursors. A tenant's are encrypted."""
         tenant = g.actor.tenant
         return CursorCodec(self.secret) if tenant is None else TenantCursors(self.secret, tenant)
 
@@ -93,7 +93,7 @@ def is_portal() -> bool:
 
 
 def portal_root() -> str:
-    """Return the path of the portal, without the part that names a login."""
+    """Return the portal's root path, without a login's ``/s/<key>`` prefix."""
     return str(request.environ.get(PORTAL_ENVIRON_KEY, request.script_root + PORTAL_PATH))
 
 
@@ -117,7 +117,9 @@ def noun_for_audience(noun: str) -> str:
     if not is_portal():
         return noun
     theirs = _PORTAL_VOCABULARY.get(noun.lower(), noun)
-    return theirs[:1].upper() + theirs[1:] if noun[:1].isupper() else theirs
+    if noun[:1].isupper():
+        return theirs[:1].upper() + theirs[1:]
+    return theirs
 
 
 def event_type_display_name(event_type: str) -> str:
@@ -131,12 +133,12 @@ def reword_for_portal(message: str) -> str:
 
 
 def cookie_prefix() -> str:
-    """Return the cookie name prefix. The portal's differs, so one browser can log in to both."""
+    """Return the cookie name prefix. The portal has its own, so its logins are separate."""
     return runtime().settings.conventions.portal_cookie_prefix if is_portal() else "fencepost_"
 
 
 def cookie_name(purpose: str) -> str:
-    """Return a cookie's name, with the strictest prefix that this request allows."""
+    """Return a cookie's name, with ``__Host-`` or ``__Secure-`` if this request allows it."""
     name = cookie_prefix() + purpose
     if not request.is_secure:
         return name
@@ -188,7 +190,7 @@ def is_path_under(path: str, prefix: str) -> bool:
 
 @dataclass(eq=False, slots=True)
 class _CoalescedCall(Generic[T]):
-    """The callers waiting for one key."""
+    """The callers that wait for the result of the same computation."""
 
     waiters: int = 0
     running: threading.Lock = field(default_factory=threading.Lock)
@@ -228,8 +230,9 @@ class Coalescer(Generic[T]):
         threading.Event().wait(self._delay())
         with group.running:
             with self._lock:
-                group.pending = None  # later callers may know of newer changes
+                # Later callers get a new run, because they may expect changes that this run misses.
+                group.pending = None
             try:
                 future.set_result(work())
-            except BaseException as error:  # noqa: BLE001 - or the other callers would hang
+            except BaseException as error:  # noqa: BLE001 - waiting callers must not hang
                 future.set_exception(error)

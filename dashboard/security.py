@@ -52,7 +52,7 @@ class CsrfCookie(SecureCookieSessionInterface):
     """The signed cookie that CSRF tokens are checked against. It is separate from the login."""
 
     def get_cookie_name(self, app: Flask) -> str:  # noqa: ARG002
-        """Use a secure prefix over TLS. Browsers reject one over plain HTTP."""
+        """Add ``__Host-`` or ``__Secure-`` over TLS only, as browsers reject both over HTTP."""
         return cookie_name("form")
 
     def get_cookie_secure(self, app: Flask) -> bool:  # noqa: ARG002
@@ -73,13 +73,13 @@ class CsrfCookie(SecureCookieSessionInterface):
 
 
 def protect_forms(app: Flask) -> None:
-    """Check the origin and then the token of every request that changes something."""
+    """Check the origin and then the CSRF token of every request that changes something."""
     app.session_interface = CsrfCookie()
     app.config.update(
         SESSION_COOKIE_HTTPONLY=True,
-        WTF_CSRF_CHECK_DEFAULT=False,  # see _check_csrf_token
-        WTF_CSRF_TIME_LIMIT=SESSION_SECONDS,  # a login lasts no longer
-        WTF_CSRF_SSL_STRICT=False,  # the origin check below is stricter and needs no Referer
+        WTF_CSRF_CHECK_DEFAULT=False,  # _check_csrf_token checks the token instead of Flask-WTF
+        WTF_CSRF_TIME_LIMIT=SESSION_SECONDS,  # a CSRF token stays valid as long as a login can
+        WTF_CSRF_SSL_STRICT=False,  # skip the Referer check: refuse_foreign_origins is stricter
     )
     app.before_request(refuse_foreign_origins)
     csrf.init_app(app)
@@ -92,10 +92,11 @@ def protect_forms(app: Flask) -> None:
 def refuse_foreign_origins() -> None:
     """Reject writes from another site or an opaque origin with 403.
 
-    A request with neither header is not from a browser, and still needs a CSRF token.
+    A request without ``Sec-Fetch-Site`` and ``Origin`` is not from a browser. It passes this check,
+    but still needs a CSRF token.
     """
     if request.method in _SAFE_METHODS or request.blueprint == "api":
-        return  # the API takes tokens and ignores cookies: there is nothing to abuse
+        return  # CSRF cannot affect the API, which takes tokens and ignores cookies
     site = request.headers.get("Sec-Fetch-Site")
     origin = request.headers.get("Origin")
     if site is not None and site not in _ALLOWED_FETCH_SITES:
@@ -116,7 +117,7 @@ def _csrf_token() -> str:
     # Reuse the token that Flask-WTF cached in g: a page may have a hundred forms.
     if "csrf_token" in g:
         return str(g.csrf_token)
-    # Derive the token from the login, so that tabs restored at the same time get the same one.
+    # Derive the CSRF token from the session cookie, so that tabs restored at once all agree on it.
     if cookie := auth.session_cookie():
         session.setdefault("csrf_token", hashlib.sha256(f"form {cookie}".encode()).hexdigest())
     return str(generate_csrf())
@@ -127,8 +128,8 @@ def _check_csrf_token() -> None:
     if request.endpoint is None or request.blueprint == "api":
         return
     if _uses_portal_link():
-        # A portal link is itself secret, so only check that cookies work. A CSRF token would fail
-        # when several frames load at once and overwrite each other's.
+        # A portal link is itself secret, so only check that cookies work. A CSRF check would fail
+        # when several frames load at once and overwrite each other's CSRF cookie.
         if not session or auth.has_lost_test_cookie():
             raise CSRFError
         return
@@ -161,7 +162,7 @@ def csrf_failure_response(_error: CSRFError) -> Response:
 def install_security_headers(app: Flask) -> None:
     """Add security headers to every response, including errors."""
     app.after_request(_add_security_headers)
-    # This signal fires after Flask sets the form cookie.
+    # Use request_finished: unlike after_request, it fires after Flask has set the CSRF cookie.
     request_finished.connect(add_unpartitioned_cookies, app)
 
 
@@ -182,10 +183,10 @@ def _add_security_headers(response: Response) -> Response:
     if not is_public_docs():
         response.headers["X-Robots-Tag"] = "noindex"
     if request.is_secure:
-        # Over plain HTTP, browsers ignore this header and warn on every page.
+        # Send the opener policy only over TLS: over HTTP, browsers ignore it and warn on each page.
         response.headers["Cross-Origin-Opener-Policy"] = "same-origin"
         response.headers["Strict-Transport-Security"] = "max-age=31536000"
-    # Pages are private. Fragments and static files set their own policy.
+    # Forbid caching by default, as pages are private. Fragments and static files set their own.
     response.headers.setdefault("Cache-Control", "no-store")
     return response
 
@@ -202,7 +203,7 @@ def check_hosts(app: Flask, trusted: tuple[str, ...]) -> None:
     def check() -> None:
         host = request.host
         is_address = re.sub(r":\d+$", "", host).lower() in addresses
-        # Werkzeug takes an empty list for "any host".
+        # Guard against an empty list of names, which Werkzeug takes to mean "trust any host".
         if not is_address and not (names and host_is_trusted(host, names)):
             raise SecurityError(f"host {host!r} is not trusted")
 
@@ -222,8 +223,8 @@ def mount_portal(app: Flask, cookie_prefix: str) -> None:
 def trust_proxies(app: Flask, hops: int) -> None:
     """Take the client's address, scheme, host and path prefix from ``X-Forwarded-*`` headers.
 
-    ProxyFix could read the prefix too, but it accepts any value, and a proxy that does not set
-    the header passes on the client's.
+    The prefix is validated here, because ProxyFix accepts any value, and a proxy that does not set
+    ``X-Forwarded-Prefix`` passes on the client's value.
     """
     inner = ProxyFix(app.wsgi_app, x_for=hops, x_proto=hops, x_host=hops)
 
@@ -251,8 +252,8 @@ def trust_proxies(app: Flask, hops: int) -> None:
 def client_socket() -> socket.socket | None:
     """Return the socket of this request, or None if the server does not expose it.
 
-    WSGI has no way to ask for it and gunicorn's is undocumented, so callers must work without it.
-    They use it only to free a thread early when a client is silent or gone.
+    WSGI has no standard key for the socket and gunicorn's is undocumented, so callers must work
+    without it. They use it only to free a thread early when a client is silent or gone.
     """
     sock = request.environ.get("gunicorn.socket")
     return sock if isinstance(sock, socket.socket) else None

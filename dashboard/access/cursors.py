@@ -39,7 +39,7 @@ def encrypt_cursor(secret: bytes, text: str) -> str:
 
 
 def decrypt_cursor(secret: bytes, text: str) -> str:
-    """Decrypt an encrypted cursor. Return other text unchanged, for the signature check."""
+    """Decrypt a cursor. Text that does not decrypt is returned as is, for the signature check."""
     with suppress(InvalidTag, ValueError):
         return _cipher(secret).decrypt(base64.urlsafe_b64decode(f"{text}=="), None).decode()
     return text

@@ -1,6 +1,6 @@
 """What an API token with the role ``customer`` may do: the same as a portal user.
 
-Whatever is not listed here is closed to customers, so a new route starts out closed.
+Customers are denied every API route that is not listed here, so a new route is denied by default.
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ _GENERIC_MESSAGES: Final[dict[type[Exception], str]] = {
     KeyUnavailableError: "An encryption key is missing right now.",
     SettingsError: "The server is not set up correctly. Its log says why.",
 }
-"""Generic messages by exact error type. Other subclasses already have messages safe to show."""
+"""What non-operators are told, by exact error type. Other types have messages safe to show."""
 
 
 def message_for_caller(error: Exception) -> str:

@@ -17,11 +17,12 @@ from werkzeug.http import parse_cookie
 
 from fencepost.dashboard.runtime import PORTAL_ENVIRON_KEY, PORTAL_PATH, portal_root
 
-_COOKIE_ENVIRON_KEY: Final = "fencepost.portal_cookie"  # a key of the WSGI environment
+# The WSGI environment holds the session cookie that the request's URL selects under this key.
+_COOKIE_ENVIRON_KEY: Final = "fencepost.portal_cookie"
 _NO_PREFIX_ENVIRON_KEY: Final = "fencepost.portal_keyless"
 _LOGIN_KEY_LENGTH: Final = 16
 _LOGIN_PREFIX_PATTERN: Final = re.compile(rf"/s/[0-9a-f]{{{_LOGIN_KEY_LENGTH}}}(?=[/?#]|\Z)")
-# Login links start a new login, so their URLs get no key.
+# A login link starts a new login, so its URL does not get the /s/<key> prefix of an existing login.
 _LOGIN_LINK_PATH: Final = re.compile("/login/.")
 
 
@@ -33,11 +34,12 @@ def mount_login_prefix(environ: WSGIEnvironment, cookie_prefix: str) -> WSGIEnvi
     cookies = parse_cookie(environ).getlist(f"{prefix}{cookie_prefix}session")
     cookie = next((each for each in cookies if each and key in {"", _login_prefix(each)}), None)
     is_keyless = not key and cookie is not None and not _LOGIN_LINK_PATH.match(path)
+    login_prefix = _login_prefix(cookie) if cookie and is_keyless else key
     return environ | {
         PORTAL_ENVIRON_KEY: root,
         _COOKIE_ENVIRON_KEY: cookie,
         _NO_PREFIX_ENVIRON_KEY: is_keyless,
-        "SCRIPT_NAME": root + (_login_prefix(cookie) if cookie and is_keyless else key),
+        "SCRIPT_NAME": root + login_prefix,
         "PATH_INFO": path or "/",
     }
 
@@ -60,7 +62,9 @@ def login_root_path(session_cookie: str) -> str:
 
 def with_login_prefix(url: str, session_cookie: str) -> str:
     """Rewrite a portal URL, with or without a login key, to use this session's key."""
-    return login_root_path(session_cookie) + _split_login_prefix(url.removeprefix(portal_root()))[1]
+    root = login_root_path(session_cookie)
+    _, path = _split_login_prefix(url.removeprefix(portal_root()))
+    return root + path
 
 
 def form_token() -> str | None:

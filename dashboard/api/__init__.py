@@ -1,6 +1,6 @@
 """Version 1 of the HTTP API, which covers everything the dashboard can do."""
 
-from fencepost.dashboard.api import (  # noqa: F401  # importing them adds their routes
+from fencepost.dashboard.api import (  # noqa: F401  # importing a module registers its routes
     accounts,
     bulk,
     deliveries,

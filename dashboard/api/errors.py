@@ -40,13 +40,13 @@ MEDIA_TYPE: Final = "application/problem+json"
 
 _MAX_DETAIL_CHARS: Final = 500
 _MAX_FIELD_NAME_CHARS: Final = 100
-# Control, bidirectional and zero-width characters.
+# Matches control, bidirectional and zero-width characters.
 _UNPRINTABLE_PATTERN = re.compile(
     r"[\x00-\x1f\x7f-\x9f\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff]+"
 )
 _RETRY_AFTER_SECONDS: Final = 5
 
-# Reason phrases from RFC 9110, for which Python 3.11 still has the older ones of RFC 7231.
+# RFC 9110 renamed these two reason phrases, but Python 3.11 still has their RFC 7231 wording.
 _TITLES_BY_STATUS: Final = {413: "Content Too Large", 422: "Unprocessable Content"}
 ERROR_CODES_BY_STATUS: Final = {
     400: "bad_request",
@@ -115,7 +115,7 @@ def title_for_status(status: int) -> str:
 def problem_response(problem: Problem) -> Response:
     """Build the response for a problem."""
     document: dict[str, object] = {
-        "type": "about:blank",  # RFC 9457 then expects the reason phrase as the title
+        "type": "about:blank",  # with this type, RFC 9457 wants the reason phrase as the title
         "title": title_for_status(problem.status),
         "status": problem.status,
         "code": problem.code,
@@ -143,7 +143,7 @@ def printable_line(text: str, limit: int) -> str:
 
 _INTERNAL_ERROR_PROBLEM: Final = Problem(500, "defect", "Internal error. See the server log.")
 
-# The first match wins, so subclasses come before their bases.
+# The first matching exception class wins, so subclasses come before their bases.
 _STATUS_BY_ERROR: Final[tuple[tuple[type[Exception], int, str], ...]] = (
     (TooManyLinesError, 413, "too_large"),
     (LongLineError, 413, "too_large"),
@@ -199,7 +199,8 @@ def _from_fencepost_error(error: Exception) -> Problem:
     for kind, status, code in _STATUS_BY_ERROR:
         if isinstance(error, kind):
             wait = _RETRY_AFTER_SECONDS if status == HTTPStatus.SERVICE_UNAVAILABLE else None
-            wait = error.retry_after if isinstance(error, errors.RateLimitedError) else wait
+            if isinstance(error, errors.RateLimitedError):
+                wait = error.retry_after
             return Problem(
                 status,
                 code,
@@ -218,8 +219,8 @@ def _from_database_error(error: Exception) -> Problem:
     if isinstance(cause, psycopg.errors.ReadOnlySqlTransaction):
         return _unavailable_problem("database_unavailable", "The database is currently read-only.")
     if isinstance(cause, psycopg.errors.InvalidParameterValue):
-        # `fencepost migrate` gave the SQL publish functions stricter limits than this process has.
-        # Their messages quote no values, so they are safe to return.
+        # An SQL publish function refused the event, as `fencepost migrate` gave it stricter limits
+        # than this process has. Its error messages quote no values, so they are safe to return.
         return Problem(422, "invalid", cause.diag.message_primary or "The database refused this.")
     if isinstance(cause, psycopg.OperationalError):
         # Lock timeout, deadlock or serialization failure: nothing changed and a retry may succeed.
@@ -244,7 +245,7 @@ def _from_http_error(error: HTTPException) -> Problem:
         headers["Retry-After"] = str(seconds)
     detail = _HTTP_DETAILS.get(status, "The request failed.")
     if status in {HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS} and error.description:
-        detail = error.description  # names the role, scope or limit
+        detail = error.description  # the description names the missing role or scope, or the limit
     if isinstance(error, SecurityError):
         detail = disclosure.UNTRUSTED_HOST_MESSAGE
     return Problem(status, error_code_for_status(status), detail, headers=headers)
@@ -253,7 +254,8 @@ def _from_http_error(error: HTTPException) -> Problem:
 def install_error_handlers(blueprint: Blueprint) -> None:
     """Handle errors from the blueprint's routes and from unknown paths under /api."""
     blueprint.register_error_handler(Exception, error_response)
-    # Flask prefers the application's handler for a status code to a blueprint's for a class.
+    # Register each status code too: Flask prefers the application's handler for a status code to a
+    # blueprint's handler for an exception class.
     for code in default_exceptions:
         blueprint.register_error_handler(code, error_response)
     blueprint.before_app_request(_handle_routing_error)
@@ -267,7 +269,7 @@ def error_response(error: Exception) -> Response:
     if problem.status == HTTPStatus.INTERNAL_SERVER_ERROR:
         _log.error("api.defect request_id=%s", request_id(), exc_info=error)
     if problem.code == "database_unavailable" and not isinstance(error, NodeAwayError):
-        # If psycopg was used directly, SQLAlchemy does not know that the connection is dead.
+        # Discard the dead connection: SQLAlchemy misses the failure if psycopg was used directly.
         db.session().invalidate()
     return problem_response(problem)
 

@@ -48,11 +48,8 @@ def add_event_type(body: dict[str, Any]) -> Created[shapes.DetailedCatalogueEntr
     with ctx.acting("event_type.add", body["name"]) as (conn, actor):
         added = event_types.add_event_type(conn, body, actor=actor)
     headers = location(f"/api/v1/event-types/{quote(added.name, safe='')}")
-    return (
-        catalogue_entry_json(_read_catalogue_entry(added.name) if fleet.fleet() else added),
-        201,
-        headers,
-    )
+    entry = _read_catalogue_entry(added.name) if fleet.fleet() else added
+    return catalogue_entry_json(entry), 201, headers
 
 
 @blueprint.post("/event-types/import")
@@ -100,7 +97,8 @@ def update_event_type(event_type: str, body: dict[str, Any]) -> shapes.DetailedC
     """Change a described event type. Omitted fields are unchanged."""
     with ctx.acting("event_type.update", event_type) as (conn, actor):
         updated = event_types.update_event_type(conn, event_type, body, actor=actor)
-    return catalogue_entry_json(_read_catalogue_entry(event_type) if fleet.fleet() else updated)
+    entry = _read_catalogue_entry(event_type) if fleet.fleet() else updated
+    return catalogue_entry_json(entry)
 
 
 @blueprint.delete("/event-types/<type:event_type>")
@@ -119,5 +117,5 @@ def remove_event_type(event_type: str, body: dict[str, Any]) -> Done:
 def _read_catalogue_entry(name: str) -> Entry:
     if g.actor.tenant is None:
         return event_types.get_entry(connection(), name, ops.statistics.make_node_query_runner(ctx))
-    # A bound token gets no counts of published events.
+    # A token that is bound to a tenant gets the entry without the counts of published events.
     return event_types.get_entry(connection(), name)

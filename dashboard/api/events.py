@@ -137,9 +137,8 @@ def publish_event(event_type: str) -> Accepted[shapes.Published]:
                 conn, [event], traceparent=_traceparent(), producer=producer
             )[0]
 
-    return _published_event_json(
-        ops.publishing.publish_on_tenant_nodes(ctx, [event.tenant], publish)
-    ), 202
+    published = ops.publishing.publish_on_tenant_nodes(ctx, [event.tenant], publish)
+    return _published_event_json(published), 202
 
 
 @blueprint.post("/events")
@@ -180,18 +179,17 @@ def publish_batch() -> Accepted[shapes.PublishedBatch]:
 def check_type_in_path(event_type: str) -> None:
     """Raise InvalidInputError unless the path segment after ``/events/`` is a valid event type."""
     payloads.check_event_type(event_type)
-    if _EVENT_ID_PATTERN.match(
-        event_type
-    ):  # or a typo in /events/<id>/erase would publish an event
+    # Refuse an event id as the type, or a typo in /events/<id>/erase would publish an event.
+    if _EVENT_ID_PATTERN.match(event_type):
         raise InvalidInputError("event_type", "this is an event's id, not an event type")
 
 
 def payload_content_type(content_type: str, body: bytes) -> str:
-    """Return the content type to publish with. ``curl -d`` labels JSON as a form."""
+    """Return the content type to publish with, correcting ``curl -d``'s form type on JSON."""
     is_form = content_type.partition(";")[0].strip().lower() in _FORM_MEDIA_TYPES
-    return (
-        payloads.JSON_CONTENT_TYPE if is_form and payloads.looks_like_json(body) else content_type
-    )
+    if is_form and payloads.looks_like_json(body):
+        return payloads.JSON_CONTENT_TYPE
+    return content_type
 
 
 def _routing_of_request() -> EventEnvelope:
@@ -206,7 +204,7 @@ def routing_from_query(query: bytes, args: MultiDict[str, str], actor: Actor) ->
     for pair in query.split(b"&"):
         try:
             unquote_to_bytes(pair).decode()
-        # Werkzeug keeps an invalid %-escape as text, which could match another tenant's id.
+        # Refuse an invalid %-escape: Werkzeug keeps it as text, which could be another tenant's id.
         except UnicodeDecodeError:
             name = pair.partition(b"=")[0].decode(errors="replace")
             raise InvalidInputError(name, f"{name} must be percent-encoded UTF-8") from None
@@ -228,7 +226,7 @@ def _content_type() -> str:
 
 
 def _traceparent() -> str | None:
-    """Return the ``traceparent`` header. The standard requires ignoring an invalid one."""
+    """Return the ``traceparent`` header, or None if it is invalid, as W3C Trace Context asks."""
     value = request.headers.get(payloads.TRACEPARENT_HEADER, "")
     return value if payloads.is_traceparent(value) else None
 

@@ -53,9 +53,9 @@ from fencepost.subscriptions.spec import read_tenant
 
 AUDIT_INTERVAL_SECONDS: Final = 3600
 _OWNER_NODE_KEY: Final = ""
-# A response takes no more events once its payloads exceed this.
+# No more events are added to a poll's response once its payloads exceed this many bytes.
 _MAX_RESPONSE_BYTES: Final = 4_000_000
-# A response takes no more events once filters and transformations took this long.
+# No more events are added to a poll's response once filters and transformations took this long.
 _MAX_TRANSFORM_SECONDS: Final = 1.0
 
 
@@ -63,7 +63,7 @@ _MAX_TRANSFORM_SECONDS: Final = 1.0
 class Cursor:
     """A listener's position on each node, and the subject and time of its last audit log entry.
 
-    ``position`` is for a single database or a fleet's owner. ``others`` has the rest, by node id.
+    ``position`` is for a single database or a fleet's owner; ``others`` for the other nodes, by id.
     """
 
     position: listen.Position | None = None
@@ -94,7 +94,9 @@ def poll_events(body: dict[str, Any]) -> shapes.PollResult:
     tenant = resolve_acting_tenant(read_tenant(body.get("tenant")))
     types = body.get("event_types")
     cursor = _read_cursor(body["cursor"]) if "cursor" in body else Cursor()
-    positions = cursor.others | ({_OWNER_NODE_KEY: cursor.position} if cursor.position else {})
+    positions = dict(cursor.others)
+    if cursor.position:
+        positions[_OWNER_NODE_KEY] = cursor.position
     sub = None
     if "subscription" in body:
         sub = find_subscription(connection(), body["subscription"], tenant)
@@ -114,10 +116,11 @@ def poll_events(body: dict[str, Any]) -> shapes.PollResult:
     polls = fleet.each(read, fleet.fleet().nodes)
     merged = heapq.merge(*(some for *_, some in polls), key=lambda one: one.event.created_at)
     found = list(islice(merged, listen.MAX_EVENTS_PER_POLL))
-    target = str(sub.id) if sub else tenant or "-"
+    target = str(sub.id) if sub else (tenant or "-")
     audited = f"{g.actor.id} {target} {types}"
     audited_at = cursor.audited_at
-    now = polls[0][1].start.polled_at
+    _, first_poll, _ = polls[0]
+    now = first_poll.start.polled_at
     if cursor.audited != audited or (found and now - audited_at > AUDIT_INTERVAL_SECONDS):
         audited_at = now
         params = {"event_types": types} if types else None
@@ -172,7 +175,7 @@ def _read_cursor(text: str) -> Cursor:
 def _read_payloads(
     conn: Connection[Any], poll: listen.PolledEvents, source: str, *, with_refs: bool
 ) -> list[PolledEvent]:
-    """Load the polled events' payloads, up to the size limit. An unreadable one gets a reason."""
+    """Load the events' payloads, up to the size limit. A reason replaces an unreadable payload."""
     found: list[PolledEvent] = []
     size = 0
     keyring = runtime().keyring
@@ -210,11 +213,10 @@ def _filter_and_transform_all(
             trial = ExpressionTrial(*about, "not_tried", payload)
             body = None
         else:
-            trial = (
-                _filter_and_transform_one(event, payload, refs, sub)
-                if sub
-                else ExpressionTrial(*about, "sent")
-            )
+            if sub:
+                trial = _filter_and_transform_one(event, payload, refs, sub)
+            else:
+                trial = ExpressionTrial(*about, "sent")
             if trial.outcome == "not_tried":
                 if heard:
                     break
@@ -241,11 +243,10 @@ def _filter_and_transform_one(
 ) -> ExpressionTrial:
     to_tenant = sub.tenant not in (None, events.EVERY_TENANT)
     type_ = runtime().settings.conventions.event_type_as_sent(event.event_type, to_tenant=to_tenant)
-    trial = try_expressions_on_event(
-        InputEvent(event.id, type_, event.tenant, event.created_at, payload, refs),
-        replace(sub, filter=None) if event.is_for_one else sub,
-        owner=sub.tenant or str(sub.id),
-    )
+    input_event = InputEvent(event.id, type_, event.tenant, event.created_at, payload, refs)
+    if event.is_for_one:
+        sub = replace(sub, filter=None)
+    trial = try_expressions_on_event(input_event, sub, owner=sub.tenant or str(sub.id))
     return replace(trial, event_type=event.event_type)
 
 

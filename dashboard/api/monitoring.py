@@ -62,17 +62,15 @@ def read_steps() -> shapes.TimeSeries:
                 node, window, step, sub, begins_at=begins_at, tenant=tenant
             )
         )
-    series = TimeSeries.added_up(parts) if parts[1:] else parts[0]
+    series = TimeSeries.added_up(parts) if len(parts) > 1 else parts[0]
     return convert.series_json(series, window, step=step, sub=sub, tenant=tenant)
 
 
 def _node_query_runner(conn: Connection[Any], tenant: str | None) -> EachNodeReader:
-    """Return a runner that reads from each node with the longer timeout, or just from ``conn``."""
-    return (
-        ops.statistics.make_node_query_runner(ctx, tenant, timeout=ONE_OFF_QUERY_TIMEOUT)
-        if fleet.fleet()
-        else sequential_node_reader(conn)
-    )
+    """Return a function that runs a query on each node of a fleet, or else just on ``conn``."""
+    if fleet.fleet():
+        return ops.statistics.make_node_query_runner(ctx, tenant, timeout=ONE_OFF_QUERY_TIMEOUT)
+    return sequential_node_reader(conn)
 
 
 def _requested_tenant(query: DeliveryFilter) -> str | None:

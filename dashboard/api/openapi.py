@@ -71,7 +71,10 @@ _OPERATIONS_BY_TAG: Final = {
     "openapi": {"openapi.json"},
     "people": {"users"},
 }
-"""Resources and operations with a tag other than their path. Generated clients depend on tags."""
+"""The OpenAPI tags that differ from a path's first segment, with their resources and operations.
+
+Generated clients depend on the tags.
+"""
 
 _RequestKey = Annotated[
     str,
@@ -166,7 +169,8 @@ def _to_openapi_placeholder(match: re.Match[str]) -> str:
 
 def _path_parameters(rule: Rule) -> Iterator[Document]:
     for name in _PATH_PARAMETER_PATTERN.findall(rule.rule):
-        schema = msgspec.json.schema(Id if name.endswith("_id") else _PATH_PARAMETER_TYPES[name])
+        shape = Id if name.endswith("_id") else _PATH_PARAMETER_TYPES[name]
+        schema = msgspec.json.schema(shape)
         yield {
             "name": _PATH_PARAMETER_ALIASES.get(name, name),
             "in": "path",
@@ -195,12 +199,10 @@ def _query_parameters(view: View) -> Iterator[Document]:
 
 
 def _header_parameters(rule: Rule, view: View) -> Iterator[Document]:
-    key = (
-        {idempotency.HEADER: _RequestKey}
-        if rule.endpoint in idempotency.ROUTES_ACCEPTING_KEY
-        else {}
-    )
-    for name, shape in getattr(view, "headers_read", key).items():
+    default_headers: dict[str, Any] = {}
+    if rule.endpoint in idempotency.ROUTES_ACCEPTING_KEY:
+        default_headers[idempotency.HEADER] = _RequestKey
+    for name, shape in getattr(view, "headers_read", default_headers).items():
         schema = msgspec.json.schema(shape)
         yield {
             "name": name,
@@ -281,10 +283,10 @@ def _error_responses_by_status(
 def read_document() -> Response:
     """Get this OpenAPI document."""
     document = {**describe_api(current_app), "servers": [{"url": request.script_root or "/"}]}
-    # Customers read the document, so omit Fencepost's name and operator details.
+    # If the installation has its own brand name, omit Fencepost's name and the details for
+    # operators, because customers read this document.
     if runtime().settings.conventions.has_own_name:
-        introduction = _INTRODUCTION.replace(_AUTHENTICATION_HINT, "").partition("\n**In a fleet")[
-            0
-        ]
+        without_hint = _INTRODUCTION.replace(_AUTHENTICATION_HINT, "")
+        introduction = without_hint.partition("\n**In a fleet")[0]
         document["info"] = document["info"] | {"title": "Webhooks", "description": introduction}
     return jsonify(document)

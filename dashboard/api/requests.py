@@ -24,17 +24,18 @@ from fencepost.events import with_ids_as_text
 from fencepost.shapes import DEFAULT_LIMIT, MAX_CURSOR, MAX_LIMIT
 
 BODY_IDLE_TIMEOUT_SECONDS: Final = 10  # longest pause while a body is being received
-BODY_TIMEOUT_SECONDS: Final = 120  # for the whole body
-MAX_BODY_BYTES: Final = 65_536  # for JSON bodies other than payloads
+BODY_TIMEOUT_SECONDS: Final = 120  # the longest that receiving a whole body may take
+MAX_BODY_BYTES: Final = 65_536  # limits JSON request bodies; event payloads have their own limit
 
 View = TypeVar("View", bound=Callable[..., Any])
 
 _MAX_DOCUMENTS_BYTES: Final = 2_000_000
 _CHUNK_BYTES: Final = 65_536
 _UNCOMPRESSED_ENCODINGS: Final = frozenset({"", "identity"})
-_MAX_INTEGER_DIGITS: Final = 20  # of a bigint, with its sign
+_MAX_INTEGER_DIGITS: Final = 20  # the length of the longest bigint, including its sign
 _JSON_MEDIA_TYPE: Final = "application/json"
-_FIELD_NAME_PATTERN: Final = re.compile(r"\.(\w+)")  # in a path such as `$.filter.state[0]`
+# Finds the field names in the path of a msgspec validation error, such as `$.filter.state[0]`.
+_FIELD_NAME_PATTERN: Final = re.compile(r"\.(\w+)")
 
 
 def declare_raw_body(
@@ -81,9 +82,10 @@ def _read_stream(stream: IO[bytes], limit: int) -> bytes:
     try:
         if connection is not None:
             connection.settimeout(BODY_IDLE_TIMEOUT_SECONDS)
-        while len(body) <= limit and (
-            chunk := _read_chunk(stream, min(_CHUNK_BYTES, limit + 1 - len(body)))
-        ):
+        while len(body) <= limit:
+            chunk = _read_chunk(stream, min(_CHUNK_BYTES, limit + 1 - len(body)))
+            if not chunk:
+                break
             body += chunk
             if time.monotonic() - started > BODY_TIMEOUT_SECONDS:
                 raise TimeoutError
@@ -98,13 +100,13 @@ def _read_stream(stream: IO[bytes], limit: int) -> bytes:
 def _read_chunk(stream: IO[bytes], size: int) -> bytes:
     try:
         return stream.read(size)
-    except ClientDisconnected as error:  # Werkzeug wraps every OSError in this
+    except ClientDisconnected as error:  # Werkzeug raises this for every OSError, even a timeout
         if isinstance(error.__context__, TimeoutError):
             raise error.__context__ from None
         raise _broken_body_error() from None
     except HTTPException:
         raise
-    except Exception:  # noqa: BLE001  # the server could not parse the chunks
+    except Exception:  # noqa: BLE001  # the server could not parse the chunked encoding
         raise _broken_body_error() from None
 
 
@@ -134,16 +136,15 @@ def accepts(shape: type[Any] = EmptyRequest, *, validate: bool = True) -> Callab
     def decorate(view: View) -> View:
         @wraps(view)
         def reading(**arguments: object) -> object:
-            body = (
-                read_validated_body(shape)
-                if validate
-                else read_json_object(is_optional=not required)
-            )
+            if validate:
+                body = read_validated_body(shape)
+            else:
+                body = read_json_object(is_optional=not required)
             # Keep a copy for the idempotency fingerprint, because the view may change the body.
             g.fields_sent = dict(body)
             return view(body=body, **arguments)
 
-        reading.body_shape = shape  # type: ignore[attr-defined]  # read by openapi
+        reading.body_shape = shape  # type: ignore[attr-defined]  # openapi.py documents it
         return reading  # type: ignore[return-value]  # the same view, its body filled in
 
     return decorate
@@ -173,7 +174,8 @@ def read_validated_body(shape: type[Any]) -> dict[str, Any]:
 
 def read_json_object(*, is_optional: bool = False, has_documents: bool = False) -> dict[str, Any]:
     """Read the body as a JSON object. If ``is_optional``, an empty body means ``{}``."""
-    data = read_body(_MAX_DOCUMENTS_BYTES if has_documents else MAX_BODY_BYTES)
+    max_bytes = _MAX_DOCUMENTS_BYTES if has_documents else MAX_BODY_BYTES
+    data = read_body(max_bytes)
     if not data and is_optional:
         return {}
     charset = request.mimetype_params.get("charset", "utf-8").lower()
@@ -250,7 +252,8 @@ def _parse_json_float(digits: str) -> float:
     number = float(digits)
     if not math.isfinite(number):
         raise _invalid_json_error("The body holds a number that is too large.")
-    # Floats from 2**53 on are rounded, so a numeric tenant id could turn into another tenant's.
+    # Floats from 2**53 on are rounded, so leave them floats: as an int, a rounded numeric tenant id
+    # could name another tenant.
     is_exact = abs(number) < 2**53
     return int(number) if number.is_integer() and is_exact else number
 
@@ -319,9 +322,8 @@ def takes(shape: type[Any]) -> Callable[[View], View]:
 def declared_query_parameters(view: Callable[..., Any]) -> Mapping[str, Parameter]:
     """Return a route's declared query parameters by name."""
     is_creating = f"api.{view.__name__}" in idempotency.ROUTES_ACCEPTING_KEY
-    return _parameters_from_type(
-        getattr(view, "query_shape", IdempotencyParameters if is_creating else NoParameters)
-    )
+    default_shape: type[Any] = IdempotencyParameters if is_creating else NoParameters
+    return _parameters_from_type(getattr(view, "query_shape", default_shape))
 
 
 @cache
@@ -372,6 +374,7 @@ def read_pagination() -> PaginationParameters:
 def _parse_page_limit(text: str | None) -> int:
     if text is None:
         return DEFAULT_LIMIT
-    if not (text.isascii() and text.isdecimal() and len(text) <= 3 and 0 < int(text) <= MAX_LIMIT):  # noqa: PLR2004
+    is_short_number = text.isascii() and text.isdecimal() and len(text) <= 3  # noqa: PLR2004
+    if not (is_short_number and 0 < int(text) <= MAX_LIMIT):
         raise InvalidInputError("limit", f"limit must be a whole number from 1 to {MAX_LIMIT}.")
     return int(text)

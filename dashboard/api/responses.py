@@ -40,15 +40,16 @@ class RouteResponse:
 
 
 def declared_responses(view: Callable[..., Any]) -> Iterator[RouteResponse]:
-    """Read a route's return type: a shape, one of the types above, or a union of them."""
+    """Yield the status and body shape of each response that a view's return annotation allows."""
     annotation = get_type_hints(view, include_extras=True)["return"]
-    for each in (
-        get_args(annotation) if get_origin(annotation) in {Union, UnionType} else (annotation,)
-    ):
+    is_union = get_origin(annotation) in {Union, UnionType}
+    alternatives = get_args(annotation) if is_union else (annotation,)
+    for each in alternatives:
         shape, *others = get_args(each) if get_origin(each) is tuple else (each,)
         statuses = [get_args(other)[0] for other in others if get_origin(other) is Literal]
         is_json = hasattr(get_origin(shape) or shape, "__required_keys__")
-        yield RouteResponse(statuses[0] if statuses else 200, shape if is_json else None)
+        status = statuses[0] if statuses else 200
+        yield RouteResponse(status, shape if is_json else None)
 
 
 # Pagination

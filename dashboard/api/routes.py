@@ -40,7 +40,8 @@ blueprint.after_request(idempotency.store_response)
 def _rename_builtin_event_types(response: Response) -> Response:
     """Show customers the types of test events and notices under the names they are sent with."""
     conventions = runtime().settings.conventions
-    if conventions.has_own_name and "actor" in g and g.actor.is_customer and response.is_json:
+    is_branded_for_customer = conventions.has_own_name and "actor" in g and g.actor.is_customer
+    if is_branded_for_customer and response.is_json:
         text = _JSON_EVENT_TYPE_PATTERN.sub(
             lambda found: conventions.for_customer(found[0]), response.get_data(as_text=True)
         )
@@ -56,6 +57,6 @@ def _replay_response(_error: Exception) -> Response:
         return error_response(ProblemError(409, str(error), code="answer_lost"))
     except Exception as error:  # noqa: BLE001  # no other Flask handler would catch it
         return error_response(error)
-    # A node may still lack the edit that the original request made.
+    # Propagate edits again and warn of lagging nodes: a node may still lack the first call's edit.
     ctx.report_lag(ctx.put_in_force())
     return first

@@ -45,7 +45,7 @@ _BASE_SHAPES: Final = {
     "ReplayDraft": ("Draft",),
     "TenantChange": ("Tenant",),
 }
-"""The bases from which a shape inherits field descriptions. A TypedDict does not record them."""
+"""The base classes whose field descriptions a shape inherits. A TypedDict forgets its bases."""
 _META_SCHEMA: Final = {
     "description": "A JSON Schema, with any of its keywords.",
     "type": "object",
@@ -61,7 +61,7 @@ class SchemaRegistry:
         self.components: Document = {"JsonSchema": _META_SCHEMA}
 
     def register_and_get_ref(self, shape: Any, *, is_closed: bool = False) -> Document:  # noqa: ANN401  # any type
-        """Register a uniquely named shape and return a reference. Closed shapes forbid extras."""
+        """Register a shape's schema and return its ``$ref``. ``is_closed`` forbids extra fields."""
         template = _SCHEMA_REF_PREFIX + "{name}"
         (schema,), components = msgspec.json.schema_components([shape], ref_template=template)
         for name, each in components.items():
@@ -94,7 +94,7 @@ def field_description(shape: str, name: str, schema: Document) -> str:
 def _make_clients_omit_unset(body: Document) -> None:
     """Keep generated clients from sending a field that their caller did not set.
 
-    Some clients send null for such a field unless it has ``x-omitempty``, and some send its
+    Some clients send null for an unset field unless it has ``x-omitempty``, and some send its
     ``default``. In a PATCH, either would reset the field.
     """
     for name, field in body["properties"].items():

@@ -50,10 +50,11 @@ def list_tenants() -> Listed[shapes.Tenant]:
             page = tenants.list_tenants(
                 conn, limit=window.limit, after=window.after, before=window.before
             )
-    if not own and (known := fleet.fleet()) and current_node() != known.owner:
-        fleet.note_missing_nodes(
-            known.owner
-        )  # only the owner knows the tenants that have only events
+    if not own:
+        nodes = fleet.fleet()
+        if nodes and current_node() != nodes.owner:
+            # Mark the list as incomplete: only the owner lists the tenants that just have events.
+            fleet.note_missing_nodes(nodes.owner)
     healths = ops.health.of_tenants(ctx, page.rows)
     return as_page(page, lambda row: tenant_json(row, healths.get(row.id)), scope="tenants")
 

@@ -12,10 +12,11 @@ from fencepost.dashboard.ui import presentation
 
 Interval = tuple[int, int]
 
-_CUT_WIDTH_PERCENT: Final = 5.0  # percent of the axis per cut, whatever its duration
+# An idle period that is cut from the axis is drawn this wide, however long it lasted.
+_CUT_WIDTH_PERCENT: Final = 5.0
 _MAX_TOTAL_CUT_WIDTH: Final = 45.0
 _TARGET_TICK_COUNT: Final = 5
-_MIN_TICK_GAP_PERCENT: Final = 9.0  # minimum percent between labels, to avoid overlap
+_MIN_TICK_GAP_PERCENT: Final = 9.0  # keeps the labels of neighbouring ticks from overlapping
 _TICK_STEPS_MS: Final = tuple(
     [base * 10**power for power in range(4) for base in (1, 2, 5)]
     + [seconds * 1000 for seconds in (10, 15, 30)]
@@ -43,16 +44,20 @@ class AxisBreak:
 
 
 class Axis:
-    """Maps milliseconds to 0..100. The ``cuts``, sorted and disjoint, each get a fixed width."""
+    """Maps milliseconds to positions from 0 to 100.
+
+    ``cuts`` are sorted, disjoint intervals that each get a fixed width instead of being to scale.
+    """
 
     def __init__(self, start: int, end: int, cuts: Sequence[Interval] = ()) -> None:
-        self.start, self.end = start, max(end, start + 1)
+        self.start = start
+        self.end = max(end, start + 1)
         self._cuts = [
             (max(a, start), min(b, self.end)) for a, b in cuts if a < self.end and b > start
         ]
-        width = (
-            min(_CUT_WIDTH_PERCENT, _MAX_TOTAL_CUT_WIDTH / len(self._cuts)) if self._cuts else 0.0
-        )
+        width = 0.0
+        if self._cuts:
+            width = min(_CUT_WIDTH_PERCENT, _MAX_TOTAL_CUT_WIDTH / len(self._cuts))
         scaled = self.end - self.start - sum(b - a for a, b in self._cuts)
         if not scaled:
             width = 100.0 / len(self._cuts)
@@ -65,7 +70,8 @@ class Axis:
             self._add_scale_point(at, place)
             place += (a - at) * self._per_ms
             self._add_scale_point(a, place)
-            place += width if b > a else 0.0
+            if b > a:
+                place += width
             at = b
         self._width = width
 
@@ -84,7 +90,7 @@ class Axis:
         return round(self._places[before] + share * gap, 3)
 
     def percent_per_second(self, time: int) -> float:
-        """Return the growth rate of a bar that ends at ``time``; zero inside a cut."""
+        """Return how fast a bar that ends at ``time`` grows; zero where the axis is shortened."""
         is_cut = any(a < time <= b for a, b in self._cuts)
         return 0.0 if is_cut else round(self._per_ms * 1000, 6)
 
@@ -96,7 +102,7 @@ class Axis:
 
     @property
     def ticks(self) -> Iterator[Tick]:
-        """As many ticks at round times as fit, avoiding the cuts."""
+        """As many ticks at round times as fit, away from the intervals that are not to scale."""
         scaled = 100.0 / self._per_ms if self._per_ms else 0.0
         step = next(
             (each for each in _TICK_STEPS_MS if each * _TARGET_TICK_COUNT >= scaled),

@@ -14,7 +14,7 @@ _PERIOD_OFFSETS: Final = {"day": DAY, "week": WEEK}
 
 @dataclass(frozen=True, slots=True)
 class ComparisonPeriod:
-    """The period that a chart is compared with: the previous one, unless the URL picks another."""
+    """The period that a chart is compared with: the one just before, unless the URL picks one."""
 
     period: Period
 
@@ -35,13 +35,13 @@ class ComparisonPeriod:
 
     @property
     def shift(self) -> timedelta:
-        """The time between a step of a chart and the step that it is compared with."""
+        """How much earlier the compared series lies than the chart's own series."""
         step = self.period.step
         return _PERIOD_OFFSETS.get(self.period.vs, step * max(1, round(self.period.length / step)))
 
     @property
     def step(self) -> timedelta:
-        """The step of the earlier series. It is longer if only hourly rollups remain from then."""
+        """The earlier series' step: the chart's own, or longer if only coarser rollups remain."""
         return max(self.period.step, rollup_size_at(self.period.drawn.since - self.shift))
 
     @property
@@ -50,7 +50,8 @@ class ComparisonPeriod:
         drawn = self.period.drawn
         step = self.step
         since = floor(drawn.since - self.shift, rollup_size_at(drawn.since - self.shift))
-        return TimeWindow(since, since + step * -((since - drawn.until + self.shift) // step))
+        steps_rounded_up = -((since - drawn.until + self.shift) // step)
+        return TimeWindow(since, since + step * steps_rounded_up)
 
     def index(self, at: datetime) -> int:
         """Return the position in the earlier series of the step compared with ``at``."""

@@ -10,8 +10,8 @@ from itertools import groupby
 from typing import Final
 
 _DAY: Final = timedelta(days=1)
-_MIN_BAR_HEIGHT: Final = 1.2  # minimum height in percent, so that small values stay visible
-# Minimum size of each side of a two-sided scale, as a fraction of the data's range.
+_MIN_BAR_HEIGHT: Final = 1.2  # percent of the chart's height, so that small values stay visible
+# The parts of the y axis above and below zero each span at least this fraction of the data's range.
 _MIN_AXIS_SIDE_FRACTION: Final = 0.08
 _MAX_TICKS: Final = 6
 _TICK_STEPS: Final = (
@@ -19,7 +19,7 @@ _TICK_STEPS: Final = (
     *(timedelta(hours=hours) for hours in (1, 2, 3, 6, 12)),
     *(timedelta(days=days) for days in (1, 2, 5, 10, 30, 90, 365)),
 )
-_LABEL_MARGIN_PERCENT: Final = 5.0  # percent; a label closer to the edge would be clipped
+_LABEL_MARGIN_PERCENT: Final = 5.0  # a tick label closer to the chart's edge would be clipped
 
 Format = Callable[[float], str]
 
@@ -41,16 +41,16 @@ class Bar:
     at: datetime
     x: float
     width: float
-    parts: tuple[BarSection, ...]  # top to bottom, including zeros
+    parts: tuple[BarSection, ...]  # from top to bottom, including sections whose value is zero
     title: str
-    is_growing: bool  # the step has not ended yet
+    is_growing: bool  # the bar's time step has not ended yet
 
 
 @dataclass(frozen=True, slots=True)
 class BarChart:
     """Stacked bars over time."""
 
-    keys: Mapping[str, str]  # series and their labels, top to bottom
+    keys: Mapping[str, str]  # each series' label by its key, from top to bottom
     bars: tuple[Bar, ...]
     x_ticks: tuple[Tick, ...]
     y_ticks: tuple[Tick, ...]
@@ -82,7 +82,7 @@ class Point:
 class LineChart:
     """Lines over time."""
 
-    keys: Mapping[str, str]  # series and their labels
+    keys: Mapping[str, str]  # each series' label by its key
     points: tuple[Point, ...]
     paths: Mapping[str, str]  # SVG paths in a 100 by 100 box, with gaps for missing data
     x_ticks: tuple[Tick, ...]
@@ -103,7 +103,7 @@ class ComparisonSeries:
 
     @property
     def known(self) -> Sequence[float]:
-        """The values that exist."""
+        """The values of the steps that have data."""
         return [value for value in self.values if value is not None]
 
     def text(self, n: int) -> str:
@@ -128,12 +128,15 @@ def lay_out_bar_chart(
     first, *others = keys
     highest = max((numbers[first] for _, numbers in slots), default=0)
     deepest = max((sum(numbers[key] for key in others) for _, numbers in slots), default=0)
-    scale = two_sided_scale(max([highest, *(earlier.known if earlier else ())]), deepest)
+    earlier_values = earlier.known if earlier else ()
+    scale = two_sided_scale(max([highest, *earlier_values]), deepest)
     bars = []
     for (at, numbers), (x, width) in zip(slots, _step_offsets_and_widths(len(slots)), strict=True):
         is_growing = at + step > until
         summary = ", ".join(f"{numbers[key]:,} {name}" for key, name in keys.items())
-        title = f"{format_time_step(at, step, zone)}: {summary}{' so far' if is_growing else ''}"
+        title = f"{format_time_step(at, step, zone)}: {summary}"
+        if is_growing:
+            title += " so far"
         bars.append(
             Bar(at, x, width, tuple(_stack_around_zero(numbers, keys, scale)), title, is_growing)
         )
@@ -189,7 +192,7 @@ def lay_out_line_chart(
 
 
 def format_count(value: float) -> str:
-    """Format a count."""
+    """Format a number with thousands separators and no decimals."""
     return f"{value:,.0f}"
 
 
@@ -254,7 +257,7 @@ def _comparison_svg_path(earlier: ComparisonSeries | None, scale: Scale) -> str:
 
 
 def _svg_path(heights: Sequence[float | None]) -> str:
-    """Connect the heights of adjacent steps. An isolated one becomes a dash one step wide."""
+    """Return an SVG path through the steps' heights. A point between two gaps becomes a dash."""
     path = []
     for is_known, run in groupby(enumerate(heights), key=lambda each: each[1] is not None):
         if not is_known:
@@ -323,7 +326,7 @@ def log_scale(values: Iterable[float], *, named: Mapping[float, str]) -> Scale:
         low = marks[max(0, place - 1)]
         high = marks[min(place + 1, len(marks) - 1)]
     shown = [mark for mark in marks if low <= mark <= high]
-    every = -(-len(shown) // _MAX_TICKS)
+    every = math.ceil(len(shown) / _MAX_TICKS)
 
     def y(value: float) -> float:
         inside = min(max(value, low), high)
@@ -341,14 +344,15 @@ def time_axis_ticks(
     first = begins[0].astimezone(UTC)
     whole = step * len(begins)
     gap = next((each for each in _TICK_STEPS if each * _MAX_TICKS >= whole), _TICK_STEPS[-1])
-    # Adding to a local time moves the wall clock, so ticks stay round when the clocks change.
+    # Step in local wall-clock time, so that ticks stay on round times across a DST change.
     local = first.astimezone(zone).replace(hour=0, minute=0, second=0, microsecond=0)
     local += gap * ((first.astimezone(zone) - local) // gap)
     while (x := 100 * ((local.astimezone(UTC) - first) / whole)) <= 100 - _LABEL_MARGIN_PERCENT:
         exists = local.astimezone(UTC).astimezone(zone) == local
         if x >= _LABEL_MARGIN_PERCENT and exists:
             time = f"{local:%H:%M}{_utc_suffix(local)}"
-            yield Tick(round(x, 3), f"{local:%d %b}" if gap >= _DAY else time)
+            label = f"{local:%d %b}" if gap >= _DAY else time
+            yield Tick(round(x, 3), label)
         local += gap
 
 

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from flask import g, url_for
-from werkzeug.utils import cached_property  # functools' has a shared lock in Python 3.11
+from werkzeug.utils import cached_property  # functools' version locks all instances in Python 3.11
 
 from fencepost import operations as ops
 from fencepost.dashboard.charts import lines_and_bars
@@ -124,7 +124,7 @@ CHART_CONTEXT: Final[dict[str, Any]] = {
 
 
 class IncidentMarker(NamedTuple):
-    """An incident's marker, with ``x`` in percent of the chart's width. Only one gets a label."""
+    """An incident's marker, at ``x`` percent of the width. A chart labels only one marker."""
 
     x: float
     incident: Incident
@@ -181,7 +181,7 @@ class Charts:
 
     @cached_property
     def trend(self) -> BacklogTrend:
-        """The backlog now, whatever the period."""
+        """The current backlog and its trend, whichever period the charts show."""
         return self._reads.add(read_backlog_trend, self._period.sub, tenant=self._period.whose)()
 
     @cached_property
@@ -195,6 +195,7 @@ class Charts:
         if (series := self._earlier_series) is not None:
             before = self._backlog_sizes(series, self.comparison.drawn.until)
             earlier = self._align_earlier_values("backlog", before, format_count)
+        earlier_sizes = earlier.known if earlier else ()
         return lines_and_bars.lay_out_line_chart(
             [
                 (at, {"backlog": size if began < at + step and at <= g.now else None}, None)
@@ -202,9 +203,7 @@ class Charts:
             ],
             keys=BACKLOG_SERIES_LABELS,
             step=self._period.step,
-            scale=lines_and_bars.linear_scale(
-                max([*sizes, *(earlier.known if earlier else ())]), write=format_count
-            ),
+            scale=lines_and_bars.linear_scale(max([*sizes, *earlier_sizes]), write=format_count),
             write=format_count,
             zone=presentation.zone(),
             earlier=earlier,
@@ -216,16 +215,16 @@ class Charts:
         slots = []
         for at, figures in self.time_series.steps:
             percentiles = figures.percentiles_of(self._period.seg)
-            slots.append(
-                (at, percentile_values(percentiles), percentiles.count if percentiles else 0)
-            )
+            sample_size = percentiles.count if percentiles else 0
+            slots.append((at, percentile_values(percentiles), sample_size))
         values = [value for _, each, _ in slots for value in each.values() if value is not None]
         earlier = self._comparison_line(
             "p95",
             lambda each: percentile_values(each.percentiles_of(self._period.seg))["p95"],
             presentation.format_milliseconds,
         )
-        values += earlier.known if earlier else ()
+        if earlier:
+            values += earlier.known
         return lines_and_bars.lay_out_line_chart(
             slots,
             keys=PERCENTILE_LABELS,
@@ -243,7 +242,9 @@ class Charts:
         earlier = self._comparison_line(
             "retry rate", lambda each: each.retry_rate, presentation.percent
         )
-        rates = [*(each.retry_rate or 0 for _, each in steps), *(earlier.known if earlier else ())]
+        rates = [each.retry_rate or 0 for _, each in steps]
+        if earlier:
+            rates += earlier.known
         return lines_and_bars.lay_out_line_chart(
             [(at, {"retries": each.retry_rate}, each.ended) for at, each in steps],
             keys=RETRY_SERIES_LABELS,
@@ -258,7 +259,7 @@ class Charts:
 
     @cached_property
     def ranges(self) -> Scale:
-        """The scale that the percentiles of all states share."""
+        """The log scale on which the duration percentiles of all states are drawn."""
         found = (percentile_values(each).values() for each in self.figures.percentiles())
         values = [value for each in found for value in each if value is not None]
         return lines_and_bars.log_scale(values, named=_DURATION_TICK_LABELS)
@@ -282,14 +283,14 @@ class Charts:
         """For each outcome, the URL of each step's deliveries."""
         period = self._period
         counted = self._period.counted
-        # url_for is slow, so call it only once.
+        # url_for is slow, so call it once and append each step's parameters by hand.
         url = url_for("deliveries.index", tenant=period.tenant, sub=period.sub)
-        url += "&" if "?" in url else "?"
+        separator = "&" if "?" in url else "?"
         steps = []
         for at, _ in self.time_series.steps:
             (since,) = format_time_bound(max(at, counted.since))
             (until,) = format_time_bound(min(at + period.step, counted.until))
-            steps.append(f"{url}from={since}&to={until}")
+            steps.append(f"{url}{separator}from={since}&to={until}")
         return {name: [f"{step}&counted={name}" for step in steps] for name in OUTCOME_LABELS}
 
     @cached_property
@@ -361,7 +362,7 @@ class Charts:
     def _align_earlier_values(
         self, name: str, values: Sequence[float | None], write: Format
     ) -> ComparisonSeries:
-        """Match the values of the earlier series to the steps of this one."""
+        """Pick the earlier period's value for each time step of the displayed period."""
         comparison = self.comparison
         steps = self.time_series.steps
         name = f"{name}, {comparison.name}"

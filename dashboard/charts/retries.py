@@ -22,7 +22,7 @@ from fencepost.store.statistics.figures import (
 )
 
 _MAX_SUBSCRIPTIONS_SHOWN: Final = 3
-# How many of the unhealthy subscriptions are examined, and how many of the oldest.
+# Retries are counted for up to this many unhealthy subscriptions, plus as many of the oldest.
 _MAX_SUBSCRIPTIONS_EXAMINED: Final = 50
 
 

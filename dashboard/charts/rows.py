@@ -14,7 +14,7 @@ from fencepost.models import Delivery
 from fencepost.store.history.row_timelines import FENCED_STATE, TimelineMarker
 
 LOG_SCALE_UNIT_SECONDS: Final = 0.25
-"""Seconds. A time is drawn at ``ln(1 + seconds / UNIT)``, as in ``rows.js``."""
+"""A time's position is proportional to ``ln(1 + seconds / this unit)``, as in ``rows.js``."""
 
 TICK_LABELS_BY_SCALE: Final[Mapping[int, Mapping[int, str]]] = {
     600: {0: "0", 1: "1 s", 10: "10 s", 60: "1 min", 600: "10 min"},
@@ -22,7 +22,7 @@ TICK_LABELS_BY_SCALE: Final[Mapping[int, Mapping[int, str]]] = {
     4 * 86400: {0: "0", 10: "10 s", 300: "5 min", 3 * 3600: "3 h", 4 * 86400: "4 d"},
     30 * 86400: {0: "0", 10: "10 s", 600: "10 min", 12 * 3600: "12 h", 30 * 86400: "30 d"},
 }
-"""The labels of each scale, by the seconds at which it ends."""
+"""For each time scale, keyed by its length in seconds: its tick labels, keyed by their seconds."""
 
 _MARKER_STYLE_BY_STATE: Final[Mapping[str, str]] = {
     State.DELIVERED: "done",
@@ -36,7 +36,7 @@ _MARKER_STYLE_BY_STATE: Final[Mapping[str, str]] = {
 class Scale:
     """Maps the time since a delivery was received to a position in percent."""
 
-    end: int  # seconds at which the scale ends; a key of TICKS
+    end: int  # the scale's length in seconds; a key of TICK_LABELS_BY_SCALE
 
     @classmethod
     def smallest_that_fits(cls, rows: Iterable[Delivery], now: datetime) -> Scale:
@@ -70,7 +70,7 @@ class RequestSpan(NamedTuple):
 
     start: float
     stop: float
-    is_lost: bool  # its lease expired
+    is_lost: bool  # the worker's lease expired before it recorded the request's outcome
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,10 +80,10 @@ class RowTimeline:
     stop: float  # position of the outcome, or of the current time
     is_open: bool  # the delivery is unfinished, so the line keeps growing
     requests: Sequence[RequestSpan]
-    sending: float | None  # the start of a request that is in flight
-    # Each position, and the name of its shape in ``deliveries/_rows.html``.
+    sending: float | None  # the position at which the request in flight started, if there is one
+    # Each marker's position, and the name of the shape that ``deliveries/_rows.html`` draws for it.
     points: Sequence[tuple[float, str]]
-    due: float | None  # the next attempt, if that is still ahead
+    due: float | None  # the position of the next attempt, if it is scheduled for the future
 
 
 def lay_out_row_timeline(
@@ -100,8 +100,9 @@ def lay_out_row_timeline(
     last_at = last.at if last else row.updated_at
     is_sending = last is not None and last.state == row.current_state == State.ATTEMPTED
     due = _next_attempt_time(row, now)
+    stop_at = now if is_open else last_at
     return RowTimeline(
-        stop=x(now if is_open else last_at),
+        stop=x(stop_at),
         is_open=is_open,
         requests=[
             RequestSpan(x(sent.at), x(end.at), end.state == Fact.LEASE_EXPIRED)

@@ -17,7 +17,8 @@ from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline
 _IDLE_SEGMENT_KINDS: Final = frozenset(
     {SegmentKind.WAITING, SegmentKind.SLEEPING, SegmentKind.HELD}
 )
-_LONG_IDLE_FACTOR: Final = 3  # cut an idle period that is this many times longer than all activity
+# An idle period can be shortened on the axis if it is over this many times as long as all activity.
+_LONG_IDLE_FACTOR: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,20 +29,20 @@ class StripSegment:
     look: StateStyle
     x: float
     width: float
-    start_ms: int  # since the first of the deliveries was received
+    start_ms: int  # measured from when the event's first delivery was received
     duration_ms: int
     title: str
     end: StateStyle | None  # the outcome icon
 
     @property
     def tone(self) -> str:
-        """The mark's colour: that of its outcome, if it has one."""
+        """The segment's colour, which is its outcome's colour if it has an outcome."""
         return self.end.tone if self.end else finished_segment_colour(self.look, None)
 
 
 @dataclass(frozen=True, slots=True)
 class DeliveryStrip:
-    """One delivery. ``says`` is its text alternative."""
+    """One delivery's line in the chart. ``says`` describes it for screen readers."""
 
     marks: tuple[StripSegment, ...]
     says: str
@@ -54,7 +55,7 @@ class DeliveryStripChart:
     of: Mapping[UUID, DeliveryStrip]
     ticks: tuple[Tick, ...]
     cuts: tuple[AxisBreak, ...]
-    can_compress: bool  # there are long idle periods
+    can_compress: bool  # there are long idle periods that could be shortened on the axis
     is_open: bool  # a delivery is still in progress
 
 
@@ -63,7 +64,8 @@ def lay_out_delivery_strips(
 ) -> DeliveryStripChart:
     """Lay out deliveries on one axis, from the first receipt to the last outcome.
 
-    Periods in which all are parked are always cut. ``is_compressed`` also cuts long waits.
+    Periods in which every delivery is parked (finished, unless it is replayed) are always
+    shortened. ``is_compressed`` also shortens long waits.
     """
     origins = [each.origin for each in timelines.values() if each.origin is not None]
     origin = min(origins, default=None)
@@ -79,7 +81,8 @@ def lay_out_delivery_strips(
     ]
     end = max((stop for _, stop, _ in shown), default=1)
     parked, idle = _parked_and_idle_periods(shown, end)
-    axis = Axis(0, end, idle if is_compressed else parked)
+    cuts = idle if is_compressed else parked
+    axis = Axis(0, end, cuts)
     return DeliveryStripChart(
         of={
             id_: _lay_out_strip(timelines[id_], segments, axis) for id_, segments in placed.items()
@@ -128,6 +131,7 @@ def _lay_out_strip(
         x = axis.x(start)
         label = presentation.segment_label(segment)
         took = presentation.milliseconds(segment.duration_ms)
+        suffix = " so far" if segment.is_open else ""
         mark = StripSegment(
             kind=segment.kind,
             look=presentation.TIMELINE_SEGMENT_STYLES[segment.kind],
@@ -135,7 +139,7 @@ def _lay_out_strip(
             width=round(axis.x(start + segment.duration_ms) - x, 3),
             start_ms=start,
             duration_ms=segment.duration_ms,
-            title=f"{label} {took}{' so far' if segment.is_open else ''}",
+            title=f"{label} {took}{suffix}",
             end=presentation.outcome_icon(timeline.row_that_ended(segment)),
         )
         marks.append(mark)

@@ -35,7 +35,7 @@ class EndpointSuccessChart:
 
     @property
     def share(self) -> float | None:
-        """The share of its attempts that succeeded, or None if there were none."""
+        """The fraction of the endpoint's attempts that succeeded, or None if there were none."""
         ended = sum(bar.ended for bar in self.bars)
         return sum(bar.delivered for bar in self.bars) / ended if ended else None
 

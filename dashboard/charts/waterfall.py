@@ -27,7 +27,8 @@ from fencepost.models import ErrorClass, FencedWrite, TrailRow, source_name_from
 _IDLE_SEGMENT_KINDS: Final = frozenset(
     {SegmentKind.WAITING, SegmentKind.SLEEPING, SegmentKind.HELD, SegmentKind.PARKED}
 )
-_LONG_IDLE_FACTOR: Final = 3  # cut an idle period that is this many times longer than all activity
+# An idle period can be shortened on the axis if it is over this many times as long as all activity.
+_LONG_IDLE_FACTOR: Final = 3
 _MIN_VISIBLE_WIDTH: Final = 0.4  # percent (about three pixels); a narrower bar is hard to see
 _HEADROOM_FRACTION: Final = 0.06
 _MIN_HEADROOM_MS: Final = 4_000
@@ -45,26 +46,26 @@ _LAST_STAGES_SHOWN = 24
 class Bar:
     """The bar for one segment. Positions are in percent of the axis."""
 
-    key: str  # element id
+    key: str  # the bar's HTML element id
     segment: Segment
     look: StateStyle
     label: str
-    offset: str  # start time, relative to receipt
+    offset: str  # the segment's start, measured from when the delivery was received
     took: str
     x: float
     width: float
     end: StateStyle | None  # the outcome icon
     since: datetime | None  # start time, if the segment is still open
-    growth: float  # percent per second
+    growth: float  # how fast an open segment's bar widens, in percent of the axis per second
 
     @property
     def tone(self) -> str:
-        """The bar's colour. An open segment keeps its own."""
+        """The bar's colour. A segment that is still open has the colour of its kind."""
         return self.look.tone if self.since else finished_segment_colour(self.look, self.end)
 
 
 def finished_segment_colour(look: StateStyle, outcome: StateStyle | None) -> str:
-    """Return a finished segment's colour. Preparing and in-flight segments take their outcome's."""
+    """Return a finished segment's colour: its outcome's for preparing and in-flight segments."""
     if look.tone != "busy":
         return look.tone
     return outcome.tone if outcome else "quiet"
@@ -102,9 +103,9 @@ class Waterfall:
     rows: tuple[StageRow | CollapsedStagesRow, ...]
     ticks: tuple[Tick, ...]
     cuts: tuple[AxisBreak, ...]
-    can_compress: bool  # cutting idle periods would reveal bars that are too narrow to see
+    can_compress: bool  # shortening idle periods would reveal bars that are too narrow to see
     now_x: float | None  # position of the current time, if a bar is growing
-    room_ms: int | None  # how long that bar can grow before the chart must be redrawn
+    room_ms: int | None  # how long the open bar can grow before the chart must be redrawn
     attempts: tuple[int, ...]  # all attempt numbers, for navigation
 
 
@@ -126,12 +127,11 @@ def lay_out_waterfall(
     segments = [segment for stage in shown for _, segment in stage.segments]
     axis = _build_time_axis(segments, is_compressed=is_compressed)
     growing = [each.end_ms for each in segments if each.is_open and each.end_ms < axis.end]
+    row_stages: Sequence[Stage | CollapsedStages] = shown
+    if not is_whole:
+        row_stages = list(collapse_middle_stages(shown))
     return Waterfall(
-        rows=tuple(
-            _lay_out_stage_rows(
-                timeline, shown if is_whole else list(collapse_middle_stages(shown)), axis
-            )
-        ),
+        rows=tuple(_lay_out_stage_rows(timeline, row_stages, axis)),
         ticks=tuple(axis.ticks),
         cuts=tuple(axis.cuts),
         can_compress=is_compressed or _is_worth_compressing(segments, axis),
@@ -160,19 +160,19 @@ def _build_time_axis(segments: Sequence[Segment], *, is_compressed: bool) -> Axi
         each.is_open and not _is_always_compressed(each) and not (is_end_cut and each.duration_ms)
         for each in segments
     ):
-        # Leave room for the open bar to grow until the next redraw.
+        # Extend the axis, so that the bar of an unfinished segment can grow until the next redraw.
         drawn = end - start - sum(stop - begin for begin, stop in cuts)
         end += max(_MIN_HEADROOM_MS, int(drawn * _HEADROOM_FRACTION))
     return Axis(start, end, cuts)
 
 
 def _is_always_compressed(segment: Segment) -> bool:
-    """Return whether a segment is always cut, because it can last indefinitely."""
+    """Return whether a segment is always drawn shortened, because it can last indefinitely."""
     return segment.kind is SegmentKind.PARKED
 
 
 def _compressed_intervals(segments: Sequence[Segment], *, is_compressed: bool) -> list[Interval]:
-    """Return the intervals to cut, in order, except where a fenced worker was running."""
+    """Return the idle intervals to shorten, in order, except where a fenced worker was running."""
     active = [
         each for each in segments if each.kind not in _IDLE_SEGMENT_KINDS and each.duration_ms
     ]
@@ -199,8 +199,9 @@ def _lay_out_stage_rows(
         at = stage.act_ms
         first = stage.segments[0][1] if stage.segments else None
         begin = first.start_ms if at is None and first else at
+        stage_id = first.seq if first else f"act-{number}"
         yield StageRow(
-            key=f"stage-{first.seq if first else f'act-{number}'}-{number}",
+            key=f"stage-{stage_id}-{number}",
             stage=stage,
             bars=tuple(
                 _lay_out_bar(timeline, index, segment, axis) for index, segment in stage.segments
@@ -214,7 +215,11 @@ def _lay_out_bar(timeline: Timeline, index: int, segment: Segment, axis: Axis) -
     x = axis.x(segment.start_ms)
     ending = timeline.row_that_ended(segment)
     began = timedelta(milliseconds=segment.start_ms)
-    is_fenced = segment.kind is SegmentKind.FENCED
+    end_icon: StateStyle | None
+    if segment.kind is SegmentKind.FENCED:
+        end_icon = presentation.TRAIL_ROW_STYLES[FENCED_OUT_LABEL]
+    else:
+        end_icon = presentation.outcome_icon(ending)
     return Bar(
         key=f"bar-{index}",
         segment=segment,
@@ -224,9 +229,7 @@ def _lay_out_bar(timeline: Timeline, index: int, segment: Segment, axis: Axis) -
         took=presentation.milliseconds(segment.duration_ms),
         x=x,
         width=round(axis.x(segment.end_ms) - x, 3),
-        end=presentation.TRAIL_ROW_STYLES[FENCED_OUT_LABEL]
-        if is_fenced
-        else presentation.outcome_icon(ending),
+        end=end_icon,
         since=timeline.origin + began if segment.is_open and timeline.origin else None,
         growth=axis.percent_per_second(segment.end_ms) if segment.is_open else 0.0,
     )
@@ -237,18 +240,20 @@ def _lay_out_bar(timeline: Timeline, index: int, segment: Segment, axis: Axis) -
 
 @dataclass(slots=True)
 class Stage:
-    """A group of related segments: a claim and its wait, a sleep, or an operator action."""
+    """Related segments: an attempt and its queueing, a wait to retry, or an operator's action."""
 
     title: str
     look: StateStyle
     outcome: str = ""
     note: str = ""
-    segments: list[tuple[int, Segment]] = field(default_factory=list)  # with timeline indexes
+    # Each segment is paired with its index in the timeline.
+    segments: list[tuple[int, Segment]] = field(default_factory=list)
     worker_id: str | None = None
     fencing_token: int | None = None
     attempt: int | None = None
-    act_ms: int | None = None  # the time of a stage that has no duration
-    is_lane: bool = False  # a fenced worker, running in parallel with other stages
+    # When a stage that has no duration happened, such as an operator's action.
+    act_ms: int | None = None
+    is_lane: bool = False  # the stage is a worker without its lease, drawn parallel to the others
     was_sent: bool = False
 
 
@@ -290,7 +295,9 @@ def split_into_stages(timeline: Timeline) -> list[Stage]:
             stage.was_sent |= segment.kind is SegmentKind.IN_FLIGHT
         if segment.kind in _LEASED_SEGMENT_KINDS | _WAITING_SEGMENT_KINDS:
             stage.title, stage.look, stage.outcome = _describe_attempt_outcome(segment, ending)
-        if ending and (extra := _operator_or_lost_worker_stage(timeline, segment, ending, late)):
+        if not ending:
+            continue
+        if extra := _operator_or_lost_worker_stage(timeline, segment, ending, late):
             result.append(extra)
     return result
 
@@ -344,11 +351,10 @@ def _start_stage(timeline: Timeline, segment: Segment) -> Stage:
             stage.worker_id = segment.worker_id
             stage.fencing_token = segment.fencing_token
             stage.look = presentation.TRAIL_ROW_STYLES[FENCED_OUT_LABEL]
-            stage.outcome = (
-                "detected the lost lease"
-                if segment.outcome == "heartbeat"
-                else f"{segment.outcome} refused"
-            )
+            if segment.outcome == "heartbeat":
+                stage.outcome = "detected the lost lease"
+            else:
+                stage.outcome = f"{segment.outcome} refused"
         case _:
             pass
     return stage
@@ -358,7 +364,8 @@ def _retry_wait_note(timeline: Timeline, segment: Segment) -> str:
     first = timeline.rows[0].seq
     place = (segment.seq or first) - first
     row = timeline.rows[place]
-    text = describe_trail_row(row, before=timeline.rows[place - 1] if place else None)
+    previous_row = timeline.rows[place - 1] if place else None
+    text = describe_trail_row(row, before=previous_row)
     why = text.partition("(")[2].rstrip(")") if "(" in text else ""
     due = (row.detail or {}).get("due_at")
     if not isinstance(due, str):
@@ -401,7 +408,7 @@ def _describe_attempt_outcome(
 
 
 def _failure_label(row: TrailRow) -> str:
-    """Return the status of a failed attempt, or else its class in words."""
+    """Return a failed attempt's HTTP status or, if it has none, its error class in words."""
     error = (row.detail or {}).get("class")
     if not row.http_status_code:
         return str(error or "failed").removesuffix("_failed").replace("_", " ")
@@ -456,7 +463,7 @@ def sending(timeline: Timeline, stage: Stage) -> AttemptRow:
 
 
 def stages_of_attempt(all_stages: Sequence[Stage], attempt: int) -> list[Stage]:
-    """Return the stages of one attempt, including fenced workers but not sleeps."""
+    """Return the stages of one attempt, including fenced workers but not the wait to retry."""
     return [
         stage
         for stage in all_stages
@@ -514,16 +521,16 @@ def time_per_segment_kind(timeline: Timeline) -> Sequence[SegmentTimeShare]:
 class TrailLine:
     """A trail row or a refused write, ready for display."""
 
-    key: str  # element id
+    key: str  # the line's HTML element id
     look: StateStyle
     offset: str
     at: datetime
     text: str
     worker_id: str | None
     fencing_token: int | None
-    row: TrailRow | None  # None for a refused write
-    detail: str  # JSON
-    is_backwards: bool = False  # its timestamp is earlier than the previous row's
+    row: TrailRow | None  # None if the line shows a write that fencing refused
+    detail: str  # the row's details as JSON text, or empty
+    is_backwards: bool = False  # the row's timestamp is earlier than the previous row's
 
 
 def trail_lines(timeline: Timeline) -> Iterator[TrailLine]:
@@ -534,14 +541,16 @@ def trail_lines(timeline: Timeline) -> Iterator[TrailLine]:
         if isinstance(row, FencedWrite):
             yield _fenced_write_line(row, timeline.origin)
             continue
+        if is_portal():
+            text = customer_wording.describe_trail_row(row)
+        else:
+            text = describe_trail_row(row, before=before)
         yield TrailLine(
             key=f"row-{row.seq}",
             look=presentation.trail_row_style(row),
             offset=format_offset(row.created_at - timeline.origin),
             at=row.created_at,
-            text=customer_wording.describe_trail_row(row)
-            if is_portal()
-            else describe_trail_row(row, before=before),
+            text=text,
             worker_id=row.worker_id,
             fencing_token=row.fencing_token,
             row=row,

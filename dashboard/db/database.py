@@ -41,11 +41,11 @@ from fencepost.store.schema import check_revision
 
 log = logging.getLogger(__name__)
 
-REPLICA_BIND_NAME: Final = "replica"  # bind name of the standby's pool
+REPLICA_BIND_NAME: Final = "replica"  # Flask-SQLAlchemy's bind key for the read replica's pool
 _TENANT_ENVIRON_KEY: Final = "fencepost.tenant"
 TENANT_NODES_ENVIRON_KEY: Final = "fencepost.tenant_nodes"
-POOL_SIZE: Final = 16  # connections are opened on first use
-# A slow query fails, rather than tie up a connection that workers may need.
+POOL_SIZE: Final = 16  # the maximum per pool; each connection is opened on first use
+# A page's query is cancelled after this long, so that it cannot tie up a connection.
 _PAGE_STATEMENT_TIMEOUT: Final = timedelta(seconds=2)
 _UNDEFINED_OBJECT_ERRORS: Final = (
     psycopg.errors.UndefinedTable,
@@ -57,7 +57,7 @@ PAGE_QUERY_TIMEOUT: Final = f"{_PAGE_STATEMENT_TIMEOUT.seconds} s"
 ONE_OFF_QUERY_TIMEOUT: Final = "5 s"  # for one-off queries, such as a replay's exact count
 _REPLICA_CATCH_UP_SECONDS: Final = 0.5
 _REPLICA_POLL_SECONDS: Final = 0.01
-# Before retrying a standby that was down, lagging or promoted.
+# After the read replica was down, lagging or promoted, reads use the primary for this long.
 _REPLICA_COOLDOWN_SECONDS: Final = 30
 
 
@@ -67,10 +67,10 @@ class StatementTimeoutError(DatabaseUnavailableError):
 
 def node_unreachable_error(*names: str) -> NodeAwayError:
     """Return the error for a request that needs unreachable nodes. Only operators see the names."""
-    nodes = f"{'Nodes' if names[1:] else 'Node'} {' and '.join(names)}"
-    return NodeAwayError(
-        f"{nodes if may_see_node_names() else 'Some data'} cannot be reached right now."
-    )
+    noun = "Nodes" if len(names) > 1 else "Node"
+    nodes = f"{noun} {' and '.join(names)}"
+    subject = nodes if may_see_node_names() else "Some data"
+    return NodeAwayError(f"{subject} cannot be reached right now.")
 
 
 class OwnerAwayError(NodeAwayError):
@@ -83,7 +83,9 @@ class OwnerAwayError(NodeAwayError):
             f"Changes and new logins need node {name}, the owner, which cannot be reached right"
             " now. Deliveries on the other nodes go on."
         )
-        self.args = (message if may_see_node_names() else self.FOR_CUSTOMERS,)
+        if not may_see_node_names():
+            message = self.FOR_CUSTOMERS
+        self.args = (message,)
 
 
 def may_see_node_names() -> bool:
@@ -137,7 +139,7 @@ def bind_request_to_tenant(tenant: str) -> None:
     if current_fleet():
         request.environ[TENANT_NODES_ENVIRON_KEY] = read_tenant_nodes(tenant)
     db.session.close()
-    # Unlike g, the WSGI environment lasts through a streamed response.
+    # Keep the tenant in the WSGI environment, which lasts through a streamed response, unlike g.
     request.environ[_TENANT_ENVIRON_KEY] = tenant
 
 
@@ -145,7 +147,7 @@ def read_tenant_nodes(tenant: str) -> list[Node]:
     """Return the node where a tenant lives, followed by those where it lived before."""
     try:
         return nodes_of_tenant(connection(), current_fleet(), tenant)
-    except NotFoundError:  # the tenant's node is not in the cached list, as it just joined
+    except NotFoundError:  # the tenant's node just joined, so the cached node list lacks it
         return nodes_of_tenant(connection(), refresh_fleet(), tenant)
 
 
@@ -164,8 +166,8 @@ def _pool_options(open_: Open) -> dict[str, Any]:
     def open_connection() -> Connection[Any]:
         conn = open_()
         conn.autocommit = False
-        # A custom plan touches only the relevant partitions of the trail. A prepared statement's
-        # generic plan touches all of them, which takes 80 ms for a year of data.
+        # Never prepare statements: a generic plan touches every partition of the trail, which takes
+        # 80 ms for a year of data. A custom plan touches only the relevant partitions.
         conn.prepare_threshold = None
         return conn
 
@@ -175,7 +177,7 @@ def _pool_options(open_: Open) -> dict[str, Any]:
         "pool_size": POOL_SIZE,
         "max_overflow": 0,
         "pool_timeout": 5,
-        "pool_pre_ping": True,  # so that no request fails after a server restart
+        "pool_pre_ping": True,  # replace dead connections, so a database restart fails no request
         "pool_recycle": 1800,
     }
 
@@ -211,7 +213,8 @@ def transaction(
             if timeout is not None:
                 conn.execute("SELECT set_config('statement_timeout', %s, true)", (timeout,))
             yield conn
-            # The connection's node failed inside fleet.each(), which suppressed the error.
+            # A closed connection means that its node failed during a query on all nodes, which
+            # suppressed the error.
             if conn.closed:
                 raise OutageError  # noqa: TRY301
             db.session.commit()
@@ -259,7 +262,8 @@ def translate_db_error(
         )
     if isinstance(cause, psycopg.Error) and connections.is_outage(cause):
         return OutageError()
-    # An edit reached a node other than the owner; publishing raises WrongNodeError itself.
+    # A "wrong node" error here means that an edit reached a node other than the owner. Publishing
+    # translates that error itself, to WrongNodeError.
     if elsewhere := wrong_node(error):
         return OwnerAwayError(elsewhere.node)
     return unstorable_text_error(cause)

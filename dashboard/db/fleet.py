@@ -1,9 +1,9 @@
 """Running a request's queries on the nodes of a fleet.
 
 A request's own node is the owner, which has the configuration and takes edits. While the owner is
-unreachable ("away"), it is any other node. Inside ``each`` and ``on``, ``connection()``,
-``transaction()`` and ``db.session`` use the given node. On a single database, these functions just
-run the given code.
+unreachable ("away"), it is any other node. In code that this module runs on a given node,
+``connection()``, ``transaction()`` and ``db.session`` use that node. On a single database, the code
+just runs there.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def nodes_for_request(tenant: str | None = None) -> Sequence[Node]:
 
 
 def each(work: Callable[[], T], among: Sequence[Node] | None = None) -> list[T]:
-    """Run ``work`` on each reachable node of ``among`` or ``nodes()``, and list the results.
+    """Run ``work`` on each reachable node of ``among`` or of this request; list the results.
 
     The calls run concurrently, so ``work`` must not change shared state, and needs its own
     ``transaction()`` to write. Raises NodeAwayError if no node responds.
@@ -125,10 +125,10 @@ def use_node(node: Node | None) -> None:
 
 
 def _take_node_slot(node: Node) -> None:
-    """Take one of a non-owner node's slots, which cover only half of its connection pool.
+    """Wait for a slot on a node other than the owner. The slots cover half of the node's pool.
 
-    The other half is left to requests that hold an owner connection, since this request may have to
-    wait for them.
+    The other half is left to requests that hold a connection to the owner, since this request may
+    have to wait for those requests.
     """
     release_node_slot()
     seats = pools().of(node).seats
@@ -138,14 +138,15 @@ def _take_node_slot(node: Node) -> None:
 
 
 def release_node_slot(_error: BaseException | None = None) -> None:
-    """Release the slot that this request took on a node through ``use``."""
+    """Release the slot that this request took on a node through ``use_node``."""
     if seats := request.environ.pop(_NODE_SLOT_KEY, None):
         seats.release()
 
 
 def run_with_failover(work: Callable[[], T], *, may_repeat: bool = True) -> T:
     """Run ``work``, and retry on another node if the request's node fails. Raises NodeAwayError."""
-    for _ in fleet().nodes[1:] if may_repeat else ():
+    spare_nodes = fleet().nodes[1:] if may_repeat else ()
+    for _ in spare_nodes:
         node = current_node()
         try:
             with on(node):
@@ -176,7 +177,7 @@ def away() -> list[str]:
 
 
 def unreachable_node_names() -> list[str]:
-    """Return ``away()``, plus the names of this request's other nodes that are known to be down."""
+    """Return the names of this request's nodes whose data is missing or that are known as down."""
     return sorted({*away(), *(node.name for node in nodes_for_request() if pools().is_away(node))})
 
 
@@ -215,7 +216,7 @@ def note_edit_pending_on_nodes(names: Sequence[str]) -> None:
 
 
 def require_up_to_date_actor(id_: UUID, tenant: str | None) -> None:
-    """Raise OwnerAwayError if the actor was authenticated on a node that lacks an edit to it."""
+    """Raise OwnerAwayError if the node that authenticated the actor lacks an edit of its access."""
     node = current_node()
     if node and not node.is_owner and edits.lacks_access_edit(connection(), str(id_), tenant or ""):
         raise OwnerAwayError(fleet().owner.name)
@@ -228,7 +229,7 @@ def _start_thread_on_node(node: Node, work: Callable[[], T]) -> Future[T]:
         try:
             with _switch_to_node(node):
                 result = work()
-        except BaseException as error:  # noqa: BLE001 - raised in the request's thread
+        except BaseException as error:  # noqa: BLE001 - the request's thread re-raises it
             future.set_exception(error)
         else:
             future.set_result(result)
@@ -243,13 +244,11 @@ def _switch_to_node(node: Node) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        if (found := explain_missing_migration(error)) is error or not isinstance(
-            found, SchemaError
-        ):
+        explained = explain_missing_migration(error)
+        if explained is error or not isinstance(explained, SchemaError):
             raise
-        raise SchemaError(
-            f"Node {node.name}: {found}" if may_see_node_names() else str(found)
-        ) from error
+        message = f"Node {node.name}: {explained}" if may_see_node_names() else str(explained)
+        raise SchemaError(message) from error
     finally:
         db.session.remove()
         OTHER_NODE_SCOPE.reset(token)
@@ -266,7 +265,7 @@ def _detecting_node_outage(node: Node) -> Iterator[None]:
         with translating_db_errors():
             yield
     except OutageError as error:
-        # The block may have switched the request's node, and the current one is what failed.
+        # If the block switched the request to another node with use_node(), that node failed.
         if is_own and _NODE_IS_CHOSEN_KEY in request.environ:
             node = request.environ[NODE_ENVIRON_KEY]
         pools().note_away(node, error)

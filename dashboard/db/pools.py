@@ -30,9 +30,10 @@ from fencepost.store.connections import translate_database_errors
 from fencepost.store.fleet import Fleet, Node, read_fleet
 
 log = logging.getLogger(__name__)
-log.getChild("ReservingPool").setLevel(logging.WARNING)  # as for SQLAlchemy's own pools
+# Log only the pool's warnings and errors, as SQLAlchemy does for its own pool classes.
+log.getChild("ReservingPool").setLevel(logging.WARNING)
 
-# A key of the WSGI environment, which lasts through a streamed response.
+# The request's node is kept in the WSGI environment, which lasts through a streamed response.
 NODE_ENVIRON_KEY: Final = "fencepost.node"
 FLEET_ENVIRON_KEY: Final = "fencepost.fleet"
 IS_PAGE_ENVIRON_KEY: Final = "fencepost.is_page"
@@ -40,8 +41,8 @@ DATABASE_ERRORS: Final = (FencepostError, psycopg.Error, SQLAlchemyError)
 HEALTH_TIMEOUT_SECONDS: Final = 4.0
 """A node that does not respond to a health check for this long counts as away (unreachable)."""
 _HEALTH_INTERVAL_SECONDS: Final = 0.5
-_FLEET_RECHECK_SECONDS: Final = 5.0  # between checks whether a single database has joined a fleet
-# Spare connections are closed after this long without concurrent use.
+_FLEET_RECHECK_SECONDS: Final = 5.0  # how often to check whether a single database joined a fleet
+# A pool shrinks to one idle connection after this long in which no two were in use at once.
 _SPARE_CONNECTION_SECONDS: Final = 10.0
 _MAX_CACHED_TENANT_NODES: Final = 100_000
 
@@ -57,7 +58,7 @@ class OutageError(DatabaseUnavailableError):
 
 @dataclass(frozen=True, eq=False, slots=True)
 class OtherNodeScope:
-    """Marks work on a node other than the request's own. Each visit gets its own session."""
+    """Marks a block that runs on a node other than the request's own, with its own session."""
 
     node: Node
 
@@ -107,7 +108,7 @@ def _release_page_slot(_conn: object, entry: ConnectionPoolEntry) -> None:
 
 
 class NodePool:
-    """A node's connection pool, and a thread that checks its health so that requests need not.
+    """A node's connection pool, and a background thread that checks the node's health.
 
     A frozen server enforces no statement timeout. So when a check gets no response, all sockets are
     shut down, which frees the threads that wait on them.
@@ -175,7 +176,7 @@ class NodePool:
     def _is_expected_node(self, found: Fleet) -> bool:
         """Return whether the database that reported ``found`` is still this pool's node.
 
-        A database without a fleet still counts as the owner. Any other node has then left.
+        A database that reports no fleet still counts as the owner, but not as any other node.
         """
         return found.here.id == self.node.id if found else self.node.is_owner
 
@@ -191,7 +192,9 @@ class NodePool:
                 self._check(conn)
             except Exception as error:  # noqa: BLE001  # the health check thread must survive
                 self.note_away(error)
-                conn = conn and conn.close()  # type: ignore[func-returns-value]
+                if conn:
+                    conn.close()
+                conn = None
             finally:
                 timer.cancel()
             self._wake.wait(_HEALTH_INTERVAL_SECONDS)
@@ -200,7 +203,7 @@ class NodePool:
 
     def _check(self, conn: Connection[Any]) -> None:
         asked_at = time.monotonic()
-        # A timeout, as behind a migration's lock, still shows that the node is up.
+        # A statement timeout, such as behind a migration's lock, still proves that the node is up.
         with suppress(psycopg.errors.QueryCanceled):
             found = read_fleet(conn)
             if not self._is_expected_node(found):
@@ -250,7 +253,8 @@ class Pools:
     def fleet(self) -> Fleet:
         """Return the nodes. Check every few seconds whether a single database joined a fleet."""
         if not self.known and time.monotonic() - self._read_at > _FLEET_RECHECK_SECONDS:
-            # Keep other threads from querying too, except before the first read.
+            # Set the time of this read first, so that other threads do not repeat it. Before the
+            # first read they must, as they have no node list yet.
             if self._read_at > -math.inf:
                 self._read_at = time.monotonic()
             self.reread_node_list()
@@ -271,12 +275,15 @@ class Pools:
     ) -> None:
         """Open and close pools to match a list of nodes, unless a more recent list is known."""
         with self._lock:
-            if self._is_closed or (asked_at < self._read_at and (self.known or not found)):
+            is_outdated = asked_at < self._read_at and (self.known or not found)
+            if self._is_closed or is_outdated:
                 return
-            self._read_at, old = asked_at, self._pools
+            self._read_at = asked_at
+            old = self._pools
             if found == self.known:
                 return
-            # FENCEPOST_DATABASE_URL may lead through a pooler, so its node is reached that way.
+            # For the node that FENCEPOST_DATABASE_URL leads to, try that URL first: it may go
+            # through a connection pooler.
             own = {found.here: [self._url]} if is_from_entry and found else {}
             self._pools = {
                 node: old.get(node)
@@ -317,7 +324,8 @@ class Pools:
     def first_reachable_node(self) -> Node | None:
         """Return the owner, or while that is away another node. None on a single database."""
         known = self.known
-        return next((n for n in known if not self.is_away(n)), known.owner if known else None)
+        fallback = known.owner if known else None
+        return next((node for node in known if not self.is_away(node)), fallback)
 
     def reachable_url(self) -> str:
         """Return a connection string for ``first_reachable_node``."""
@@ -386,14 +394,13 @@ def current_node() -> Node | None:
     if not has_request_context():
         return None
     if NODE_ENVIRON_KEY not in request.environ:
-        request.environ[NODE_ENVIRON_KEY] = (
-            pools().first_reachable_node() if current_fleet() else None
-        )
+        node = pools().first_reachable_node() if current_fleet() else None
+        request.environ[NODE_ENVIRON_KEY] = node
     return cast("Node | None", request.environ[NODE_ENVIRON_KEY])
 
 
 def session_scope() -> object:
-    """Return the session's scope key: one per request, and one per visit to another node."""
+    """Return the key of the current session: one per request, and one per block on another node."""
     return OTHER_NODE_SCOPE.get() or id(g._get_current_object())  # noqa: SLF001
 
 
@@ -401,12 +408,12 @@ class NodeSession(Session):
     """Sends statements to the current node."""
 
     def get_bind(self, *args: Any, **options: Any) -> Any:  # noqa: ANN401 - as in SQLAlchemy
-        """Return the node's pool, unless the caller names another."""
+        """Return the current node's engine, unless the caller passes ``bind``."""
         if options.get("bind") is None and (node := current_node()) is not None:
             return pools().engine(node)
         return super().get_bind(*args, **options)
 
     def close(self) -> None:
-        """Release the connections, ignoring errors: a broken one has nothing to roll back."""
+        """Release the connections, ignoring errors: a dead connection has nothing to roll back."""
         with suppress(SQLAlchemyError):
             super().close()

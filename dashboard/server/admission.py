@@ -22,7 +22,7 @@ from fencepost.errors import OverloadedError
 
 PUBLISHING_ROUTES: Final = frozenset({"api.publish_event", "api.publish_batch"})
 HEALTH_PROBE_ROUTES: Final = frozenset({"health.healthz", "health.readyz", "health.metrics"})
-"""Every route outside PUBLISHING and PROBES counts as a page here, even an API route."""
+"""Every route that is neither a health probe nor publishes counts as a "page", even in the API."""
 
 MAX_PAGE_THREADS: Final = 320
 TENANT_PAGE_LIMITS: Final = Limits(running=3, admitted=16, part=0.25, delayed=200)
@@ -38,7 +38,8 @@ excess requests are refused and the queue keeps moving.
 """
 
 _MAX_CACHED_CREDENTIALS: Final = 10_000
-_HELD_SLOTS_KEY: Final = "fencepost.held"  # a key of the WSGI environment
+# Under this key, the WSGI environment holds an ExitStack that releases the request's slots.
+_HELD_SLOTS_KEY: Final = "fencepost.held"
 _HAS_SLOT_KEY: Final = "fencepost.has_turn"
 _AUTHORIZATION_PATTERN: Final = re.compile(rb"\r\n(?i:authorization):([^\r]*)")
 _PORTAL_COOKIE_PATTERN: Final = re.compile(rb"_portal_session=([^;\r]*)")
@@ -78,14 +79,14 @@ class Admission:
                     text.strip().decode("latin-1"), in_portal=pattern is _PORTAL_COOKIE_PATTERN
                 )
                 if found := self.known.get(key):
-                    return TenantRequestClass(
-                        found[0], found[1] and _PUBLISH_REQUEST_LINE.match(head) is not None
-                    )
+                    tenant, may_publish = found
+                    is_publishing = may_publish and _PUBLISH_REQUEST_LINE.match(head) is not None
+                    return TenantRequestClass(tenant, is_publishing)
         return None
 
 
 def credential_cache_key(text: str | None, *, in_portal: bool) -> bytes:
-    """Return the key in ``known`` of an ``Authorization`` header or of the portal's cookie."""
+    """Hash an ``Authorization`` header or a portal cookie, as a key for caching its tenant."""
     return hashlib.blake2s(f"{in_portal} {text}".encode(errors="replace")).digest()
 
 
@@ -107,9 +108,8 @@ def note_tenant_and_take_slot(tenant: str | None, *, may_publish: bool = False) 
     """Cache the authenticated credential's tenant, and wait for a quota slot if none is held."""
     known = _admission_state().known
     if tenant is None:
-        known.pop(
-            _request_credential_key(), None
-        )  # a revoked credential must not use up its tenant's quota
+        # Forget the credential, so that a revoked token or session cannot use its tenant's quota.
+        known.pop(_request_credential_key(), None)
         return
     if len(known) >= _MAX_CACHED_CREDENTIALS:
         known.clear()
@@ -142,7 +142,8 @@ def _admit_request() -> None:
             raise OverloadedError("Too many requests right now; try again in a few seconds.")
         _held_slots().callback(threads.release)
     if found := _admission_state().known.get(_request_credential_key()):
-        _take_quota_slot(found[0], may_publish=found[1])
+        tenant, may_publish = found
+        _take_quota_slot(tenant, may_publish=may_publish)
 
 
 def _take_quota_slot(tenant: str, *, may_publish: bool) -> None:
@@ -160,7 +161,7 @@ def _hold_slot_for_download(response: Response) -> Response:
     if response.mimetype == "text/csv" and response.is_streamed:
         held = _held_slots().pop_all()
         response.response = _stream_then_release(response.response, held)
-        response.call_on_close(held.close)  # in case the body is never read
+        response.call_on_close(held.close)  # also release the slot if the body is never read
     return response
 
 

@@ -63,7 +63,10 @@ CACHE_KEY_HEADERS: Final = (
     "authorization", "content-encoding", "content-type", "host", "x-forwarded-host",
     "x-forwarded-prefix", "x-forwarded-proto", "x-forwarded-protocol", "x-forwarded-ssl",
 )  # fmt: skip
-"""Headers that must match a request that the view accepted, as they can change its response."""
+"""The request headers that can change the Flask view's response.
+
+The fast path takes a request only if they equal those of a request that the view recently accepted.
+"""
 DISQUALIFYING_HEADERS: Final = frozenset({"expect", "fencepost-delivery", "transfer-encoding"})
 
 _PUBLISH_PATH_PREFIX: Final = "/api/v1/events/"
@@ -73,17 +76,18 @@ _REQUEST_HEAD_PATTERN: Final = re.compile(
     r"((?:[A-Za-z0-9-]++:[ -~]*+\r\n){1,64}+)\r\n",
     re.ASCII,
 )
-"""Stricter than gunicorn's parser, so that the two never disagree about a request."""
+"""Matches a publish request's head, more strictly than gunicorn, so that the two never disagree."""
 _JSON_CONTENT_TYPE_LINE: Final = f"Content-Type: {events.JSON_CONTENT_TYPE}\r\n"
-_MAX_HEAD_BYTES: Final = 4000  # below all of gunicorn's limits
+_MAX_HEAD_BYTES: Final = 4000  # below gunicorn's size limits for the request line and headers
 _MAX_REQUEST_BYTES: Final = 65_536
 _MAX_BATCH_SIZE: Final = 200
 _MAX_CACHED_CALLERS: Final = 10_000
-# Once a cached caller expires, its request goes to the view, which records the token's last use.
+# After this long, a caller's next request goes through Flask, which records the token's last use.
 _CALLER_CACHE_SECONDS: Final = 60
-# While a commit takes longer than this, new requests go to the view.
+# While a commit takes longer than this, new requests skip the fast path and go to the Flask view.
 _COMMIT_STALL_SECONDS: Final = 1
-_SLOW_CLIENT_SECONDS: Final = 0.5  # a slower client gets a thread, and the view's timeouts
+# A request that takes longer to arrive goes to a thread, where the Flask view's timeouts apply.
+_SLOW_CLIENT_SECONDS: Final = 0.5
 
 
 class RequestHead(NamedTuple):
@@ -108,28 +112,31 @@ def parse_request_head(data: bytes) -> RequestHead | None:
     lines = [line.partition(":") for line in block.splitlines()]
     headers = {name.lower(): value.strip() for name, _, value in lines}
     length = headers.get("content-length", "")
-    connection = headers.get("connection", "close" if version == "HTTP/1.0" else "keep-alive")
-    connection = connection.lower()
+    default_connection = "close" if version == "HTTP/1.0" else "keep-alive"
+    connection = headers.get("connection", default_connection).lower()
     start = match.end()
     if (
         len(headers) < len(lines)
         or not DISQUALIFYING_HEADERS.isdisjoint(headers)
         or connection not in {"close", "keep-alive"}
         or not length.isdigit()
-        or not start < (end := start + int(length)) <= _MAX_REQUEST_BYTES
     ):
+        return None
+    end = start + int(length)
+    if not start < end <= _MAX_REQUEST_BYTES:
         return None
     compared = "\n".join(
         [prefix, version, *[headers.get(name, "\0") for name in CACHE_KEY_HEADERS]]
     )
-    key = hashlib.blake2s(compared.encode()).digest()  # hashed, so that the cache holds no token
+    # Hash the headers, so that the cache of accepted callers holds no API token.
+    key = hashlib.blake2s(compared.encode()).digest()
     return RequestHead(
         unquote(event_type), query, version, headers, connection != "close", start, end, key
     )
 
 
 def parse_publish_call(app: Flask, head: RequestHead, body: bytes, actor: Actor) -> Call | None:
-    """Apply the view's checks of the path and the query. Return None if one fails."""
+    """Build a publish call, checking the path and query as the view does. None if a check fails."""
     tenant = actor.tenant
     refs: Mapping[str, str] | None = None
     try:
@@ -148,16 +155,15 @@ def parse_publish_call(app: Flask, head: RequestHead, body: bytes, actor: Actor)
     except (InvalidInputError, ForbiddenError, HTTPException, LookupError):
         return None
     trace = head.headers.get(events.TRACEPARENT_HEADER)
-    return Call(actor.id, event, trace if trace and events.is_traceparent(trace) else None)
+    traceparent = trace if trace and events.is_traceparent(trace) else None
+    return Call(actor.id, event, traceparent)
 
 
 @lru_cache(maxsize=4096)
 def _check_route(app: Flask, event_type: str) -> None:
     check_type_in_path(event_type)
-    if (
-        app.url_map.bind("").match(_PUBLISH_PATH_PREFIX + event_type, "POST")[0]
-        != _PUBLISH_VIEW_NAME
-    ):
+    endpoint, _ = app.url_map.bind("").match(_PUBLISH_PATH_PREFIX + event_type, "POST")
+    if endpoint != _PUBLISH_VIEW_NAME:
         raise LookupError(event_type)
 
 
@@ -197,7 +203,8 @@ class FastPath:
         conventions = self._app.extensions["fencepost"].settings.conventions
         self._delivery_header: Final[str] = conventions.headers.delivery.lower()
         self._accepted: Final[dict[bytes, _AcceptedCaller]] = {}
-        # Requests now in the view, whose callers are cached if it accepts them.
+        # Requests that the Flask view is handling. If it accepts a request, the caller is cached
+        # and may use the fast path.
         self._candidates: Final[dict[socket.socket | None, RequestHead]] = {}
         # Partly received requests: the bytes so far, and a deadline.
         self._incomplete: Final[dict[TConn, tuple[bytes, float]]] = {}
@@ -224,7 +231,8 @@ class FastPath:
 
     def begin(self, conn: TConn) -> None:
         """Take a connection that is new or has something to read."""
-        if conn.parser is not None and (pipelined := conn.parser.unreader.buf.getvalue()):
+        pipelined = b"" if conn.parser is None else conn.parser.unreader.buf.getvalue()
+        if pipelined:
             self._enter_waiting_room(conn, pipelined, partial(self._pass_to_view, conn, b""))
         else:
             self._read(conn, b"", time.monotonic() + _SLOW_CLIENT_SECONDS)
@@ -292,7 +300,7 @@ class FastPath:
         now = time.monotonic()
         if head is None or len(data) > head.body_end or now > until:
             return False
-        # The view checks whether this is our own delivery looping back.
+        # Leave a webhook delivery to the Flask view, which refuses our own deliveries looping back.
         if self._delivery_header in head.headers:
             return False
         accepted = self._accepted.get(head.precedent_key)
@@ -303,11 +311,8 @@ class FastPath:
             self._wait(conn, data, until)
             return True
         call = parse_publish_call(self._app, head, data[head.body_start :], accepted.actor)
-        if (
-            call is None
-            or (queue := self._commit_queue_for(call)) is None
-            or now > queue.stalled_at
-        ):
+        queue = None if call is None else self._commit_queue_for(call)
+        if call is None or queue is None or now > queue.stalled_at:
             return False
         queue.waiting.put(_Request(conn, data, head, accepted, call))
         return True
@@ -317,7 +322,8 @@ class FastPath:
         if self._fleet is not self._pools.known:
             self._fleet = self._pools.known
             while self._queues:
-                self._queues.popitem()[1].waiting.put(None)
+                _, old_queue = self._queues.popitem()
+                old_queue.waiting.put(None)
         node = None
         if self._fleet.nodes:
             tenant = call.event.tenant
@@ -374,7 +380,8 @@ class FastPath:
             while True:
                 try:
                     batch = [queue.waiting.get(timeout=_CALLER_CACHE_SECONDS)]
-                # Idle: close the connection, as the next request goes to the view anyway.
+                # Close the idle database connection. Every cached caller has expired by now, so the
+                # next request goes to the Flask view anyway.
                 except Empty:
                     committer.close()
                     continue
@@ -391,7 +398,7 @@ class FastPath:
         in_loop = self._worker.method_queue.defer
         try:
             ids = committer.publish([each.call for each in batch])
-        except Exception as error:  # noqa: BLE001  # sent as each request's response
+        except Exception as error:  # noqa: BLE001  # the error becomes each request's response
             in_loop(
                 self._release_connections,
                 [(each.conn, self._send_error(each, error)) for each in batch],
@@ -421,10 +428,11 @@ class FastPath:
     def _send(self, to: _Request, status: str, headers: str, body: str) -> bool:
         """Respond without blocking, and return whether to keep the connection."""
         keeps_alive = to.head.keeps_alive and self._may_keep_alive()
+        connection = "keep-alive" if keeps_alive else "close"
         response = (
             f"{to.head.version} {status}\r\nServer: {SERVER}\r\n"
             f"Date: {_format_http_date(int(time.time()))}\r\n"
-            f"Connection: {'keep-alive' if keeps_alive else 'close'}\r\n"
+            f"Connection: {connection}\r\n"
             f"{headers}Content-Length: {len(body)}\r\n{to.accepted.headers}\r\n{body}"
         ).encode("latin-1")
         try:

@@ -45,7 +45,7 @@ class Committer:
             conn = self._open()
             run = connections.join(conn, in_transaction=False)
             sealed = seal_each(run, [call.event for call in calls], producer=self._producer)
-        except Exception:  # noqa: BLE001  # the calls go to the view, which reports the error
+        except Exception:  # noqa: BLE001  # the Flask view retries each call and reports errors
             return ids
         valid = [(index, each) for index, each in enumerate(sealed) if each]
         batch = [(calls[index], each) for index, each in valid]
@@ -58,10 +58,11 @@ class Committer:
                 raise
             log.info("api.commit_not_shared calls=%d sqlstate=%s", len(calls), error.sqlstate)
             if isinstance(error, psycopg.errors.ReadOnlySqlTransaction):
-                self.close()  # the next connection may reach a new primary
+                self.close()  # reconnect next time, in case a failover made another server primary
             return ids
         if stamp != self._stamp:
-            self._stamp, self._producer = stamp, self._runtime.producer()
+            self._stamp = stamp
+            self._producer = self._runtime.producer()
             return self.publish(calls, may_retry=False) if may_retry else ids
         for place in places:
             index, event = valid[place - 1]
@@ -84,7 +85,7 @@ class Committer:
 def _is_closed_by_server(conn: Connection[Any]) -> bool:
     """Return whether the server has closed an idle connection, without a round trip.
 
-    The server sends a message before it closes one, so a readable socket is taken as closed.
+    PostgreSQL sends a message before it disconnects, so a readable socket is taken as closed.
     """
     if conn.closed:
         return True

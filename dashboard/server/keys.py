@@ -19,9 +19,9 @@ _SQL: Final = load_sql_file("configuration/keys.sql")
 
 
 def prefetch_kms_keys() -> None:
-    """Load the keys that this request may need. The view reports any that stay missing.
+    """Load the encryption keys that this request may need. The view reports keys that fail to load.
 
-    Call this before the request is bound: a tenant's role cannot read which keys there are.
+    Call this before binding the request to a tenant, whose database role cannot list the keys.
     """
     state = runtime()
     if request.endpoint in admission.PUBLISHING_ROUTES:

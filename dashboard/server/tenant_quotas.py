@@ -11,7 +11,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
-_BURST_CREDIT_SECONDS: Final = 2.0  # seconds of throttling that a burst may skip
+# A tenant that was idle is spared this much throttling delay, so that a short burst is not slowed.
+_BURST_CREDIT_SECONDS: Final = 2.0
 _MAX_THROTTLE_SECONDS: Final = 2.0
 _REFUSALS_PER_SECOND: Final = 25
 
@@ -104,7 +105,8 @@ class TenantQuotas:
             is_next = share.waiting[0] is ticket and share.running < self.limits.running
             if is_next and now >= share.rests_until:
                 return
-            share.changed.wait((min(share.rests_until, until) if is_next else until) - now)
+            wake_at = min(share.rests_until, until) if is_next else until
+            share.changed.wait(wake_at - now)
         raise QuotaExceededError
 
     def _delay_refusal(self) -> None:
@@ -118,7 +120,7 @@ class TenantQuotas:
         threading.Event().wait(at - now)
 
     def _throttle(self, share: _TenantState, began: float) -> None:
-        """Make the tenant's next requests wait in proportion to the time that this one took."""
+        """Delay the tenant's next requests in proportion to how long the finished request took."""
         if share.size > 1 and self.limits.part < 1:
             now = time.monotonic()
             cost = (now - began) / share.running / self.limits.part

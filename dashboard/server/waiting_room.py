@@ -14,7 +14,7 @@ from gunicorn.workers.gthread import TConn
 
 from fencepost.dashboard.server.admission import TenantRequestClass
 
-# A waiting request takes one place per this many bytes, which bounds memory use.
+# A waiting request takes another place in the queue per this many bytes, which bounds memory use.
 _BYTES_PER_QUEUE_SLOT: Final = 4096
 
 
@@ -25,8 +25,9 @@ class _WaitingRequest(NamedTuple):
 
 
 class WaitingRoom:
-    """Lets a party have ``maximum[party.is_publishing]`` requests in progress. Not thread-safe.
+    """Queues a tenant's requests while it has too many in progress. Not thread-safe.
 
+    A "party" is a tenant's publishing or its other requests, limited by ``maximum[is_publishing]``.
     When all ``places`` are taken, the oldest request of the longest queue goes to ``turn_away``.
     """
 

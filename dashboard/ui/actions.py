@@ -15,7 +15,7 @@ from fencepost.models import Subscription, Tenant
 class Action:
     """An action that a user can take."""
 
-    name: str  # the last part of its URL
+    name: str  # the last segment of the action's URL
     label: str
     effect: str  # shown in the confirmation dialog
     role: Role
@@ -99,7 +99,7 @@ _KEY_PAIR_ACTIONS: Final = (
         "public key or secret will reject deliveries.", Role.ADMIN, "lock", "danger",
     ),
 )  # fmt: skip
-"""For the scheme ``ed25519``, these replace the subscription actions with the same names."""
+"""The actions that replace those of the same name if a subscription signs with ``ed25519``."""
 
 _SINGLE_SIGNATURE_ROTATION_TEXT: Final = (
     "A new signing secret is created. The header holds one signature, so the old secret signs "
@@ -140,10 +140,13 @@ def actions_for_subscription(
     """Return the actions that ``role`` may take on a subscription."""
     if subscription.removed_at is not None:
         return []
-    hidden = {"pause" if subscription.state == "paused" else "resume"}
-    hidden |= {"turn-off", "test"} if subscription.off_at else set()
-    hidden |= set() if has_old_secrets else {"revoke-secret"}
-    hidden |= {"reveal-secret"} if subscription.signature_scheme == "ed25519" else set()
+    hidden = {"pause"} if subscription.state == "paused" else {"resume"}
+    if subscription.off_at:
+        hidden |= {"turn-off", "test"}
+    if not has_old_secrets:
+        hidden.add("revoke-secret")
+    if subscription.signature_scheme == "ed25519":
+        hidden.add("reveal-secret")
     offered = (
         each for each in SUBSCRIPTION_ACTIONS if each.name not in hidden and role.may(each.role)
     )

@@ -10,10 +10,9 @@ from fencepost.settings import Settings
 
 _BLACK = "#000000"
 _WHITE = "#ffffff"
-_LIGHT_PANEL_COLOUR, _DARK_PANEL_COLOUR = (
-    "#f4f5f7",
-    "#1b2029",
-)  # app.css's backgrounds with the least contrast
+# Of app.css's backgrounds in the light and the dark theme, these two give text the least contrast.
+_LIGHT_PANEL_COLOUR = "#f4f5f7"
+_DARK_PANEL_COLOUR = "#1b2029"
 # The largest share of the accent colour that app.css mixes into a background.
 _MAX_TINT_FRACTION: Final = 0.12
 _MIN_CONTRAST: Final = 4.6  # WCAG AA's contrast ratio of 4.5, plus a margin for rounding
@@ -48,9 +47,8 @@ def contrast(one: str, other: str) -> float:
 
 def _stylesheet(brand: str) -> str:
     """Return CSS that gives buttons the brand colour, and text its nearest readable shade."""
-    label = (
-        _WHITE if contrast(brand, _WHITE) >= min(_MIN_CONTRAST, contrast(brand, _BLACK)) else _BLACK
-    )
+    is_white_readable = contrast(brand, _WHITE) >= min(_MIN_CONTRAST, contrast(brand, _BLACK))
+    label = _WHITE if is_white_readable else _BLACK
     light = _nearest_readable_shade(brand, _LIGHT_PANEL_COLOUR, _BLACK)
     dark = _nearest_readable_shade(brand, _DARK_PANEL_COLOUR, _WHITE)
     return f":root{{--brand:{brand};--on-brand:{label};--accent:light-dark({light},{dark})}}\n"
@@ -71,8 +69,11 @@ def _mix_colours(base: str, added: str, share: float) -> str:
 
 
 def _luminance(colour: str) -> float:
-    red, green, blue = (
-        value / 12.92 if value <= 0.04045 else ((value + 0.055) / 1.055) ** 2.4  # noqa: PLR2004  # sRGB
-        for value in (byte / 255 for byte in bytes.fromhex(colour[1:]))
-    )
-    return float(0.2126 * red + 0.7152 * green + 0.0722 * blue)
+    red, green, blue = (_srgb_to_linear(byte / 255) for byte in bytes.fromhex(colour[1:]))
+    return 0.2126 * red + 0.7152 * green + 0.0722 * blue
+
+
+def _srgb_to_linear(value: float) -> float:
+    if value <= 0.04045:  # noqa: PLR2004
+        return value / 12.92
+    return float(((value + 0.055) / 1.055) ** 2.4)

@@ -56,7 +56,8 @@ def scope_in_words(action: BulkAction) -> str:
         if until := bulk.time_from_filter(action.filter, "to"):
             first, last = map(presentation.format_time_to_minute, (since, until))
             period = f"from {first} to {last}"
-        return f"{'Missed' if missed else 'Failed'} {period}, for {whom}"
+        outcome = "Missed" if missed else "Failed"
+        return f"{outcome} {period}, for {whom}"
     return describe_filter(DeliveryFilter.from_json(dict(action.filter)))
 
 
@@ -75,7 +76,8 @@ def render_confirmation_form(
 ) -> Response:
     """Render a draft's confirmation form.
 
-    ``more`` must include ``effect`` (what happens to a delivery) and ``reasons`` (for skips).
+    ``more`` must include ``effect`` (what happens to a delivery) and ``reasons`` (why some
+    deliveries are skipped).
     """
     return render_page_or_fragment(
         "bulk/draft.html",
@@ -137,10 +139,10 @@ def confirm_cancel(kind: type[BulkAction], id_: str) -> Response:
 def pause_resume_or_cancel(kind: type[BulkAction], id_: str, verb: bulk.Move) -> BaseResponse:
     """Pause, resume or cancel a bulk action."""
     action = ops.bulk.change_action_state(ctx, kind, read_id(id_, kind.thing), verb)
-    # A cancelled draft has no progress to show.
-    return redirect_after_post(
-        _back_url(action) if action.started_at is None else _bulk_action_url(action)
-    )
+    # Go back after cancelling a draft: it never started, so it has no progress to show.
+    if action.started_at is None:
+        return redirect_after_post(_back_url(action))
+    return redirect_after_post(_bulk_action_url(action))
 
 
 def _draft_form_values(action: BulkAction) -> Mapping[str, object]:
@@ -156,7 +158,8 @@ def _draft_form_values(action: BulkAction) -> Mapping[str, object]:
 def _back_url(action: BulkAction) -> str:
     if bulk.MISSED_SINCE_KEY in action.filter:
         return url_for("subscriptions.show", subscription_id=action.filter["sub"][0])
-    return url_for("replays.index" if is_portal() else "dlq.index")
+    endpoint = "replays.index" if is_portal() else "dlq.index"
+    return url_for(endpoint)
 
 
 def _bulk_action_url(action: BulkAction) -> str:

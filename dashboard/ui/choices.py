@@ -30,10 +30,11 @@ class FilterPicker:
     name: str
     label: str
     chosen: str
-    choices: Mapping[str, str]  # labels by value: "All", the chosen one and the matches
+    # Each option's label by its value: "All", the current selection, and the search matches.
+    choices: Mapping[str, str]
     wanted: str
-    matches: Sequence[str]  # values, the best first
-    is_open: bool  # a search was submitted without JavaScript
+    matches: Sequence[str]  # the values that match the search text, best match first
+    is_open: bool  # the picker is rendered expanded, as after a search without JavaScript
 
     @property
     def is_cut(self) -> bool:
@@ -56,9 +57,8 @@ def build_filter_picker(name: str, *, is_open: bool = False) -> FilterPicker:
     wanted = _read_query_parameter(f"find_{name}")
     chosen = _read_query_parameter(name)
     is_open = is_open or bool(wanted) or request.args.get("find") == name
-    found = (
-        (_search_tenants if name == "tenant" else _search_subscriptions)(wanted) if is_open else {}
-    )
+    search = _search_tenants if name == "tenant" else _search_subscriptions
+    found = search(wanted) if is_open else {}
     choices = {"": "All"}
     if chosen:
         choices[chosen] = chosen if name == "tenant" else _subscription_name(chosen)
@@ -91,15 +91,14 @@ def _search_subscriptions(part: str) -> dict[str, str]:
         .limit(MAX_MATCHES_SHOWN + 1)
     )
     rows = db.session.execute(query)
-    return {
-        str(row.id): row.name if tenant else name_with_tenant(row.tenant, row.name) for row in rows
-    }
+    if tenant:
+        return {str(row.id): row.name for row in rows}
+    return {str(row.id): name_with_tenant(row.tenant, row.name) for row in rows}
 
 
 def _subscription_name(text: str) -> str:
     id_ = filters.parse_id(text)
-    return (
-        subscription_names([id_], with_tenants=not _read_query_parameter("tenant")).get(id_)
-        if id_
-        else None
-    ) or text
+    if not id_:
+        return text
+    names = subscription_names([id_], with_tenants=not _read_query_parameter("tenant"))
+    return names.get(id_) or text

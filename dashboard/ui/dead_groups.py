@@ -78,7 +78,8 @@ def arrange_groups_by_cause(
 def _to_shown_group(group: DeadGroup, chosen: DeliveryFilter) -> ShownGroup:
     scope = group.scope(chosen)
     mark = _hash_group_key(group.subscription_id, group.error, group.status)
-    return ShownGroup(group, mark, None if scope is None else scope.to_params())
+    params = None if scope is None else scope.to_params()
+    return ShownGroup(group, mark, params)
 
 
 def _hash_group_key(*key: object) -> str:
@@ -89,7 +90,7 @@ def _hash_group_key(*key: object) -> str:
 class ReplayableByHealth:
     """The dead letters that could be replayed, by how their subscriptions are doing now."""
 
-    ready: int  # healthy or recovering
+    ready: int  # how many dead letters belong to healthy or recovering subscriptions
     failing: int
     failing_names: Mapping[UUID, str]
 
@@ -99,7 +100,8 @@ class ReplayableByHealth:
         counts = Counter[Health]()
         names = {}
         for group in grouped.rows:
-            if (found := healths.get(group.subscription_id)) and not group.obstacle:
+            found = healths.get(group.subscription_id)
+            if found and not group.obstacle:
                 counts[found.health] += group.count
                 if found.health is Health.FAILING:
                     names[group.subscription_id] = found.full_name

@@ -64,7 +64,7 @@ _PORTAL_MESSAGES_BY_STATUS: Final = {
     404: "There is nothing at this address. It may have been removed.",
     503: "Try again in a moment. If you were searching, pick an endpoint or a shorter time.",
 }
-"""Generic messages for the portal, because the original ones may reveal internal details."""
+"""Generic messages for the portal, because an error's own message may reveal internal details."""
 _NODE_AWAY_MESSAGE: Final = "Some data cannot be reached right now. Try again shortly."
 _STATUS_BY_ERROR: Final[tuple[tuple[type[FencepostError], int], ...]] = (
     (ForbiddenError, 403),
@@ -100,9 +100,9 @@ def error_page(
     if status == 401:  # noqa: PLR2004
         if is_portal() and not is_htmx():
             return portal_logged_out_page("out", 401)
-        return (
-            _redirect_to_login() if is_portal() or _wants_html_page() else _unauthorized_response()
-        )
+        if is_portal() or _wants_html_page():
+            return _redirect_to_login()
+        return _unauthorized_response()
     if is_portal():
         message = (
             for_customers or _PORTAL_MESSAGES_BY_STATUS.get(status) or reword_for_portal(message)
@@ -117,7 +117,7 @@ def error_page(
             message=message,
             field=field,
             nav=_error_page_navigation(status),
-            # Without the database, a session cookie is the only sign of a login.
+            # On a 503 the session is not looked up, so a session cookie counts as a login.
             is_known=status == 503 and bool(auth.session_cookie()),  # noqa: PLR2004
             kept=_params_except_time_range(field),
             retries=status == 503 and request.method == "GET",  # noqa: PLR2004
@@ -168,14 +168,19 @@ def _unauthorized_response() -> Response:
 
 
 def _redirect_to_login() -> Response:
-    response = make_response("", 401 if is_htmx() else 302)
-    response.headers["HX-Redirect" if is_htmx() else "Location"] = login_url()
+    if is_htmx():
+        response = make_response("", 401)
+        response.headers["HX-Redirect"] = login_url()
+    else:
+        response = make_response("", 302)
+        response.headers["Location"] = login_url()
     response.headers["Vary"] = VARY_HEADER_VALUE
     return response
 
 
 def _handle_http_error(error: HTTPException) -> Response:
-    if isinstance(error, SecurityError):  # url_for() does not work with an untrusted host
+    # Answer an untrusted host in plain text: the error page needs url_for(), which would fail.
+    if isinstance(error, SecurityError):
         return make_response(f"{disclosure.UNTRUSTED_HOST_MESSAGE}\n", 400, _PLAIN_TEXT_HEADERS)
     status = error.code or 500
     if status < 400:  # noqa: PLR2004  # a redirect that Flask raises
@@ -193,14 +198,11 @@ def _handle_fencepost_error(error: FencepostError) -> Response:
         return _handle_unexpected_error(error)
     message = disclosure.message_for_caller(error)
     if isinstance(error, NodeAwayError):
-        plain = (
-            OwnerAwayError.FOR_CUSTOMERS
-            if isinstance(error, OwnerAwayError)
-            else _NODE_AWAY_MESSAGE
-        )
+        is_owner_away = isinstance(error, OwnerAwayError)
+        plain = OwnerAwayError.FOR_CUSTOMERS if is_owner_away else _NODE_AWAY_MESSAGE
         return error_page(status, message, for_customers=plain)
     if isinstance(error, DatabaseUnavailableError) and not isinstance(error, StatementTimeoutError):
-        db.session().invalidate()  # SQLAlchemy may not know that the connection is dead
+        db.session().invalidate()  # discard the connection: SQLAlchemy may not know it is dead
         g.pop("actor", None)
     field = error.field if isinstance(error, InvalidInputError) else None
     response = error_page(status, message, field=field)
@@ -222,7 +224,7 @@ def _handle_database_error(error: Exception) -> Response:
 
 
 def _handle_unexpected_error(error: Exception) -> Response:
-    """Log the traceback under an incident id, and show the user only that id."""
+    """Log the traceback under a random id, and show the user only that id."""
     incident = secrets.token_hex(4)
     log.error("web.defect incident=%s path=%s", incident, request.path, exc_info=error)
     return error_page(500, f"An unexpected error occurred. It was logged as {incident}.")
@@ -249,7 +251,9 @@ def safe_redirect_path(wanted: str | None, root: str = "") -> str:
     except ValueError:
         return home
     is_ours = is_path_under(posixpath.normpath(unquote(parts.path)), root)
-    return home if parts.scheme or parts.netloc or not is_ours else wanted
+    if parts.scheme or parts.netloc or not is_ours:
+        return home
+    return wanted
 
 
 def login_url() -> str:
@@ -264,4 +268,5 @@ def login_url() -> str:
     else:
         wanted = root + home_path()
     target = safe_redirect_path(wanted, root)
-    return url_for("session.login", next=None if target == root + home_path() else target)
+    is_home = target == root + home_path()
+    return url_for("session.login", next=None if is_home else target)

@@ -50,7 +50,7 @@ def read_event_filter(args: MultiDict[str, str]) -> tuple[EventFilter, str]:
     """
     given = {name: args.getlist(name) for name in _FILTER_PARAMETERS}
     for name, values in given.items():
-        if values[1:]:
+        if len(values) > 1:
             raise InvalidInputError(name, f"{name} is given more than once")
     asked = DeliveryFilter.from_params(given)
     times = resolve_relative_times(connection(), asked)
@@ -91,17 +91,15 @@ def load_list_context() -> dict[str, Any]:
 
 
 def _build_event_row(logged: LoggedEvent, names: Mapping[UUID, str]) -> EventRow:
-    event, routing = logged.event, logged.routing
+    event = logged.event
+    routing = logged.routing
     label = ProducerIdentifiers.of(logged.refs, event.idempotency_key).text
     looks = [presentation.status(delivery) for delivery in logged.deliveries]
     if not looks:
-        look = (
-            presentation.PENDING_STYLE
-            if routing is EventRoutingStatus.PENDING
-            else presentation.NOT_SENT_STYLE
-        )
+        is_pending = routing is EventRoutingStatus.PENDING
+        look = presentation.PENDING_STYLE if is_pending else presentation.NOT_SENT_STYLE
         return EventRow(event, label, routing, look, why_unsent(event, routing))
-    if looks[1:]:
+    if len(looks) > 1:
         counts = Counter(look.label.lower() for look in looks)
         outcome = ", ".join(f"{count} {status}" for status, count in counts.items())
         if len(looks) == MAX_LISTED_PER_EVENT:

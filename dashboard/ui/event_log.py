@@ -114,7 +114,7 @@ def _read_page_of_lines(
 
 
 def lines_of_events(events: Sequence[LoggedEvent]) -> list[LogLine]:
-    """Return the lines of these events."""
+    """Return the log lines of the events, in the events' order."""
     sent = _lines_of_deliveries([each for logged in events for each in logged.deliveries])
     return [line for logged in events for line in _lines_of_one_event(logged, sent)]
 
@@ -122,11 +122,8 @@ def lines_of_events(events: Sequence[LoggedEvent]) -> list[LogLine]:
 def _lines_of_one_event(logged: LoggedEvent, sent: Mapping[UUID, LogLine]) -> Iterator[LogLine]:
     event = logged.event
     label = ProducerIdentifiers.of(logged.refs, event.idempotency_key).text
-    look = (
-        presentation.PENDING_STYLE
-        if logged.routing is EventRoutingStatus.PENDING
-        else presentation.NOT_SENT_STYLE
-    )
+    is_pending = logged.routing is EventRoutingStatus.PENDING
+    look = presentation.PENDING_STYLE if is_pending else presentation.NOT_SENT_STYLE
     line = LogLine(
         event.id, event.event_type, label, event.created_at, look, logged.routing.why or ""
     )
@@ -142,18 +139,19 @@ def _lines_of_deliveries(
     deliveries: Sequence[Delivery], *, is_by_entry: bool = False
 ) -> dict[UUID, LogLine]:
     rows = Rows.of(deliveries, ctx.nodes(g.actor.tenant)) if deliveries else ()
-    return {
-        one.id: LogLine(
-            one.event_id,
-            one.event_type,
+    lines = {}
+    for delivery, label, _, outcome, _ in rows:
+        at = cast("datetime", delivery.dead_at) if is_by_entry else delivery.created_at
+        has_response = delivery.last_status and delivery.current_state not in HELD
+        text = outcome if has_response else presentation.describe_last_outcome(delivery)
+        lines[delivery.id] = LogLine(
+            delivery.event_id,
+            delivery.event_type,
             label.text,
-            cast("datetime", one.dead_at) if is_by_entry else one.created_at,
-            presentation.status(one),
-            outcome
-            if one.last_status and one.current_state not in HELD
-            else presentation.describe_last_outcome(one),
-            one.subscription_id,
-            one,
+            at,
+            presentation.status(delivery),
+            text,
+            delivery.subscription_id,
+            delivery,
         )
-        for one, label, _, outcome, _ in rows
-    }
+    return lines

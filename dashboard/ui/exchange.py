@@ -35,13 +35,13 @@ _REQUEST_PHASE_LABELS: Final[Mapping[str, str]] = {
     "first_byte_ms": "First byte",
 }
 
-MAX_DECOMPRESSED_BYTES: Final = 256 * 1024  # limit on decompressed bytes
+MAX_DECOMPRESSED_BYTES: Final = 256 * 1024
 _ZLIB_WBITS_BY_ENCODING: Final = {"gzip": (31,), "x-gzip": (31,), "deflate": (15, -15)}
-"""The zlib ``wbits`` to try. Some servers send deflate without the header RFC 9110 requires."""
+"""The zlib ``wbits`` to try for each encoding. Some servers send deflate without a zlib header."""
 
 _BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF32_LE, "utf-32"),  # first, because it starts with the UTF-16 BOM
+    (codecs.BOM_UTF32_LE, "utf-32"),  # must precede UTF-16 LE, whose BOM is a prefix of this BOM
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
@@ -60,7 +60,7 @@ _CHARSET_SUPERSETS: Final = {
     "ascii": "cp1252", "iso8859-1": "cp1252", "shift_jis": "cp932", "gb2312": "gb18030",
     "gbk": "gb18030", "euc_kr": "cp949",
 }  # fmt: skip
-"""The supersets that browsers use for these charsets (encoding.spec.whatwg.org)."""
+"""The superset that browsers decode with when a charset is declared (encoding.spec.whatwg.org)."""
 _NON_WEB_CODECS: Final = frozenset(
     {"idna", "punycode", "raw-unicode-escape", "unicode-escape", "utf-7"}
 )
@@ -73,9 +73,8 @@ _PRINTABLE_ASCII_RANGE: Final = range(0x20, 0x7F)
 _MAX_EXCERPT_CHARS: Final = 160
 _HTML_TITLE_PATTERN: Final = re.compile(r"<title[^>]*>(.*?)</title>", re.IGNORECASE | re.DOTALL)
 
-_JSON_DECODER: Final = json.JSONDecoder(
-    parse_int=str, parse_float=str
-)  # accepts numbers of any size
+# Leave numbers as text, so that JSON with numbers of any size is accepted.
+_JSON_DECODER: Final = json.JSONDecoder(parse_int=str, parse_float=str)
 _JSON_TOKEN_PATTERN: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"|[][{},:]|[^][{},:"\s]+')
 _OPENING_BRACKETS: Final = frozenset("[{")
 _CLOSING_BRACKETS: Final = frozenset("]}")
@@ -96,12 +95,12 @@ class HttpExchange:
     """One attempt's request, response and timings."""
 
     number: int
-    sent: TrailRow  # the ATTEMPTED row
-    outcome: TrailRow | None  # None while in flight
+    sent: TrailRow  # the trail row ATTEMPTED, written just before the request was sent
+    outcome: TrailRow | None  # None while the request is in flight
     after: TrailRow | None  # the row that followed the outcome
     steps: tuple[RequestPhase, ...]
     ip: str | None
-    headers: tuple[tuple[str, str], ...]  # of the request, with secrets masked
+    headers: tuple[tuple[str, str], ...]  # the request's headers, with secrets masked
     response: StoredResponse | None  # None if it was not kept or the user may not see it
     body: DisplayedBody | None
 
@@ -131,7 +130,11 @@ def read_exchange(
     rest = rows[place + 1 :]
     outcome = rest[0] if rest and rest[0].state in _ATTEMPT_END_STATES else None
     after = rest[1] if len(rest) > 1 and outcome and outcome.state != State.DELIVERED else None
-    detail = (outcome.detail if outcome else None) or {}
+    detail: Mapping[str, object] = outcome.detail if outcome and outcome.detail else {}
+    headers = tuple(_rebuild_request_headers(sent, number, delivery, event, subscription))
+    body = None
+    if response:
+        body = prepare_body_for_display(response.body, response_body_encoding(response))
     return HttpExchange(
         number=number,
         sent=sent,
@@ -139,11 +142,9 @@ def read_exchange(
         after=after,
         steps=tuple(_request_phases(detail)),
         ip=str(detail["ip"]) if detail.get("ip") else None,
-        headers=tuple(_rebuild_request_headers(sent, number, delivery, event, subscription)),
+        headers=headers,
         response=response,
-        body=prepare_body_for_display(response.body, response_body_encoding(response))
-        if response
-        else None,
+        body=body,
     )
 
 
@@ -171,6 +172,7 @@ def _rebuild_request_headers(
     signature = subscription.signature
     shown = signature.sign(["-"], message_id=str(event.id), timestamp=at, body=b"")
     secret = {signature.header, "webhook-signature"}
+    signature_headers = [(name, MASK if name in secret else value) for name, value in shown]
     _, *others = request_headers(
         subscription,
         runtime().settings.conventions,
@@ -181,8 +183,8 @@ def _rebuild_request_headers(
         delivery_id=delivery.id,
         attempt=number,
         token=MASK if sent.fencing_token is None else sent.fencing_token,
-        signed=(at, [(name, MASK if name in secret else value) for name, value in shown]),
-        # A delivery to a "*" subscription has no tenant of its own.
+        signed=(at, signature_headers),
+        # Name the event's tenant only for a "*" subscription, whose deliveries have no tenant.
         tenant=None if delivery.tenant else event.tenant,
         traceparent=event.traceparent,
         custom=[
@@ -193,7 +195,8 @@ def _rebuild_request_headers(
     with suppress(KeyUnavailableError, UndecryptableError):
         transformed = read_transformed_body(connection(), runtime().keyring, delivery.id)
         yield "Content-Type", (transformed or event).content_type
-        yield "Content-Length", str(len(transformed.data) if transformed else event.payload_bytes)
+        size = len(transformed.data) if transformed else event.payload_bytes
+        yield "Content-Length", str(size)
     yield from others
 
 
@@ -237,18 +240,18 @@ def headers_for_manual_resend(
 class BodyEncoding:
     """How a body is encoded."""
 
-    content_type: str = ""  # may name a charset
+    content_type: str = ""  # the Content-Type header, which may name a charset
     coding: str = ""  # the Content-Encoding header
     is_cut: bool = False  # the body is truncated
 
 
 @dataclass(frozen=True, slots=True)
 class DecodedBody:
-    """A decoded body."""
+    """A body after decompression and charset decoding."""
 
-    data: bytes  # decompressed if possible
+    data: bytes  # the decompressed bytes, or the original bytes if decompression was not possible
     is_unpacked: bool
-    is_cut: bool  # only part of it was decompressed
+    is_cut: bool  # only part of the body was decompressed
     text: str | None  # without a BOM; None for binary data
     charset: str | None
 
@@ -279,9 +282,8 @@ def _decode_as_text(
     for charset in _candidate_charsets(data, content_type):
         text = _try_decode_charset(data, charset, is_cut=is_cut)
         if text is not None:
-            is_text = len(_CONTROL_CHAR_PATTERN.findall(text)) <= _MAX_CONTROL_CHAR_RATIO * len(
-                text
-            )
+            control_chars = _CONTROL_CHAR_PATTERN.findall(text)
+            is_text = len(control_chars) <= _MAX_CONTROL_CHAR_RATIO * len(text)
             return (text, charset) if is_text else (None, None)
     if _TEXT_MEDIA_TYPE_PATTERN.search(content_type):
         text = _try_decode_charset(data, "cp1252", is_cut=False)
@@ -296,7 +298,8 @@ def _candidate_charsets(data: bytes, content_type: str) -> Iterator[str]:
     if header := _HEADER_CHARSET_PATTERN.search(content_type):
         yield header[1]
     yield "utf-8"
-    if declared := _BODY_CHARSET_PATTERN.search(data[:_CHARSET_SEARCH_BYTES]):  # in HTML or XML
+    # HTML and XML can declare their charset near the start of the body.
+    if declared := _BODY_CHARSET_PATTERN.search(data[:_CHARSET_SEARCH_BYTES]):
         yield declared[1].decode("ascii", "replace")
 
 
@@ -310,7 +313,7 @@ def _try_decode_charset(data: bytes, charset: str, *, is_cut: bool) -> str | Non
         if is_cut and 0 < len(data) - error.start < _MAX_CHARACTER_BYTES:
             return _try_decode_charset(data[: error.start], charset, is_cut=False)
         return None
-    except (LookupError, ValueError):  # unknown, or not a text encoding
+    except (LookupError, ValueError):  # the charset is unknown, or is not a text encoding
         return None
 
 
@@ -327,7 +330,7 @@ class DisplayedBody:
     sha256: str
     text: str | None  # None for binary data
     pretty: str | None  # indented JSON, if that differs from the text
-    hex: str | None  # a dump of the start of binary data
+    hex: str | None  # a hex dump of the start of the body, if it is binary
     is_cut: bool  # only the beginning is shown
     coding: str
     is_unpacked: bool
@@ -346,14 +349,15 @@ def prepare_body_for_display(
     """Prepare a body for display."""
     decoded = decode_body(data, encoding)
     text = decoded.text
+    hex_dump = None
+    if text is None:
+        hex_dump = "\n".join(_hex_dump_lines(decoded.data[:_MAX_HEX_DUMP_BYTES]))
     return DisplayedBody(
         size=len(data),
         sha256=hashlib.sha256(data).hexdigest(),
         text=text,
         pretty=None if text is None else _indent_json(text),
-        hex=None
-        if text is not None
-        else "\n".join(_hex_dump_lines(decoded.data[:_MAX_HEX_DUMP_BYTES])),
+        hex=hex_dump,
         is_cut=decoded.is_cut or (text is None and len(decoded.data) > _MAX_HEX_DUMP_BYTES),
         coding=encoding.coding,
         is_unpacked=decoded.is_unpacked,
@@ -383,11 +387,15 @@ def _indent_json(text: str) -> str | None:
     pieces = []
     depth = 0
     for before, part in pairwise(["", *_JSON_TOKEN_PATTERN.findall(text)]):
-        depth -= part in _CLOSING_BRACKETS
-        if before == "," or (before in _OPENING_BRACKETS) != (part in _CLOSING_BRACKETS):
+        follows_opening = before in _OPENING_BRACKETS
+        is_closing = part in _CLOSING_BRACKETS
+        if is_closing:
+            depth -= 1
+        if before == "," or follows_opening != is_closing:
             pieces.append(f"\n{'  ' * depth}")
         pieces.append(": " if part == ":" else part)
-        depth += part in _OPENING_BRACKETS
+        if part in _OPENING_BRACKETS:
+            depth += 1
         if depth > _MAX_JSON_DEPTH:
             return None
     shown = "".join(pieces)

@@ -41,7 +41,7 @@ _STATES_BY_PORTAL_STATUS: Final[Mapping[str, set[str]]] = {
 }
 """The portal's ``status`` parameter, and the states that it stands for."""
 _PORTAL_PARAMS: Final = [name for name, each in PARAMETERS.items() if each.is_in_portal]
-# For this many deliveries or more, the user must type the count.
+# To start a bulk action on this many deliveries or more, the user must type their count.
 TYPED_CONFIRM_THRESHOLD: Final = 100
 
 
@@ -63,16 +63,15 @@ class FilterForm:
     @property
     def since(self) -> str:
         """The label of the selected time window."""
-        since, until = self.value("from"), self.value("to")
-        if not until:
-            return PRESET_RANGE_LABELS.get(since) or (
-                f"since {_format_time_bound(since)}" if since else "any time"
-            )
-        return (
-            f"{_format_time_bound(since)} to {_format_time_bound(until)}"
-            if since
-            else f"before {_format_time_bound(until)}"
-        )
+        since = self.value("from")
+        until = self.value("to")
+        if since and until:
+            return f"{_format_time_bound(since)} to {_format_time_bound(until)}"
+        if until:
+            return f"before {_format_time_bound(until)}"
+        if preset_label := PRESET_RANGE_LABELS.get(since):
+            return preset_label
+        return f"since {_format_time_bound(since)}" if since else "any time"
 
     @property
     def states(self) -> list[tuple[str, str]]:
@@ -84,7 +83,8 @@ def status_tabs(params: Mapping[str, list[str]]) -> list[tuple[str, dict[str, An
     """Return the status tabs: each one's label, its filter, and whether it is selected."""
     groups: dict[str, list[str]] = {"All": []}
     for state, look in presentation.DELIVERY_STATUS_STYLES.items():
-        groups.setdefault(look.label + "s" * (state is State.DLQ), []).append(state.lower())
+        tab_label = f"{look.label}s" if state is State.DLQ else look.label
+        groups.setdefault(tab_label, []).append(state.lower())
     chosen = set(params.get("state", ()))
     return [
         (label, {**params, "state": states}, set(states) == chosen)
@@ -115,7 +115,8 @@ def active_filter_chips(
         for value in values:
             others = [other for other in values if other != value]
             rest: dict[str, Any] = {**params, **kept, name: others}
-            is_in_bar = is_tab if name == "state" else name in _FILTER_BAR_PARAMS and not others
+            has_button = name in _FILTER_BAR_PARAMS and not others
+            is_in_bar = is_tab if name == "state" else has_button
             shown = _format_filter_value(name, value, names)
             url = url_for(endpoint, **rest)
             result.append(Chip(noun_for_audience(_PARAMETER_LABELS[name]), shown, url, is_in_bar))
@@ -154,7 +155,9 @@ def _format_time_bound(text: str) -> str:
 
 def read_filter(source: MultiDict[str, str] | None = None) -> DeliveryFilter:
     """Parse a filter from ``source`` or the query string. Raises InvalidInputError."""
-    given = (request.args if source is None else source).to_dict(flat=False)
+    if source is None:
+        source = request.args
+    given = source.to_dict(flat=False)
     if is_portal():
         given = {name: given[name] for name in _PORTAL_PARAMS if name in given}
         if status := names.read_query_choice("status", ("", *_STATES_BY_PORTAL_STATUS)):
@@ -190,7 +193,8 @@ def read_bulk_action_scope(form: MultiDict[str, str]) -> DeliveryFilter:
     given = form if written is None else MultiDict(parse_qsl(written))
     scope = read_filter(given)
     if form.get("all"):
-        # An expired draft resubmits ref_hash, because it stored only the hashes of its reference.
+        # Accept ref_hash too: the form of an expired draft resubmits it, because a draft stores
+        # only the hashes of the reference that it filters by.
         return replace(
             scope, ref_hash=scope.ref_hash or parse_ids("ref_hash", given.getlist("ref_hash"))
         )
@@ -222,7 +226,8 @@ def describe_filter(scope: DeliveryFilter) -> str:
         subject = "deliveries"
         one = "delivery"
         others = set(State) - set(scope.state)
-        subject = "undelivered deliveries" if others == {State.DELIVERED} else subject
+        if others == {State.DELIVERED}:
+            subject = "undelivered deliveries"
         states = () if others <= {State.DELIVERED} else scope.state
         rest = replace(scope, sub=(), state=states, discarded=None)
     if len(rest.id) > 1:
@@ -232,8 +237,11 @@ def describe_filter(scope: DeliveryFilter) -> str:
         subject = f"{one} {rest.id[0]}"
         rest = replace(rest, id=())
     conditions = [f"subscription {chosen}"] if chosen else []
-    conditions += [*times, rest.in_words()] if rest != DeliveryFilter() else times
-    conditions += [f"cause {causes}"] if causes else []
+    conditions += times
+    if rest != DeliveryFilter():
+        conditions.append(rest.in_words())
+    if causes:
+        conditions.append(f"cause {causes}")
     if conditions:
         return f"{subject}: {', '.join(conditions)}"
     return subject if scope.id else f"all {subject}"

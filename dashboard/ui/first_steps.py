@@ -58,9 +58,9 @@ def offers_practice_receiver() -> bool:
 def uses_practice_receiver(subscription: Subscription) -> bool:
     """Return whether a subscription sends to the practice receiver."""
     port = runtime().settings.practice_port
-    return offers_practice_receiver() and subscription.endpoint_masked == practice.receiver_url(
-        port
-    )
+    if not offers_practice_receiver():
+        return False
+    return subscription.endpoint_masked == practice.receiver_url(port)
 
 
 def practice_receiver_status() -> int | None:

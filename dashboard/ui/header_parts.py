@@ -26,16 +26,14 @@ def read_placeholder_values(
     delivery_id: UUID,
 ) -> dict[str, str]:
     """Return the values of the templates' placeholders, using the event type's current label."""
-    labels = (
-        read_type_labels(connection(), [sent_type])
-        if templates.needs_event_type_label(lines)
-        else {}
-    )
+    label = None
+    if templates.needs_event_type_label(lines):
+        label = read_type_labels(connection(), [sent_type]).get(sent_type)
     return templates.placeholder_values(
         lines,
         event_id=event_id,
         event_type=sent_type,
-        label=labels.get(sent_type),
+        label=label,
         tenant=tenant,
         refs=refs,
         delivery_id=delivery_id,

@@ -28,7 +28,7 @@ from fencepost.dashboard.ui import layout, zones
 from fencepost.store.lists import read_database_time
 
 VARY_HEADER_VALUE: Final = "HX-Request, HX-Target, HX-History-Restore-Request, Cookie"
-"""Keeps caches from serving a fragment in place of a page."""
+"""Varying on htmx's headers keeps caches from serving a fragment in place of a whole page."""
 
 _BLANK_CSRF_INPUT: Final = b'<input type="hidden" name="csrf_token" value="">'
 
@@ -100,9 +100,9 @@ def render_refreshing_block(
 
 
 def shared(view: Callable[..., Response]) -> Callable[..., Response]:
-    """Render a region once for all concurrent requests with the same tenant, role and preferences.
+    """Render a fragment once for concurrent requests with the same tenant, role and preferences.
 
-    The region must not contain anything specific to a user, except the CSRF field of its forms.
+    The fragment must not contain anything specific to a user, except the CSRF field of its forms.
     """
 
     @wraps(view)
@@ -116,7 +116,7 @@ def shared(view: Callable[..., Response]) -> Callable[..., Response]:
             g.is_shared = False
             return response
 
-        db.session.close()  # do not hold a connection while waiting
+        db.session.close()  # free the connection before waiting for the shared result
         key = (
             request.url,
             g.actor.tenant,

@@ -66,7 +66,7 @@ def read_incident_filter(args: MultiDict[str, str]) -> tuple[IncidentFilter, str
     """
     given = {name: args.getlist(name) for name in ("tenant", "sub", "from", "to", "unsettled")}
     for name, values in given.items():
-        if values[1:]:
+        if len(values) > 1:
             raise InvalidInputError(name, f"{name} is given more than once")
     is_unsettled = filters.parse_flag("unsettled", next(iter(given.pop("unsettled")), None))
     asked = DeliveryFilter.from_params(given)
@@ -99,7 +99,7 @@ def describe_last_failure(incident: Incident) -> str:
 
 
 def format_failure_duration(incident: Incident) -> str:
-    """Return how long an endpoint failed, or has so far."""
+    """Return how long an incident's endpoint failed, or has been failing so far."""
     end = incident.recovered_at or incident.closed_at or g.now
     return presentation.duration(max(0, (end - incident.began_at).total_seconds()))
 
@@ -124,7 +124,9 @@ def delivery_counts_by_outcome(story: IncidentReport) -> list[OutcomeCount]:
     }
     if account.discarded:
         labels["discarded"] = "Cancelled" if is_portal() else "Discarded"
-    touched = f"{account.touched:,}{'+' if account.is_capped else ''}"
+    touched = f"{account.touched:,}"
+    if account.is_capped:
+        touched += "+"
     found = [
         OutcomeCount(
             "touched", "Events affected", touched, _delivery_list_url(DeliveryFilter(incident=id_))
@@ -154,7 +156,8 @@ class NextStep:
 
 def next_step(story: IncidentReport) -> NextStep | None:
     """Return what to do now, or None if nothing is left to do."""
-    incident, account = story.incident, story.account
+    incident = story.incident
+    account = story.account
     if story.subscription.removed_at or not (incident.is_open or account.missing):
         return None
     if story.is_tenant_paused:
@@ -177,7 +180,8 @@ def _next_step_after_recovery(story: IncidentReport, send: str | None) -> NextSt
     if account.dead and not story.is_replaying:
         return NextStep("What has failed is not sent again until you ask for it.", "warn", send)
     if account.missing:
-        return NextStep("The rest is on its way.", "busy", None if story.is_replaying else send)
+        button = None if story.is_replaying else send
+        return NextStep("The rest is on its way.", "busy", button)
     return NextStep(
         f"The incident ends after {QUIET_TIME_TO_RECOVER.seconds} s without a failure.", "busy"
     )
@@ -220,8 +224,8 @@ def _build_timeline_line(entry: TimelineEntry) -> TimelineLine:
         return TimelineLine(entry, tone, glyph, "See the replay", url)
     if failure := entry.failure:
         url = url_for("deliveries.show", delivery_id=failure.delivery_id)
-        quote = (
-            read_response_excerpt(failure.delivery_id, failure.attempt) if failure.attempt else None
-        )
+        quote = None
+        if failure.attempt:
+            quote = read_response_excerpt(failure.delivery_id, failure.attempt)
         return TimelineLine(entry, tone, glyph, "See the delivery", url, quote)
     return TimelineLine(entry, tone, glyph)

@@ -21,7 +21,7 @@ class CollapseWhitespace(Extension):
 
     def filter_stream(self, stream: TokenStream) -> Iterator[Token]:
         """Yield the template's tokens, with its text collapsed."""
-        # Other templates are code samples, whose whitespace matters.
+        # Leave templates other than HTML alone: they are code samples, whose whitespace matters.
         if not (stream.name or "").endswith(".html"):
             yield from stream
             return
@@ -34,5 +34,6 @@ class CollapseWhitespace(Extension):
             for part in _PREFORMATTED_TAG.split(token.value):
                 if _PREFORMATTED_TAG.fullmatch(part):
                     is_preformatted = not part.startswith("</")
-                parts.append(part if is_preformatted else _WHITESPACE.sub(" ", part))
+                text = part if is_preformatted else _WHITESPACE.sub(" ", part)
+                parts.append(text)
             yield token._replace(value="".join(parts))

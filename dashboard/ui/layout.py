@@ -25,7 +25,7 @@ from flask import (
     send_file,
     url_for,
 )
-from werkzeug.utils import cached_property  # functools' has a shared lock in Python 3.11
+from werkzeug.utils import cached_property  # functools' version locks all instances in Python 3.11
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import __version__
@@ -73,13 +73,11 @@ from fencepost.store.installation.environment import AcceptedEnvironments
 from fencepost.text import escape_keeping_lines
 
 YEAR_SECONDS: Final = 365 * 86400
-# CSS refers to fonts by name, so their names have a version instead of a content hash.
+# CSS refers to font files by name, so their names contain a version instead of a content hash.
 _FONT_SUFFIX: Final = ".woff2"
 _SERVED_SUFFIXES: Final = frozenset({".css", ".js", ".svg", _FONT_SUFFIX})
-_MEDIA_TYPES_BY_SUFFIX: Final = {
-    **IMAGE_MIME_TYPES,
-    _FONT_SUFFIX: "font/woff2",
-}  # not every Python knows WebP and WOFF2
+# List the media types explicitly: not every Python's mimetypes module knows WebP and WOFF2.
+_MEDIA_TYPES_BY_SUFFIX: Final = {**IMAGE_MIME_TYPES, _FONT_SUFFIX: "font/woff2"}
 _JINJA_MACRO_FILES: Final = {
     "ui": "_ui.html",
     "fig": "_figures.html",
@@ -89,7 +87,7 @@ _JINJA_MACRO_FILES: Final = {
 """Macro files, registered as Jinja globals so that a block rendered on its own can use them."""
 _MAX_RUNNING_REPLAYS_SHOWN: Final = 3
 _NAV_SECTIONS: Final = {"discards": "dlq", "docs": "event_types"}
-"""The navigation section for pages that have no link of their own."""
+"""For each blueprint without a navigation link, the blueprint whose link is highlighted instead."""
 _PORTAL_NAV_SECTIONS: Final = {"deliveries": "events"}
 
 
@@ -98,14 +96,14 @@ class Navigation:
 
     @cached_property
     def dead(self) -> int:
-        """The number of dead letters, capped."""
+        """The number of dead letters, counted up to a limit."""
         with suppress(NodeAwayError):
             return ops.dead_letters.count(ctx, filters.narrow_to_dead_letters(DeliveryFilter()))
         return 0
 
     @cached_property
     def environment(self) -> AcceptedEnvironments | None:
-        """The database's environment, if a mismatch with the configured one stops the workers."""
+        """The environments that the database accepts, if a mismatch with ours stops the workers."""
         name = runtime().settings.environment
         with suppress(NodeAwayError):
             found = ctx.each(lambda conn: environment.read_accepted(conn, name))
@@ -169,7 +167,8 @@ def init_app(app: Flask) -> None:
 
 def _escape_unsafe_characters(value: object) -> object:
     """Escape bidirectional controls and characters that UTF-8 cannot encode."""
-    return escape_keeping_lines(value) if type(value) is str else value  # markup is already escaped
+    # Test the exact type to skip Markup, a subclass of str that is already escaped.
+    return escape_keeping_lines(value) if type(value) is str else value
 
 
 def _asset_url(name: str) -> str:
@@ -207,7 +206,7 @@ def _template_context() -> dict[str, Any]:
         "cookie_prefix": cookie_prefix(),
         "is_partitioned": cookie_options()["partitioned"],
         "nav": Navigation(),
-        # The nodes that the view missed, before the navigation runs its own queries.
+        # The nodes that the view could not reach, noted before the navigation runs its own queries.
         "nodes_missed": fleet.away(),
         "now": g.get("now"),
         "section": f"{belongs_to.get(name, name)}.index",  # the navigation link to highlight
@@ -228,7 +227,7 @@ class Preference:
 
     @property
     def default(self) -> str:
-        """The first value."""
+        """The default, which is the first of the allowed values."""
         return next(iter(self.values))
 
 
@@ -260,7 +259,7 @@ PREFERENCES: Final[Mapping[str, Preference]] = {
     ),
     "rows": Preference("Rows per page", {"50": "50", "25": "25", "100": "100"}),
 }
-"""Each is stored in the cookie ``fencepost_<name>``, which ``app.js`` also writes."""
+"""Each preference is stored in the cookie ``fencepost_<name>``, which ``app.js`` also writes."""
 
 
 def current_preferences() -> Mapping[str, str]:
@@ -268,10 +267,11 @@ def current_preferences() -> Mapping[str, str]:
     cookies = {name: request.cookies.get(preference_cookie_name(name), "") for name in PREFERENCES}
     if is_portal():  # the embedding application may pass its own page's theme in the URL
         cookies["theme"] = request.args.get("theme", cookies["theme"])
-    return {
-        name: cookies[name] if cookies[name] in one.values else one.default
-        for name, one in PREFERENCES.items()
-    }
+    values = {}
+    for name, preference in PREFERENCES.items():
+        is_valid = cookies[name] in preference.values
+        values[name] = cookies[name] if is_valid else preference.default
+    return values
 
 
 def rows_per_page() -> int:
@@ -307,10 +307,10 @@ blueprint = Blueprint("assets", __name__)
 
 
 class Assets:
-    """The static folder, and ``added`` files. ``build`` changes whenever any file does."""
+    """The static folder's files, plus the ``added`` files. ``build`` is a hash of them all."""
 
     def __init__(self, folder: Path, added: Mapping[str, bytes] | None = None) -> None:
-        self.names: dict[str, str] = {}  # plain name to hashed name
+        self.names: dict[str, str] = {}  # maps each file's name to its name with a content hash
         self._files: dict[str, bytes] = {}
         paths = (path for path in sorted(folder.rglob("*")) if path.suffix in _SERVED_SUFFIXES)
         found = {str(path.relative_to(folder)): path.read_bytes() for path in paths}
@@ -322,7 +322,7 @@ class Assets:
         self.build = hashlib.sha256(" ".join(self._files).encode()).hexdigest()[:12]
 
     def url(self, name: str) -> str:
-        """Return a file's URL, which all logins share. Raises KeyError if there is no such file."""
+        """Return a file's URL, without a login's prefix. Raises KeyError for an unknown file."""
         url = url_for("assets.file", name=self.names[name])
         return site_root() + url.removeprefix(request.script_root)
 

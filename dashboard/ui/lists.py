@@ -47,14 +47,16 @@ from fencepost.text import escape_keeping_lines, format_timestamp
 PAGE_SIZES: Final = sorted(map(int, PREFERENCES["rows"].values))
 MAX_NEW_ROWS_COUNTED: Final = 100
 LAST_PAGE_CURSOR: Final = "end"  # ``before=end`` requests the last page; real cursors are longer
-_SIGNIFICANT_DIGITS: Final = 3  # significant digits of an estimate
+_SIGNIFICANT_DIGITS: Final = 3  # an estimated match count is rounded to this many digits
 
 MAX_EXPORT_ROWS: Final = 100_000  # per CSV file; spreadsheets struggle with more
 EXPORT_BATCH_ROWS: Final = 1_000  # rows per export query, about 10 ms
-_COUNT_TIMEOUT: Final = "500 ms"  # after this, the file name omits the total
+# If counting an export's rows takes longer than this, the CSV file's name omits the total.
+_COUNT_TIMEOUT: Final = "500 ms"
 _NO_COUNT_LIMIT: Final = 2**62
-_FORMULA_PREFIXES: Final = tuple("=+-@\t\r\n＝＋－＠")  # noqa: RUF001  # Excel accepts full-width too
-_BYTE_ORDER_MARK: Final = "\ufeff"  # without it, Excel assumes the locale's encoding
+# Characters that can start a spreadsheet formula. Excel also accepts their full-width forms.
+_FORMULA_PREFIXES: Final = tuple("=+-@\t\r\n＝＋－＠")  # noqa: RUF001
+_BYTE_ORDER_MARK: Final = "\ufeff"  # makes Excel read the CSV as UTF-8, not the locale's encoding
 _CSV_COLUMNS: Final = (
     "delivery_id", "event_id", "event_type", "subscription_id", "subscription", "state", "attempts",
     "last_status", "last_error", "dead_reason", "received_at", "entered_dlq_at", "tenant",
@@ -65,26 +67,26 @@ _CSV_COLUMNS: Final = (
 class Listing:
     """One page of a delivery list, newest first."""
 
-    scope: DeliveryFilter  # includes conditions that the page imposes
+    scope: DeliveryFilter  # the user's filter plus the page's own conditions, such as "in the DLQ"
     params: Mapping[str, list[str]]  # only the user's filter, for forms and links
     chips: Sequence[Chip]
     rows: Sequence[Delivery]
     matched: ListCount
-    looked_to: datetime | None  # where the scan stopped, if it ended before filling the page
+    looked_to: datetime | None  # how far back the scan got, if it stopped before filling the page
     url: str
     clear_url: str
     newest_url: str | None
     prev_url: str | None
     next_url: str | None
     oldest_url: str | None
-    pinned_url: str  # absolute and with fixed times, for sharing
+    pinned_url: str  # an absolute URL for sharing, with relative times replaced by timestamps
     mark: str  # the filter's fingerprint
     top: str | None  # cursor of the first row
-    names: Mapping[UUID, str]  # subscription names
+    names: Mapping[UUID, str]  # subscription names by id
 
     @property
     def selectable(self) -> Mapping[str, list[str]]:
-        """The filter with explicit states, because bulk actions default to the DLQ."""
+        """The filter for bulk actions. It lists the states, or they would cover only the DLQ."""
         return replace(self.scope, state=self.scope.state or tuple(State)).to_params()
 
     @property
@@ -122,7 +124,8 @@ def read_listing(
     to_share = url_with_absolute_times(conn, endpoint, chosen, kept)
     page = _read_page(scope, limit, after=after, before=before)
     is_usual = usual is not None and chosen == DeliveryFilter(since=usual)
-    query = {**({} if is_usual else _params_or_all_time(params, usual)), **kept}
+    filter_params: Mapping[str, Any] = {} if is_usual else _params_or_all_time(params, usual)
+    query = {**filter_params, **kept}
     if limit != rows_per_page():
         query["limit"] = limit
 
@@ -135,7 +138,8 @@ def read_listing(
     names = subscription_names({*scope.sub, *(row.subscription_id for row in page.rows)})
     is_first_page = not (after or before)
     stopped_at = _oldest_scanned_time(page, limit)
-    is_counted = stopped_at and is_first_page  # a count would scan the same rows again
+    # If the first page's scan stopped early, skip counting, which would scan the same rows again.
+    is_counted = stopped_at and is_first_page
     return Listing(
         scope=scope,
         params=params,
@@ -210,7 +214,8 @@ class NewRows:
     @property
     def in_words(self) -> str:
         """The label of the button that shows the new rows."""
-        return f"{self.count}{'+' if self.count >= MAX_NEW_ROWS_COUNTED else ''} new, show"
+        plus = "+" if self.count >= MAX_NEW_ROWS_COUNTED else ""
+        return f"{self.count}{plus} new, show"
 
 
 def count_new_rows(scope: DeliveryFilter) -> NewRows:
@@ -237,7 +242,7 @@ class ListCount:
 
     count: int  # MAX_ROWS_COUNTED + 1 means "more than MAX_ROWS_COUNTED"
     is_whole: bool  # False if the scan stopped early
-    about: int | None = None  # an estimate from the statistics, for counts above the cap
+    about: int | None = None  # an estimate from the statistics, if over MAX_ROWS_COUNTED rows match
 
     @property
     def in_words(self) -> str:
@@ -248,7 +253,8 @@ class ListCount:
             return f"More than {MAX_ROWS_COUNTED:,} match."
         if not (self.count or self.is_whole):
             return "None found yet."
-        text = f"{self.count:,} {'matches' if self.count == 1 else 'match'}."
+        verb = "matches" if self.count == 1 else "match"
+        text = f"{self.count:,} {verb}."
         return text if self.is_whole else f"At least {text} The count stopped early."
 
     @property
@@ -274,14 +280,14 @@ def count_list(scope: DeliveryFilter) -> ListCount:
 def _estimate_count(scope: DeliveryFilter) -> int | None:
     """Estimate the count from the statistics, if they can express the filter."""
     if scope.since is None:
-        return None  # the statistics also count deleted deliveries
+        return None  # for all time, the statistics would also count deliveries since deleted
     supported = DeliveryFilter(
         sub=scope.sub, tenant=scope.tenant[:1], since=scope.since, until=scope.until
     )
     if scope != supported:
         return None
     pinned = scope.pinned(g.now)
-    window = TimeWindow(pinned.since, pinned.until or g.now)  # type: ignore[arg-type]  # pinned
+    window = TimeWindow(pinned.since, pinned.until or g.now)  # type: ignore[arg-type]  # now datetimes
     tenant = next(iter(scope.tenant), g.actor.tenant)
     subs: Sequence[UUID | None] = scope.sub or (None,)
 
@@ -293,7 +299,9 @@ def _estimate_count(scope: DeliveryFilter) -> int | None:
         )
 
     count = sum(fleet.each(read, ops.deliveries.nodes_for_list_filter(ctx, scope)))
-    return round(count, _SIGNIFICANT_DIGITS - len(str(count))) if count > MAX_ROWS_COUNTED else None
+    if count <= MAX_ROWS_COUNTED:
+        return None
+    return round(count, _SIGNIFICANT_DIGITS - len(str(count)))
 
 
 # CSV export
@@ -304,12 +312,16 @@ def as_csv(scope: DeliveryFilter, *, name: str) -> Response:
     scope = resolve_relative_times(connection(), scope)
     total = _count_exactly(scope)
     if total is None or total > MAX_EXPORT_ROWS:
-        name += f"-first-{MAX_EXPORT_ROWS}" + ("" if total is None else f"-of-{total}")
-    first = _read_export_batch(
-        scope, None
-    )  # before streaming, so a failure still gets an error page
+        name += f"-first-{MAX_EXPORT_ROWS}"
+        if total is not None:
+            name += f"-of-{total}"
+    # Read the first batch before streaming starts, so that a failure still gets an error page.
+    first = _read_export_batch(scope, None)
     if away := fleet.away():
-        name += "-incomplete" if g.actor.tenant else f"-without-node-{'-and-'.join(away)}"
+        if g.actor.tenant:
+            name += "-incomplete"
+        else:
+            name += f"-without-node-{'-and-'.join(away)}"
     return csv_download(stream_with_context(_stream_csv_chunks(scope, first)), name=name)
 
 
@@ -354,7 +366,8 @@ def _read_export_batch(scope: DeliveryFilter, after: KeysetPosition | None) -> P
 
 
 def _stream_csv_chunks(scope: DeliveryFilter, page: Page[Delivery]) -> Iterator[str]:
-    columns = slice(None if has_tenants() else -1)
+    all_but_tenant = slice(-1)
+    columns = slice(None) if has_tenants() else all_but_tenant
     db.session.remove()
     yield csv_lines([(*_CSV_COLUMNS[columns], "references")])
     left = MAX_EXPORT_ROWS
@@ -362,7 +375,7 @@ def _stream_csv_chunks(scope: DeliveryFilter, page: Page[Delivery]) -> Iterator[
     while True:
         names = subscription_names({row.subscription_id for row in page.rows})
         references = ops.deliveries.read_references(ctx, scope, page.rows)
-        # A node went down: abort, as the file name does not say its rows are missing.
+        # Abort if a node went down during the export: the file name does not say rows are missing.
         if fleet.away() != away:
             raise ctx.node_away(*fleet.away())
         db.session.remove()  # release the connection while the client downloads
