@@ -47,7 +47,8 @@ TEST_EVENT_TYPE: Final = events.TEST_EVENT_TYPE
 _SQL: Final = load_sql_file("publishing/publish.sql")
 _OUTBOX_SQL: Final = load_sql_file("relay/outbox.sql")
 _MAX_BATCH_SIZE: Final = 1000
-_KEY_CACHE_NANOSECONDS: Final = 60_000_000_000  # reread, because workers may get new keys
+# How long a producer caches which keys the workers have. Workers may get new keys at any time.
+_KEY_CACHE_NANOSECONDS: Final = 60_000_000_000
 _CATALOGUE_CACHE_NANOSECONDS: Final = 5_000_000_000
 _MAX_CACHED_VALIDATORS: Final = 10_000
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -195,17 +196,16 @@ def publish_sealed_many(
     producer = _producer_with_worker_keys(producer, run, connections.database_of(connection))
     _validate_events(events, producer, run)
     are_plain = all(map(_fits_basic_publish, events))
-    # A batch this large takes several statements, so check all its recipients before writing any
-    # event.
+    # A large batch takes several statements, so check all its tenants and subscriptions before
+    # writing any event.
     if not are_plain and len(events) > _MAX_BATCH_SIZE:
         for row in run(
             _qualify_sql_with_schema(_SQL.find_refusal, producer.schema),
             _recipient_sql_params(events),
         ):
             _raise_if_event_refused(row, total=len(events))
-    statement = _qualify_sql_with_schema(
-        _SQL.publish_sealed_many if are_plain else _SQL.publish_sealed_many_for, producer.schema
-    )
+    template = _SQL.publish_sealed_many if are_plain else _SQL.publish_sealed_many_for
+    statement = _qualify_sql_with_schema(template, producer.schema)
     published: list[Published] = []
     for start in range(0, len(events), _MAX_BATCH_SIZE):
         batch = [producer.seal(event) for event in events[start : start + _MAX_BATCH_SIZE]]
@@ -296,9 +296,8 @@ def publish_own(
         NewEvent(event_type, encode(payload, JSON_CONTENT_TYPE)) for event_type, payload in events
     ]
     parameters = _sql_params_for_batch([producer.seal(event) for event in new], producer)
-    _join_transaction(connection, producer)(
-        _qualify_sql_with_schema(_SQL.publish_own, producer.schema), parameters
-    )
+    run = _join_transaction(connection, producer)
+    run(_qualify_sql_with_schema(_SQL.publish_own, producer.schema), parameters)
 
 
 def _write_to_outbox(event: NewEvent, producer: Producer, traceparent: str | None) -> Steps[UUID]:
@@ -356,7 +355,7 @@ async def _join_transaction_async(
 
 @contextmanager
 def _translate_errors(producer: Producer) -> Iterator[None]:
-    """Turn the database's errors for a missing schema or role into actionable ones."""
+    """Turn database errors, such as a missing schema or privilege, into errors with advice."""
     schema = producer.schema
     try:
         yield
@@ -425,7 +424,10 @@ def _producer_for_database(producer: Producer, database: object) -> Steps[Produc
 
 
 def _read_keys_and_catalogue(producer: Producer, database: object) -> Steps[Producer]:
-    """Read and cache the workers' key check values and the catalogue's version, where permitted."""
+    """Read and cache which keys the workers have, and the catalogue's version.
+
+    Each is skipped if this login may not read it.
+    """
     schema = producer.schema
     ((can_read_keys, can_read_schemas),) = yield _SQL.read_rights, {"schema": schema}
     statement = _SQL.read_keys_and_version.format(
@@ -433,7 +435,8 @@ def _read_keys_and_catalogue(producer: Producer, database: object) -> Steps[Prod
         version=_SQL.catalogue_version if can_read_schemas else "NULL",
     )
     ((keys, version),) = yield _qualify_sql_with_schema(statement, schema), {}
-    catalogue = _JsonSchemaCache(schema, version, producer.clock() if can_read_schemas else None)
+    read_at = producer.clock() if can_read_schemas else None
+    catalogue = _JsonSchemaCache(schema, version, read_at)
     return producer.cache_for(database, json.loads(keys or "[]"), catalogue)
 
 
@@ -445,8 +448,8 @@ class _JsonSchemaCache:
     version: str | None = None  # None if no event type enforces its JSON Schema
     read_at: int | None = None  # None if this login cannot read JSON Schemas from the database
 
-    # Keyed by catalogue version and event type. All instances share this cache, because the
-    # dashboard creates a producer for each request.
+    # Compiled validators, by catalogue version and event type. All instances share them, because
+    # the dashboard creates a producer for each request.
     validators: ClassVar[dict[tuple[str | None, str | None], Validator | None]] = {}
 
     def accepts(self, event: NewEvent, document: object) -> bool:
@@ -514,7 +517,7 @@ def _qualify_sql_with_schema(statement: str, schema: str) -> str:
 
 
 def _fits_basic_publish(event: NewEvent) -> bool:
-    """Return whether the SQL functions without a tenant, subscription and refs can be used."""
+    """Return whether an event has no tenant, subscription or refs, and so can use simpler SQL."""
     return event.tenant is None and event.subscription is None and not event.refs
 
 
@@ -616,7 +619,7 @@ class NewEvent:
             raise InvalidInputError("payload", "the payload of a NewEvent must be bytes")
         if self.tenant is not None:
             object.__setattr__(self, "tenant", events.check_tenant(self.tenant))
-        if self.refs is not None:  # copied, in case the caller reuses the mapping
+        if self.refs is not None:  # store a copy of refs, in case the caller reuses the mapping
             object.__setattr__(self, "refs", events.check_refs(self.refs))
         if self.subscription is not None:
             object.__setattr__(

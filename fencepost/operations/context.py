@@ -1,4 +1,4 @@
-"""Who is acting, and on which databases: what every use case needs from its interface."""
+"""The caller's identity and database access, which the CLI or dashboard gives to each operation."""
 
 from __future__ import annotations
 
@@ -51,13 +51,13 @@ _NON_EDIT_ACTIONS: Final = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """Who is acting. The interface has already checked the role.
+    """The user or token that runs an operation. The CLI or dashboard has already checked its role.
 
     Attributes:
         name: for the audit log, such as ``user dana`` or ``cli root``.
         tenant: the only tenant that the caller can see, or None for an operator.
         is_customer: the caller may do only what the portal offers.
-        scopes: the parts of the API that its token covers, or None for all.
+        scopes: the parts of the API that the caller's token covers, or None for all.
     """
 
     name: str
@@ -84,7 +84,7 @@ class Context(ABC):
     @property
     @abstractmethod
     def caller(self) -> Caller:
-        """Who is acting."""
+        """The user or token that runs the operation."""
 
     @property
     @abstractmethod
@@ -120,7 +120,7 @@ class Context(ABC):
         """Return connections to the pool before slow work. They are reacquired when needed."""
 
     def refuse_used_key(self, conn: Connection[Any]) -> None:  # noqa: B027 - optional, for HTTP
-        """Claim the request's idempotency key in this transaction, or raise if it is used."""
+        """Claim the request's idempotency key in this transaction. Raise if it was used before."""
 
     # The fleet
 
@@ -131,7 +131,7 @@ class Context(ABC):
 
     @abstractmethod
     def refresh_fleet(self) -> Fleet:
-        """Read the nodes again, since one may just have joined."""
+        """Reload the list of nodes, in case a node has just joined."""
 
     @property
     @abstractmethod
@@ -156,7 +156,7 @@ class Context(ABC):
     def each(
         self, work: Callable[[Connection[Any]], T], among: Sequence[Node] | None = None
     ) -> list[T]:
-        """Run ``work`` on each reachable node of ``among`` or ``nodes()``; return results in order.
+        """Run ``work`` on each reachable node of ``among``, or of all; return the results in order.
 
         The calls may run concurrently, and ``work`` must open a ``transaction`` to write. Raises
         NodeAwayError if no node is reachable.
@@ -164,7 +164,7 @@ class Context(ABC):
 
     @abstractmethod
     def on(self, node: Node | None) -> AbstractContextManager[None]:
-        """Make a node the current one for a block. Raises NodeAwayError."""
+        """Switch to a node for the length of a ``with`` block. Raises NodeAwayError."""
 
     @abstractmethod
     def use(self, node: Node | None) -> None:
@@ -172,7 +172,7 @@ class Context(ABC):
 
     @abstractmethod
     def lender(self) -> edits.Lend:
-        """Return a thread-safe function that lends a connection to a node, not tenant-bound."""
+        """Return a thread-safe function that provides a node's connection, bound to no tenant."""
 
     @abstractmethod
     def node_away(self, *names: str) -> NodeAwayError:
@@ -188,16 +188,16 @@ class Context(ABC):
             self.use(self.fleet.owner)
 
     def read_copied(self, work: Callable[[Connection[Any]], T]) -> T:
-        """Run a read of the configuration, which is replicated to every node."""
+        """Run a query of the configuration, which any node can answer from its copy."""
         return work(self.conn)
 
     def note_homes(self, homes: Mapping[str | None, Node | None]) -> None:  # noqa: B027 - optional
         """Cache which node accepted each tenant's events. None clears a tenant's entry."""
 
     def locate(self, has_it: Callable[[Connection[Any]], object]) -> Node | None:
-        """Return the first node where ``has_it`` is true and raises no NotFoundError, or None.
+        """Return the first node where the lookup finds something and raises no NotFoundError.
 
-        Raises NodeAwayError if there is no match and a node was unreachable.
+        Without a match, return None, or raise NodeAwayError if a node was unreachable.
         """
 
         def look(conn: Connection[Any]) -> Node | None:
@@ -215,7 +215,7 @@ class Context(ABC):
             raise self.node_away(*sorted(self.missing))
         return found
 
-    # Changes
+    # Audited actions and configuration edits
 
     @contextmanager
     def acting(
@@ -226,10 +226,10 @@ class Context(ABC):
         asked: Mapping[str, object] | None = None,
         timeout: str | None = None,
     ) -> Iterator[tuple[Connection[Any], str]]:
-        """Yield a connection in a transaction, and the caller's name.
+        """Open the transaction of an audited action. Yield its connection and the caller's name.
 
         The store logs successful actions itself. A ``ConflictError`` is logged here, in a separate
-        transaction, and re-raised. ``asked`` is logged with it, so it must not contain secrets.
+        transaction, and re-raised. The request's parameters are logged too, so pass no secrets.
 
         In a fleet, an edit of the configuration runs on the owner, and is then propagated to the
         other nodes.
@@ -243,7 +243,7 @@ class Context(ABC):
                 self.refuse_used_key(conn)
                 try:
                     yield conn, caller.name
-                except ObjectInUse as in_use:  # by rows that a bound caller cannot see
+                except ObjectInUse as in_use:  # a conflict with rows that a bound caller cannot see
                     raise ConflictError(str(in_use.diag.message_primary)) from in_use
                 if caller.tenant is not None and action in {"delivery.replay", "replay.start"}:
                     _check_hourly_replay_limit(
@@ -255,7 +255,8 @@ class Context(ABC):
         except ConflictError as error:
             self.log_refusal(action, target, str(error), asked)
             raise
-        if is_copied:  # a no-op edit may be the retry of an edit that a node still lacks
+        # Propagate even an edit that changed nothing: it may repeat one that a node still lacks.
+        if is_copied:
             self.report_lag(self.put_in_force(subjects or [str(target)]))
 
     def log_refusal(
@@ -281,10 +282,11 @@ class Context(ABC):
     def put_in_force(self, subjects: Sequence[str] = ()) -> edits.PropagationResult:
         """Propagate all committed configuration edits to the other nodes. This never raises.
 
-        The outcome reports on the edits of ``subjects`` or, if there are none, on all edits.
+        The result covers the edits of the objects in ``subjects``, or all edits if that is empty.
         """
         fleet = self.fleet
-        if not (others := [node.name for node in fleet.nodes[1:]]):
+        others = [node.name for node in fleet.nodes[1:]]
+        if not others:
             return edits.PropagationResult()
         lend = self.lender()
         try:

@@ -20,7 +20,7 @@ from fencepost.store.statistics.backlog import MAX_DLQ_GROUPS, MAX_DLQ_GROUPS_ME
 
 
 def count(ctx: Context, scope: DeliveryFilter) -> int:
-    """Count the deliveries in ``scope``. ``MAX_ROWS_COUNTED + 1`` means more than the cap."""
+    """Count the deliveries that match a list filter, stopping at ``MAX_ROWS_COUNTED + 1``."""
     counts = ctx.each(
         lambda conn: count_capped(conn, scope, MAX_ROWS_COUNTED), nodes_for_list_filter(ctx, scope)
     )

@@ -1,4 +1,4 @@
-"""Finding deliveries and events on any node, and acting on single ones."""
+"""Finding deliveries and events on any node, and replaying or discarding a single delivery."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ from fencepost.text import check_line
 
 
 def switch_to_delivery_node(ctx: Context, id_: UUID) -> UUID:
-    """Make a delivery's node the current one, and return its id. Raises NodeAwayError."""
+    """Switch to the node that has a delivery, and return ``id_``. Raises NodeAwayError."""
     ctx.use(ctx.locate(lambda conn: deliveries.get_delivery(conn, id_)))
     return id_
 
 
 def switch_to_event_node(ctx: Context, id_: UUID) -> UUID:
-    """Make an event's node the current one, and return its id.
+    """Switch to the node that has an event, and return ``id_``.
 
     Raises NodeAwayError or NotFoundError. If a source's row with this id was refused, the message
     says so.
@@ -47,15 +47,15 @@ def switch_to_event_node(ctx: Context, id_: UUID) -> UUID:
         get_event(ctx.conn, id_)
     except NotFoundError as error:
         why = explain_missing_event(ctx, str(id_))
-        raise NotFoundError(f"{error} {why}" if why else str(error)) from None
+        message = f"{error} {why}" if why else str(error)
+        raise NotFoundError(message) from None
     return id_
 
 
 def replay(ctx: Context, id_: UUID, *, reason: str | None = None) -> Delivery:
     """Send a waiting delivery now, or a finished one again with a new set of attempts."""
-    with ctx.acting(
-        "delivery.replay", switch_to_delivery_node(ctx, id_), asked={"reason": reason}
-    ) as (conn, actor):
+    switch_to_delivery_node(ctx, id_)
+    with ctx.acting("delivery.replay", id_, asked={"reason": reason}) as (conn, actor):
         if ctx.caller.is_customer and deliveries.get_delivery(conn, id_).discarded_at:
             raise ConflictError(f"Delivery {id_} was discarded, so it cannot be sent again.")
         return deliveries.replay_delivery(conn, id_, actor=actor, reason=reason)
@@ -63,21 +63,19 @@ def replay(ctx: Context, id_: UUID, *, reason: str | None = None) -> Delivery:
 
 def discard(ctx: Context, id_: UUID, *, reason: str | None = None) -> Delivery:
     """Stop trying to send a delivery. Bulk replays skip it from then on."""
-    asked = {"reason": reason}
-    with ctx.acting("delivery.discard", switch_to_delivery_node(ctx, id_), asked=asked) as (
-        conn,
-        actor,
-    ):
+    switch_to_delivery_node(ctx, id_)
+    with ctx.acting("delivery.discard", id_, asked={"reason": reason}) as (conn, actor):
         return deliveries.discard_delivery(conn, id_, actor=actor, reason=reason)
 
 
 def nodes_for_list_filter(ctx: Context, scope: DeliveryFilter) -> Sequence[Node]:
-    """Return the nodes that may have deliveries that match."""
-    return ctx.nodes(scope.tenant[0] if len(scope.tenant) == 1 else None)
+    """Return the nodes that may have deliveries that match a list filter."""
+    sole_tenant = scope.tenant[0] if len(scope.tenant) == 1 else None
+    return ctx.nodes(sole_tenant)
 
 
 def list_filter_for_caller(ctx: Context, scope: DeliveryFilter) -> DeliveryFilter:
-    """Set the filter's internal fields: ``is_bound``, ``as_sent`` and each node's ``ref_hash``."""
+    """Fill in the list filter's fields that users cannot set, such as the search text's hashes."""
     as_sent = ctx.settings.conventions.has_own_name and any(
         glob.startswith("webhook") for glob in scope.type
     )
@@ -126,17 +124,18 @@ def list_page(
 def reload_deliveries(
     ctx: Context, scope: DeliveryFilter, ids: Sequence[UUID]
 ) -> list[tuple[Delivery, bool]]:
-    """Reload deliveries from all nodes, in order, each with whether it still matches."""
+    """Reload deliveries in the order of ``ids``, each with whether it still matches ``scope``."""
     found = ctx.each(
         lambda conn: deliveries.refresh_deliveries(conn, scope, ids),
         nodes_for_list_filter(ctx, scope),
     )
-    latest = {pair[0].id: pair for pair in sorted(chain(*found), key=lambda pair: pair[0].seq)}
+    oldest_first = sorted(chain(*found), key=lambda pair: pair[0].seq)
+    latest = {pair[0].id: pair for pair in oldest_first}
     return [latest[id_] for id_ in ids if id_ in latest]
 
 
 def search(ctx: Context, text: str, *, tenant: str | None = None) -> deliveries.SearchResults:
-    """Search all nodes by reference, or by id, idempotency key, tenant or name, or a prefix."""
+    """Search all nodes by reference, id, idempotency key, tenant or name, also by prefix."""
     text = check_line(text, field="q", longest=MAX_TEXT_LENGTH)
     tenant = None if tenant is None else check_tenant(tenant)
     results = ctx.each(

@@ -24,7 +24,7 @@ from fencepost.store.health import diagnoses
 def read_subscription_health(
     ctx: Context, ids: Collection[UUID], tenant: str | None = None, *, may_wait: bool = True
 ) -> Mapping[UUID, Diagnosis]:
-    """Return the health of subscriptions. If they have one ``tenant``, only its nodes are asked."""
+    """Return the health of subscriptions. With ``tenant``, query only that tenant's nodes."""
     if not ids:
         return {}
     found = dict(QueryBatch(ctx, tenant).add(diagnoses.read_diagnoses, ids, may_wait=may_wait)())
@@ -42,7 +42,7 @@ def read_subscription_health(
 def try_read_listed_health(
     ctx: Context, subs: Collection[Subscription]
 ) -> Mapping[UUID, Diagnosis]:
-    """Return the health of listed subscriptions, or nothing on a database error."""
+    """Return the health of the subscriptions on a list page, or nothing on a database error."""
     with suppress(DatabaseUnavailableError, OperationalError):
         return read_subscription_health(
             ctx, [sub.id for sub in subs], _sole_tenant({sub.tenant for sub in subs})
@@ -51,7 +51,7 @@ def try_read_listed_health(
 
 
 def of_tenants(ctx: Context, tenants: Collection[Tenant]) -> Mapping[str, Diagnosis]:
-    """Return the health of those tenants for which it can be read."""
+    """Return each tenant's health, leaving out the tenants whose health cannot be read."""
     ids = [each.id for each in tenants]
     with suppress(DatabaseUnavailableError, OperationalError):
         found = QueryBatch(ctx, _sole_tenant(ids)).add(diagnoses.read_diagnoses_of_tenants, ids)()
@@ -82,5 +82,7 @@ def _sole_tenant(tenants: Collection[str | None]) -> str | None:
 def _find_unreachable_tenants(
     ctx: Context, tenants: Collection[str | None]
 ) -> Collection[str | None]:
-    # A tenant-bound caller cannot see which node is its own, so assume it is an unreachable one.
-    return tenants if ctx.missing and not ctx.sees_nodes else find_unreachable_tenants(ctx, tenants)
+    # A tenant-bound caller cannot look up its node, so if any node is unreachable, assume its own.
+    if ctx.missing and not ctx.sees_nodes:
+        return tenants
+    return find_unreachable_tenants(ctx, tenants)

@@ -57,7 +57,7 @@ def list_page(
 
 
 def read_incident_report(ctx: Context, id_: UUID) -> IncidentReport:
-    """Read an incident, and make its node the current one. Raises NotFoundError."""
+    """Switch to an incident's node, and read the incident's report. Raises NotFoundError."""
     ctx.use(ctx.locate(lambda conn: incidents.get_incident(conn, id_)))
     incident = incidents.get_incident(ctx.conn, id_)
     actions = _read_audit_entries(ctx, incident)
@@ -99,10 +99,11 @@ def send_missing_events(ctx: Context, id_: UUID) -> SendMissingResult:
     Calling it again while that replay runs changes nothing.
 
     Raises:
-        ConflictError: the subscription was removed, or none of what is missing can be sent.
+        ConflictError: the subscription was removed, or none of the missing events can be sent.
     """
     story = read_incident_report(ctx, id_)
-    _check_token_scopes(ctx, ["replays", "subscriptions"] if story.is_paused else ["replays"])
+    needed_scopes = ["replays", "subscriptions"] if story.is_paused else ["replays"]
+    _check_token_scopes(ctx, needed_scopes)
     sub = story.subscription
     if sub.removed_at:
         raise ConflictError("The endpoint was removed, so there is nowhere to send its events.")
@@ -115,7 +116,9 @@ def send_missing_events(ctx: Context, id_: UUID) -> SendMissingResult:
 
 def _check_token_scopes(ctx: Context, needed: Sequence[str]) -> None:
     scopes = ctx.caller.scopes
-    if scopes is not None and (lacking := [name for name in needed if name not in scopes]):
+    if scopes is None:
+        return
+    if lacking := [name for name in needed if name not in scopes]:
         raise ForbiddenError(f"For this, the token needs the scope {' and '.join(lacking)} too.")
 
 
@@ -127,7 +130,7 @@ def _replay_missing_events(ctx: Context, story: IncidentReport) -> Replay | None
             return bulk.find_action(ctx, Replay, earlier.id)
         if earlier.reason == reason and earlier.state == "PAUSED":
             bulk.change_action_state(ctx, Replay, earlier.id, "cancel")
-    # Select by time range, because 0.4.0 workers do not know the list filter `incident`.
+    # Select the deliveries by time range, because 0.4.0 workers lack the list filter `incident`.
     until = incident.recovered_at and incident.recovered_at + timedelta(microseconds=1)
     scope = DeliveryFilter(sub=(incident.subscription_id,), until=until)
     draft = bulk.draft_replay(ctx, scope, failed_since=incident.began_at, reason=reason)

@@ -13,7 +13,7 @@ from fencepost.store.history.audit import log_change
 
 
 def queue_test_mail(ctx: Context, recipient: str) -> MailStatus:
-    """Queue a test message. Raises InvalidInputError."""
+    """Queue a test e-mail. Raises InvalidInputError for an invalid address."""
     try:
         address = parse_mail_address(recipient.strip())
     except ValueError:

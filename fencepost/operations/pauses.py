@@ -24,7 +24,10 @@ from fencepost.store.sending import bulk as bulk_store
 
 MAX_DELIVERIES_COUNTED: Final = 100_000
 DISCARD_WAIT_SECONDS: Final = 10.0
-"""How long a resume waits for its discard. Workers finish a longer one, and the pause stays."""
+"""How long resuming waits for the backlog to be discarded.
+
+After that, workers finish the discard, and the subscription or tenant stays paused.
+"""
 
 _POLL_SECONDS: Final = 0.1
 _DISCARD_REASON: Final = "discarded on resuming"
@@ -43,11 +46,10 @@ class WaitingDeliveries(NamedTuple):
         age = format_duration((now - self.oldest_at).total_seconds() * 1000)
         if self.number == 1:
             return f"1 event has waited for {age}."
-        count = (
-            f"Over {MAX_DELIVERIES_COUNTED:,}"
-            if self.number > MAX_DELIVERIES_COUNTED
-            else f"{self.number:,}"
-        )
+        if self.number > MAX_DELIVERIES_COUNTED:
+            count = f"Over {MAX_DELIVERIES_COUNTED:,}"
+        else:
+            count = f"{self.number:,}"
         return f"{count} events wait, the oldest for {age}."
 
 
@@ -97,7 +99,7 @@ def resume_tenant(
 
 
 def _discard_backlog(ctx: Context, scope: DeliveryFilter, patience: float) -> None:
-    """Discard the deliveries waiting now. Raise ConflictError if not done within ``patience``."""
+    """Discard the deliveries that are waiting now. Raise ConflictError if that takes too long."""
     deadline = time.monotonic() + patience
     action = bulk.draft_discard(ctx, scope, reason=_DISCARD_REASON)
     if not action.eligible:
@@ -116,7 +118,7 @@ def _discard_backlog(ctx: Context, scope: DeliveryFilter, patience: float) -> No
 def _advance_or_poll_discard(ctx: Context, action: Discard) -> Discard:
     if ctx.caller.tenant is None:
         return bulk.run_discard_batch(ctx, action)
-    # A tenant's database role lacks the right to set locked deliveries aside, so wait for a worker
-    # to run the batches.
+    # Wait for a worker to run the discard's batches: a tenant's database role cannot, because it
+    # lacks the right to set locked deliveries aside.
     threading.Event().wait(_POLL_SECONDS)
     return bulk.find_action(ctx, Discard, action.id)

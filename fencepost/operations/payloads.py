@@ -35,7 +35,7 @@ def reveal_delivery_payload(ctx: Context, delivery_id: UUID) -> RevealedPayload:
 
 
 def reveal_event_payload(ctx: Context, event_id: UUID) -> bytes:
-    """Decrypt an event's payload. It needs the same rights as ``reveal``, and is audited alike."""
+    """Decrypt an event's payload, and audit the access. A token needs the scope ``deliveries``."""
     if ctx.caller.scopes is not None and "deliveries" not in ctx.caller.scopes:
         raise ForbiddenError("To reveal a payload, the token needs the scope deliveries too.")
     with ctx.acting("payload.reveal", event_id) as (conn, actor):
@@ -51,7 +51,7 @@ def reveal_event_payload(ctx: Context, event_id: UUID) -> bytes:
 
 
 def reveal_transformed_body(ctx: Context, delivery_id: UUID) -> TransformedBody:
-    """Decrypt a delivery's transformed body. It is audited and raises like ``reveal``."""
+    """Decrypt a delivery's transformed body. Audits and raises like ``reveal_delivery_payload``."""
     with ctx.acting("body.reveal", delivery_id) as (conn, actor):
         delivery = get_delivery(conn, delivery_id)
         try:

@@ -55,11 +55,10 @@ def publish_on_tenant_nodes(
             threading.Event().wait(_POLL_SECONDS)
             # The error names the right node but not the tenant, so with several tenants look their
             # nodes up again.
-            homes = (
-                dict.fromkeys(tenants, named)
-                if len(tenants) == 1
-                else _find_tenant_nodes(ctx, tenants)
-            )
+            if len(tenants) == 1:
+                homes = dict.fromkeys(tenants, named)
+            else:
+                homes = _find_tenant_nodes(ctx, tenants)
         except Exception as error:
             if isinstance(error, NotFoundError) or getattr(error, "field", None) == "subscription":
                 _check_nodes_up_to_date(ctx, homes)
@@ -70,7 +69,7 @@ def publish_on_tenant_nodes(
 
 
 def publish_by_hand(ctx: Context, event_type: str, payload: bytes, tenant: str | None) -> UUID:
-    """Publish a JSON event for a person, and record that in the audit log."""
+    """Publish a JSON event that a user has entered, and record the action in the audit log."""
     event = new_event(
         event_type, payload, JSON_CONTENT_TYPE, None, ctx.caller.resolve_tenant(tenant), None, None
     )
@@ -87,8 +86,12 @@ def publish_by_hand(ctx: Context, event_type: str, payload: bytes, tenant: str |
 def _unavailable_error(ctx: Context, refusal: WrongNodeError) -> DatabaseUnavailableError:
     message = "Events cannot be accepted right now. Try again shortly."
     if is_stale_copy_error(refusal):
-        return NodeBehindError(STALE_COPY_MESSAGE if ctx.sees_nodes else message)
-    return TenantMovingError(str(refusal) if ctx.sees_nodes else message)
+        if ctx.sees_nodes:
+            message = STALE_COPY_MESSAGE
+        return NodeBehindError(message)
+    if ctx.sees_nodes:
+        message = str(refusal)
+    return TenantMovingError(message)
 
 
 def _check_nodes_up_to_date(ctx: Context, homes: Homes) -> None:
@@ -108,14 +111,13 @@ def _find_tenant_nodes(ctx: Context, tenants: Collection[str | None]) -> Homes:
         return dict.fromkeys(tenants, ctx.nodes()[0])
     homes: dict[str | None, Node | None] = dict.fromkeys(tenants, ctx.fleet.owner)
     if named := list(filter(None, tenants)):
-        for tenant, name in ctx.read_copied(
-            lambda conn: read_tenant_home_nodes(conn, named)
-        ).items():
+        node_names = ctx.read_copied(lambda conn: read_tenant_home_nodes(conn, named))
+        for tenant, name in node_names.items():
             homes[tenant] = _find_node(ctx, name)
             if homes[tenant] is None:
                 raise ctx.node_away(name)
         if len({*homes.values(), ctx.node}) > 1:
-            ctx.release()  # do not hold a connection while using another node's
+            ctx.release()  # do not hold one node's connection while using another node
     return homes
 
 

@@ -42,7 +42,7 @@ def check_source_connection(spec: SourceSpec) -> None:
 
 
 def list_all(ctx: Context) -> Sequence[Source]:
-    """Return all sources, by name."""
+    """Return all sources, sorted by name."""
     ctx.use_owner()
     return sources.list_sources(ctx.conn)
 
@@ -63,7 +63,7 @@ def add(ctx: Context, spec: SourceSpec) -> Source:
 def spec_with_changes(ctx: Context, name: str, changes: Mapping[str, Any]) -> SourceSpec:
     """Return a source's settings with ``changes`` applied.
 
-    The stored URL is decrypted only if it is kept, so it can be replaced without its key.
+    The stored URL is decrypted only if it stays, so a URL whose key is lost can be replaced.
     """
     source = get(ctx, name)
     stored = SourceSpec(name=name, url="", schema=source.schema, keep_seconds=source.keep_seconds)
@@ -83,7 +83,8 @@ def update(ctx: Context, spec: SourceSpec) -> Source:
 def set_paused(ctx: Context, name: str, *, is_paused: bool) -> Source:
     """Pause or resume a source. While it is paused, its rows wait and nobody connects to it."""
     ctx.use_owner()
-    with ctx.acting("source.pause" if is_paused else "source.resume", name) as (conn, actor):
+    action = "source.pause" if is_paused else "source.resume"
+    with ctx.acting(action, name) as (conn, actor):
         return sources.set_paused(conn, name, is_paused=is_paused, actor=actor)
 
 
@@ -121,7 +122,7 @@ def explain_missing_event(ctx: Context, text: str) -> str | None:
 
 
 def select_refused_rows(ids: Sequence[UUID], code: str | None, *, is_all: bool) -> RowSelection:
-    """Select refused rows by exactly one of ids, code or all, so an omission never selects all."""
+    """Select refused rows by ids, by code, or all. No choice is an error, rather than all rows."""
     if bool(ids) + bool(code) + is_all != 1:
         raise InvalidInputError("ids", "Choose the rows by either their ids, or a code, or all.")
     return RowSelection(ids=list(ids) or None, code=code)

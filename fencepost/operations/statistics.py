@@ -1,6 +1,7 @@
 """Statistics of the whole fleet: the store's queries, run on each node and merged.
 
-Call these functions outside ``Context.each``. On a single database they just run the query.
+These functions visit the nodes themselves, so do not call them from code that runs once per node.
+On a single database they just run the query.
 """
 
 from __future__ import annotations
@@ -64,12 +65,12 @@ class QueryBatch:
     def __init__(self, ctx: Context, tenant: str | None = None) -> None:
         self._each = make_node_query_runner(ctx, tenant)
         self._queries: list[Callable[[Connection[Any]], object]] = []
-        self._answers: list[Sequence[object]] = []  # for each query, by node
+        self._answers: list[Sequence[object]] = []  # for each query, the result from each node
 
     def add(
         self, query: Callable[Concatenate[Connection[Any], P], T], *args: P.args, **more: P.kwargs
     ) -> Callable[[], T]:
-        """Return a function that returns the merged result of one of the store's reads."""
+        """Add a store query to the batch. Return a function that gets its merged result."""
         place = len(self._queries)
         merge = _MERGE_FUNCTION_BY_QUERY[query]
         self._queries.append(lambda conn: query(conn, *args, **more))
@@ -79,7 +80,8 @@ class QueryBatch:
                 by_node = self._each(lambda conn: [each(conn) for each in due])
                 self._answers += zip(*by_node, strict=True)
             parts = self._answers[place]
-            return cast("T", merge(parts) if parts[1:] else parts[0])
+            merged = merge(parts) if len(parts) > 1 else parts[0]
+            return cast("T", merged)
 
         return result
 
@@ -90,7 +92,7 @@ def run_merged_query(
     *args: P.args,
     **more: P.kwargs,
 ) -> T:
-    """Return the merged result of one of the store's reads."""
+    """Run a store query on every node, and return the merged result."""
     return QueryBatch(ctx).add(query, *args, **more)()
 
 

@@ -47,11 +47,11 @@ CUSTOMER_EDITABLE_FIELDS: Final = frozenset(
 )
 
 Review = Callable[[SubscriptionOptions, Subscription | None], object]
-"""A hook called with the new terms and the old subscription before saving. It may raise."""
+"""A hook called with the new options and the old subscription before saving. It may raise."""
 
 
 class DuplicateError(ConflictError):
-    """The tenant has a subscription with this name and URL."""
+    """The tenant already has a subscription with the same name and URL."""
 
     def __init__(self, existing: Subscription) -> None:
         super().__init__("You already have this endpoint. To add it again, give it another name.")
@@ -84,8 +84,10 @@ def add(
     tenant = ctx.caller.resolve_tenant(fields.get("tenant"))
     spec = read_spec({**fields, "tenant": tenant}, endpoint_rules(ctx), ctx.settings.conventions)
     with ctx.acting("subscription.add") as (conn, _):
-        is_checked = if_exists != "add" or ctx.caller.is_customer
-        if is_checked and (found := subscriptions.find_duplicate(conn, ctx.endpoint_keyring, spec)):
+        found = None
+        if if_exists != "add" or ctx.caller.is_customer:
+            found = subscriptions.find_duplicate(conn, ctx.endpoint_keyring, spec)
+        if found:
             if if_exists == "keep":
                 return AddedSubscription(found, None)
             raise DuplicateError(found)
@@ -102,9 +104,9 @@ def update(
     merge: Callable[[dict[str, Any], Subscription], dict[str, Any]] | None = None,
     review: Review | None = None,
 ) -> Subscription:
-    """Validate and save the given fields. ``merge`` completes them from the locked subscription."""
+    """Validate and save changed fields. ``merge`` can fill them in from the stored subscription."""
     _check_customer_fields(ctx, fields)
-    ctx.release()  # checking an expression can take seconds
+    ctx.release()  # free the connection, because checking an expression can take seconds
     checked = check_expressions(fields)
     with ctx.acting("subscription.update", id_) as (conn, _):
         old = subscriptions.lock_subscription(conn, id_)
@@ -117,7 +119,7 @@ def update(
 
 
 def insert_validated(ctx: Context, spec: SubscriptionSpec) -> AddedSubscription:
-    """Add a validated subscription, inside ``acting``."""
+    """Add a validated subscription. Call this in the transaction of an audited action."""
     if ctx.caller.tenant is not None:
         subscriptions.lock_tenant_quota(ctx.conn, ctx.caller.tenant)
     if why := endpoint_limit_message(ctx):
@@ -129,7 +131,7 @@ def insert_validated(ctx: Context, spec: SubscriptionSpec) -> AddedSubscription:
 
 
 def save_change(ctx: Context, old: Subscription, change: SubscriptionChange) -> Subscription:
-    """Apply a validated change, inside ``acting``."""
+    """Apply a validated change. Call this in the transaction of an audited action."""
     if ctx.caller.tenant is not None and change.endpoint is not None:
         _check_url_may_change(ctx, old.id)
     return subscriptions.update_subscription(
@@ -138,14 +140,14 @@ def save_change(ctx: Context, old: Subscription, change: SubscriptionChange) -> 
 
 
 def set_secret(ctx: Context, id_: UUID, secret: str) -> None:
-    """Rotate to the given signing secret. Call this inside ``acting``."""
+    """Rotate to the given signing secret. Call this in the transaction of an audited action."""
     subscriptions.rotate_secret(
         ctx.conn, ctx.endpoint_keyring, id_, secret=secret, actor=ctx.caller.name
     )
 
 
 def endpoint_rules(ctx: Context) -> EndpointRules:
-    """Return the rules for URLs, with refusals worded for the caller."""
+    """Return the rules for endpoint URLs, with error messages worded for the caller."""
     return ctx.settings.endpoint_rules.for_actor(ctx.caller.tenant)
 
 
@@ -173,7 +175,7 @@ def default_name(ctx: Context, url: str, *, of: UUID | None = None) -> str:
     while True:
         others = set(subscriptions.list_ids_by_name(ctx.conn, name, ctx.caller.tenant)) - {of}
         urls = subscriptions.unseal_urls(ctx.conn, ctx.endpoint_keyring, others).values()
-        # The same name and URL is later refused as a duplicate.
+        # Keep a taken name if the URL matches too, so that the endpoint is refused as a duplicate.
         if not others or (of is None and url in urls):
             return name
         name = f"{host_of(url)} ({next(numbers)})"
@@ -187,7 +189,8 @@ def _check_customer_fields(ctx: Context, fields: Mapping[str, Any]) -> None:
             raise ForbiddenError(
                 f"Customers cannot set {name!r}; leave it out, or contact support."
             )
-    if isinstance(secret := fields.get("secret"), str) and len(secret) < MIN_CUSTOMER_SECRET_LENGTH:
+    secret = fields.get("secret")
+    if isinstance(secret, str) and len(secret) < MIN_CUSTOMER_SECRET_LENGTH:
         why = f"secret must have at least {MIN_CUSTOMER_SECRET_LENGTH} characters"
         raise InvalidInputError("secret", why)
 
@@ -247,10 +250,8 @@ def send_test_event(ctx: Context, id_: UUID, event_type: str | None = None) -> U
         with ctx.on(homes[tenant]), ctx.acting("subscription.test", id_) as (conn, actor):
             if ctx.caller.tenant is not None:
                 subscriptions.lock_tenant_quota(conn, ctx.caller.tenant)
-                if (
-                    subscriptions.count_recent_test_events(conn, ctx.caller.tenant)
-                    >= MAX_TEST_EVENTS_PER_MINUTE
-                ):
+                recent_tests = subscriptions.count_recent_test_events(conn, ctx.caller.tenant)
+                if recent_tests >= MAX_TEST_EVENTS_PER_MINUTE:
                     limit = MAX_TEST_EVENTS_PER_MINUTE
                     why = f"You can send {limit} tests a minute. Wait, then try again."
                     raise RateLimitedError(why, retry_after=60)
@@ -268,7 +269,7 @@ def send_test_event(ctx: Context, id_: UUID, event_type: str | None = None) -> U
 
 
 def try_expressions(ctx: Context, fields: Mapping[str, Any]) -> list[bodies.ExpressionTrial]:
-    """Validate the fields of a ``shapes.TrialRequest`` and try them on past events. It is audited.
+    """Try the filter and transform of a ``shapes.TrialRequest`` on past events, and audit that.
 
     The audit log omits the expressions, which may quote a payload or hold a receiver's key.
     """
@@ -279,14 +280,16 @@ def try_expressions(ctx: Context, fields: Mapping[str, Any]) -> list[bodies.Expr
     tenant = ctx.caller.resolve_tenant(read_tenant(fields.get("tenant")))
     types = fields.get("event_types") or ["*"]
     event_types = check_globs(types, field="event_types", maximum=MAX_EVENT_TYPES)
-    ctx.release()  # expressions can take seconds
+    ctx.release()  # free the connection, because checking expressions can take seconds
     terms = SubscriptionOptions(
         name="",
         tenant=tenant,
         event_types=event_types,
         filter=read_expression("filter", fields.get("filter")),
         transform=read_expression("transform", fields.get("transform")),
-        transform_content_type=OPTIONS[named := "transform_content_type"].read(fields.get(named)),
+        transform_content_type=OPTIONS["transform_content_type"].read(
+            fields.get("transform_content_type")
+        ),
     )
     trials = try_on_recent_events(
         ctx, terms, min(fields.get("limit", bodies.DEFAULT_TRIAL_EVENTS), bodies.MAX_TRIAL_EVENTS)
@@ -306,7 +309,7 @@ def try_expressions(ctx: Context, fields: Mapping[str, Any]) -> list[bodies.Expr
 def try_on_recent_events(
     ctx: Context, terms: SubscriptionOptions, limit: int = bodies.DEFAULT_TRIAL_EVENTS
 ) -> list[bodies.ExpressionTrial]:
-    """Try expressions on the newest events that they would get. The results reveal payloads."""
+    """Try a filter and transform on the newest events of their types. Results reveal payloads."""
     found = ctx.each(
         lambda conn: bodies.read_sample_events(
             conn, ctx.keyring, event_types=terms.event_types, tenant=terms.tenant, limit=limit
@@ -314,10 +317,9 @@ def try_on_recent_events(
         ctx.nodes(terms.tenant),
     )
     ctx.release()
-    by_id = {
-        one.event_id if isinstance(one, bodies.ExpressionTrial) else one.id: one
-        for samples in found
-        for one in samples
-    }
+    by_id = {}
+    for sample in itertools.chain.from_iterable(found):
+        event_id = sample.event_id if isinstance(sample, bodies.ExpressionTrial) else sample.id
+        by_id[event_id] = sample
     newest = [by_id[id_] for id_ in sorted(by_id, reverse=True)[:limit]]
     return bodies.try_expressions_on_samples(newest, terms, owner=terms.tenant or "")

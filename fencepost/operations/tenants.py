@@ -28,7 +28,9 @@ def create(
     """
     if node is not None and not ctx.fleet:
         ctx.refresh_fleet()  # the database may have only just become a fleet
-    asked = {**limits, **({"node": node} if node else {})}
+    asked = dict(limits)
+    if node:
+        asked["node"] = node
     with ctx.acting("tenant.create", id_, asked=asked) as (conn, actor):
         with suppress(NotFoundError):
             if ctx.fleet and tenants.get_tenant(conn, id_).removed_at:
@@ -39,7 +41,7 @@ def create(
 
 
 def remove(ctx: Context, id_: str, *, batches: int = 1) -> Tenant:
-    """Remove a tenant, and erase this many batches of its data. Workers erase the rest."""
+    """Remove a tenant, and erase the first ``batches`` of its data. Workers erase the rest."""
     with ctx.acting("tenant.remove", id_) as (conn, actor):
         removed = tenants.remove_tenant(conn, id_, actor=actor)
 

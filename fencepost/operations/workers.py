@@ -26,7 +26,7 @@ class WorkerWithHealth(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class WorkersOverview:
-    """Workers by their latest heartbeat, stopped ones last, and the newest fenced writes."""
+    """The workers (latest heartbeat first, stopped workers last), and the newest fenced writes."""
 
     rows: Sequence[WorkerWithHealth]
     fenced: Sequence[FencedWrite]
@@ -41,7 +41,8 @@ def read_workers(ctx: Context, now: datetime, *, with_fenced: bool = True) -> Wo
         rows = [WorkerWithHealth(row, health_of(row, now), name) for row in list_workers(conn)]
         is_served = any(each.health in {"alive", "late"} for each in rows)
         fenced = list_fenced_writes(conn, limit=_MAX_FENCED_WRITES) if with_fenced else []
-        return WorkersOverview(rows, fenced, [] if is_served else [name])
+        unserved: list[str | None] = [] if is_served else [name]
+        return WorkersOverview(rows, fenced, unserved)
 
     return _merge_node_results(ctx.each(read))
 

@@ -22,7 +22,8 @@ Scheme: TypeAlias = Literal[
 _WHSEC_PREFIX: Final = "whsec_"
 _PUBLIC_KEY_PREFIX: Final = "whpk_"
 _PUBLIC_KEY_BYTES: Final = 32
-_MAX_SIGNATURES: Final = 20  # each v1a signature costs a pass over the body
+# The most Ed25519 signatures to check in one request, because each check hashes the whole body.
+_MAX_SIGNATURES: Final = 20
 _SIGNED_CONTENT_PATTERN: Final = re.compile(r"body|(.*)timestamp(_ms)?(.*)body", re.DOTALL)
 _MESSAGE_ID_PATTERN: Final = re.compile(r"[A-Za-z0-9_-]{1,255}")
 _UNIX_SECONDS_PATTERN: Final = re.compile(r"[0-9]{1,12}")
@@ -135,9 +136,8 @@ def verify(
             body, headers, given, single._replace(header=header or single.header)
         )
     elif scheme in ("standard", "ed25519", "svix"):
-        signed_at = _verify_standard_webhook(
-            body, headers, given, "svix" if scheme == "svix" else "webhook"
-        )
+        family = "svix" if scheme == "svix" else "webhook"
+        signed_at = _verify_standard_webhook(body, headers, given, family)
     elif scheme in ("stripe", "prefixed"):
         keys = list(map(_key_from_text_secret, given))
         timestamp, candidates = _parse_timestamped_header(headers, header or "Fencepost-Signature")
@@ -148,7 +148,9 @@ def verify(
         raise ValueError(f"there is no signature scheme {scheme!r}; for custom, pass a Custom")
     if signed_at is None:
         return
-    age = (time.time() if now is None else now) - signed_at
+    if now is None:
+        now = time.time()
+    age = now - signed_at
     maximum = tolerance.total_seconds() if isinstance(tolerance, timedelta) else tolerance
     if age > maximum:
         raise TooOldError(f"signed {age:.0f} seconds ago")
@@ -196,7 +198,8 @@ def _verify_single_signature(
         if not re.fullmatch(r"[0-9]{1,15}", timestamp):
             raise MalformedHeaderError(f"the header {how.timestamp_header} has no time since 1970")
         body = f"{content[1]}{timestamp}{content[3]}".replace("\\n", "\n").encode() + body
-        signed_at = int(timestamp) / (1000 if content[2] else 1)
+        units_per_second = 1000 if content[2] else 1
+        signed_at = int(timestamp) / units_per_second
     value = header_of(headers, how.header)
     if not value.startswith(how.prefix):
         raise MalformedHeaderError(f"the header {how.header} does not begin with {how.prefix}")
@@ -218,7 +221,8 @@ def _read_secrets(secrets: object) -> list[str]:
         raise ValueError("there is no secret to verify with; is its variable unset?")
     if not all(isinstance(one, _Text) for one in given):
         raise ValueError("a secret must be str or bytes")
-    return [(one if isinstance(one, str) else one.decode()).strip() for one in given]
+    texts = (secret if isinstance(secret, str) else secret.decode() for secret in given)
+    return [text.strip() for text in texts]
 
 
 def _read_body(body: object) -> bytes:
@@ -232,12 +236,11 @@ def _read_body(body: object) -> bytes:
 def header_of(headers: Headers, name: str) -> str:
     """Return a required header. Reject a repeated one, which two parsers could read differently."""
     pairs = headers.items() if hasattr(headers, "items") else headers
-    values = [
-        _decode_if_bytes(value)
-        for key, entry in pairs
-        if _decode_if_bytes(key).lower() == name.lower()
-        for value in ([entry] if isinstance(entry, _Text) else entry)
-    ]
+    values: list[str] = []
+    for key, entry in pairs:
+        if _decode_if_bytes(key).lower() == name.lower():
+            raw_values = [entry] if isinstance(entry, _Text) else entry
+            values.extend(map(_decode_if_bytes, raw_values))
     if not values:
         raise MissingHeaderError(f"there is no header {name}")
     if len(values) > 1:
@@ -262,7 +265,7 @@ def message_id_of(headers: Headers, name: str = "webhook-id") -> str:
 
 
 def _parse_timestamped_header(headers: Headers, name: str) -> tuple[str, list[str]]:
-    """Read ``t=…,v1=…,v1=…``."""
+    """Return the timestamp and the signatures of a header of the form ``t=…,v1=…,v1=…``."""
     entries = header_of(headers, name).split(",")
     times = [entry.removeprefix("t=") for entry in entries if entry.startswith("t=")]
     if len(times) != 1:

@@ -19,7 +19,7 @@ from typing import Final
 BEFORE_FIRST_ID: Final = -(2**62)
 
 LOOKBACK_SECONDS: Final = 1.0
-"""How far the floor lags behind the newest id.
+"""How far a read's starting id (the floor) lags behind the newest id.
 
 This covers the gap between an INSERT taking its id and its transaction showing up in snapshots.
 """
@@ -49,11 +49,11 @@ class Cursor:
 
     @property
     def start(self) -> int:
-        """The id after which to read, unless one of ``floors`` applies."""
+        """The id after which the next read starts, unless a transaction in ``floors`` has ended."""
         return self._floor if self._resume is None else min(self._floor, self._resume)
 
     def sweep(self) -> None:
-        """Start the next read at the beginning."""
+        """Start the next read at the beginning of the outbox table."""
         self._resume = BEFORE_FIRST_ID
         self._is_sweeping = True
 
@@ -66,7 +66,7 @@ class Cursor:
         began: float,
         ended: float,
     ) -> None:
-        """Record a read's sorted ids and its times. ``is_full`` means that more rows may wait."""
+        """Move past the sorted ids that a read returned. After a full batch, more rows may wait."""
         if self._resume == BEFORE_FIRST_ID:
             self.sweep_seconds = ended - began
             self._swept_at = ended
@@ -81,9 +81,8 @@ class Cursor:
             self._floor = self._next_floor
             self._next_floor = self._newest
             self._raised_at = ended
-        if ended - self._swept_at >= max(
-            SWEEP_INTERVAL_SECONDS, self.sweep_seconds / _MAX_SWEEP_TIME_FRACTION
-        ):
+        sweep_interval = max(SWEEP_INTERVAL_SECONDS, self.sweep_seconds / _MAX_SWEEP_TIME_FRACTION)
+        if ended - self._swept_at >= sweep_interval:
             self.sweep()
 
     def _end_sweep(self, last: int | None) -> None:

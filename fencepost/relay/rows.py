@@ -51,7 +51,7 @@ class RefusedError(Exception):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Row:
-    """The columns that an application has written, unchecked.
+    """A row of an outbox table as the application wrote it, not yet validated.
 
     Attributes:
         id: the row's id in the outbox table.
@@ -146,13 +146,11 @@ def validate_row(row: Row, rules: ValidationRules) -> ValidatedRow:
     except InvalidInputError as error:
         raise RefusedError(RefusalCode.INVALID, str(error)) from None
     schema = rules.schemas.get(row.event_type)
-    if schema and (
-        found := json_schemas.find_mismatch(
-            json_schemas.compile_stored_schema(schema), content.payload
-        )
-    ):
-        reason = f"the payload does not match the schema of {row.event_type}: {found}"
-        raise RefusedError(RefusalCode.SCHEMA_MISMATCH, reason)
+    if schema:
+        validator = json_schemas.compile_stored_schema(schema)
+        if mismatch := json_schemas.find_mismatch(validator, content.payload):
+            reason = f"the payload does not match the schema of {row.event_type}: {mismatch}"
+            raise RefusedError(RefusalCode.SCHEMA_MISMATCH, reason)
     return content
 
 
@@ -166,7 +164,8 @@ def _validate_fields(row: Row, rules: ValidationRules) -> ValidatedRow:
     # its events, so the new node also recognises a row that was already relayed.
     key = str(row.event_id) if row.idempotency_key is None else row.idempotency_key
     events.check_idempotency_key(key)
-    if row.body is None or None not in (row.payload, row.binary_payload):
+    has_both_payloads = row.payload is not None and row.binary_payload is not None
+    if row.body is None or has_both_payloads:
         raise InvalidInputError("payload", "a row must have either payload or binary_payload")
     events.check_payload(row.body, content_type, max_bytes=rules.max_payload_bytes)
     trace = events.read_traceparent(row.traceparent)
@@ -185,7 +184,7 @@ def _read_refs(text: str | None) -> Mapping[str, str] | None:
     try:
         refs = None if text is None else json.loads(text)
     except (ValueError, RecursionError):
-        refs = text  # check_refs rejects a string
+        refs = text  # pass invalid JSON on as a string, which check_refs rejects
     return None if refs is None else events.check_refs(refs)
 
 
@@ -211,7 +210,7 @@ def event_type_if_valid(row: Row) -> str | None:
 
 
 def encrypt(row: Row, keyring: Keyring) -> bytes:
-    """Encrypt a row's payload and references, bound to its id, types and tenant."""
+    """Encrypt a row's payload and references, bound to its id, type, content type and tenant."""
     return keyring.seal(
         _pack_length_prefixed((row.refs or "").encode(), row.body or b""),
         context=_encryption_context(row),
@@ -219,7 +218,7 @@ def encrypt(row: Row, keyring: Keyring) -> bytes:
 
 
 def decrypt(row: Row, keyring: Keyring) -> Row:
-    """Return a row with its payload and references in clear.
+    """Return a row with its payload and references decrypted.
 
     Raises:
         RefusedError: the row is damaged, or its key is missing.
@@ -256,7 +255,7 @@ def _encryption_context(row: Row) -> tuple[str, ...]:
 
 
 def seal_refused_row(row: Row, keyring: Keyring) -> bytes:
-    """Encrypt all that is needed to try a row again."""
+    """Encrypt the columns of a refused row, so that the row can be stored and retried later."""
     bodies = {name: body for name in _PAYLOAD_COLUMNS if (body := getattr(row, name)) is not None}
     head = {name: getattr(row, name) for name in _TEXT_COLUMNS} | {
         "subscription": row.subscription and str(row.subscription),

@@ -15,17 +15,18 @@ from fencepost.errors import InvalidInputError
 MAX_ROW_RETENTION_SECONDS: Final = 86_400
 """The longest that a source may keep relayed rows, which equals the shortest event retention.
 
-A kept row is recognised as relayed by its event, so the event must still exist.
+The relay knows that a kept row was relayed only by finding its event, so the event must exist.
 """
 
 LAG_WARNING_SECONDS: Final = 60
+"""The lag at which a running source needs attention."""
 PAUSED_LAG_WARNING_SECONDS: Final = 3600
-"""The lag at which a running source, and a paused one, need attention."""
+"""The lag at which a paused source needs attention."""
 
 MAX_EXACT_BACKLOG_COUNT: Final = 10_000
 """A backlog is counted exactly up to this many rows, and estimated above."""
 
-# Age at which a report is outdated; workers report every 2 seconds.
+# The age at which a worker's report on a source is outdated. Workers report every 2 seconds.
 _REPORT_STALE_SECONDS: Final = 5
 
 _NAME_PATTERN: Final = re.compile(r"[a-z][a-z0-9_-]{0,39}")
@@ -37,7 +38,7 @@ class SourceState(StrEnum):
     RELAYING = "relaying"
     BEHIND = "behind"
     FAILING = "failing"
-    UNREAD = "unread"  # no worker has its lease
+    UNREAD = "unread"  # no worker holds the source's lease, or none has read it yet
     PAUSED = "paused"
 
 
@@ -89,9 +90,9 @@ class Source:
             return SourceState.FAILING
         if self.worker_id is None or self.read_at is None:
             return SourceState.UNREAD
-        return (
-            SourceState.BEHIND if self.reported_lag >= LAG_WARNING_SECONDS else SourceState.RELAYING
-        )
+        if self.reported_lag >= LAG_WARNING_SECONDS:
+            return SourceState.BEHIND
+        return SourceState.RELAYING
 
     @property
     def is_being_read(self) -> bool:
@@ -106,9 +107,8 @@ class Source:
     @property
     def is_late(self) -> bool:
         """Whether the source's lag needs attention."""
-        return self.lag_seconds >= (
-            PAUSED_LAG_WARNING_SECONDS if self.paused_at else LAG_WARNING_SECONDS
-        )
+        threshold = PAUSED_LAG_WARNING_SECONDS if self.paused_at else LAG_WARNING_SECONDS
+        return self.lag_seconds >= threshold
 
     @property
     def summary(self) -> str:
@@ -138,11 +138,9 @@ class Source:
             return "unknown"
         if not self.is_being_read and self.unread_seconds >= _REPORT_STALE_SECONDS:
             return f"at least {self.backlog:,}" if self.backlog else "unknown"
-        return (
-            f"about {self.backlog:,}"
-            if self.backlog > MAX_EXACT_BACKLOG_COUNT
-            else f"{self.backlog:,}"
-        )
+        if self.backlog > MAX_EXACT_BACKLOG_COUNT:
+            return f"about {self.backlog:,}"
+        return f"{self.backlog:,}"
 
 
 _ADVICE_BY_STATE: Final = {
@@ -154,7 +152,7 @@ _ADVICE_BY_STATE: Final = {
 
 
 def check_name(name: object) -> str:
-    """Return a valid name, or raise InvalidInputError."""
+    """Return a source's name if it is valid, or raise InvalidInputError."""
     if not isinstance(name, str) or not _NAME_PATTERN.fullmatch(name):
         raise InvalidInputError(
             "name", "name must be a lowercase letter and up to 39 more, digits, _ or -"

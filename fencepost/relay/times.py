@@ -32,7 +32,7 @@ def estimate_publish_time(
     estimate = read.ours - min(read.theirs - stamp, _MAX_ROW_AGE_SECONDS)
     if caught_up is not None:
         set_since = caught_up.ours + (stamp - caught_up.theirs)
-        # set_since is right unless the clock was adjusted between caught_up and the row's insert.
-        # In any case, the row was committed after caught_up.
+        # The second estimate is right unless the source's clock was adjusted between caught_up and
+        # the row's insert. The third is caught_up itself: the row was committed after that read.
         estimate = max(estimate, set_since, caught_up.ours)
     return min(estimate, read.ours)

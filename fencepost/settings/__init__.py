@@ -46,7 +46,7 @@ _LOWER_UPPER_SETTING_PAIRS: Final = (
 """Pairs of settings in which the first must not exceed the second."""
 
 _CONCURRENCY_BY_TRANSPORT: Final = {"native": 1000, "requests": 64}
-"""Default concurrency by transport: requests needs a thread per request, native only one in all."""
+"""Default concurrency by transport. Only ``requests`` needs a thread for each request."""
 
 Program = Literal["dashboard", "worker", "migrate", "command"]
 _SECRETS_BY_PROGRAM: Final[Mapping[Program, Collection[str]]] = {
@@ -59,7 +59,7 @@ _SECRETS_BY_PROGRAM: Final[Mapping[Program, Collection[str]]] = {
     "command": ("database_url", "replica_url", "keys", "endpoint_keys"),
     "migrate": ("database_url",),
 }  # fmt: skip
-"""The secrets that each program reads. Its user may have no access to the others."""
+"""The secret settings that each program reads. Its OS user may be unable to read other secrets."""
 
 _LOCAL_HOSTS: Final = frozenset({"127.0.0.1", "::1", "localhost", "0.0.0.0", "::"})  # noqa: S104  # compared, not bound
 
@@ -437,16 +437,20 @@ class Settings:
         unless the embedded database generates them. SettingsError reports all problems together.
         With ``program``, the secrets that this program does not use are left unset.
         """
-        # Only the dashboard reads from the replica. Other programs only bar endpoints from it.
+        # Only the dashboard reads from the replica. Other programs need the replica's URL only to
+        # refuse endpoints at its address.
         uses_replica = program in {None, "dashboard"}
+        if environ is None:
+            environ = os.environ
         gathered = gather_settings(
-            os.environ if environ is None else environ,
+            environ,
             names=[entry.name for entry in SETTING_DEFINITIONS],
             secrets=[entry.name for entry in SETTING_DEFINITIONS if entry.is_secret],
             unused=_unused_secrets(program, require),
             optional=() if uses_replica else (ENV_PREFIX + "REPLICA_URL",),
         )
-        texts, errors = gathered.texts, gathered.errors
+        texts = gathered.texts
+        errors = gathered.errors
         values: dict[str, Any] = {"warnings": tuple(gathered.warnings)}
         for entry in SETTING_DEFINITIONS:
             values[entry.field] = entry.read(texts.get(entry.name, entry.default), errors)
@@ -461,7 +465,8 @@ class Settings:
         if are_all_readable:
             errors += _header_convention_errors(values)
         _check_database_files(values, errors, uses_replica=uses_replica)
-        if "secret_key" in require:  # the dashboard; only it needs the logo and OIDC settings
+        # Only the dashboard requires secret_key, and only the dashboard uses the logo and OIDC.
+        if "secret_key" in require:
             errors += _logo_file_errors(values["portal_logo"]) + _missing_oidc_errors(texts)
         if errors:
             raise SettingsError("\n".join(errors))
@@ -486,7 +491,8 @@ class Settings:
         listening = [each for each in (self.bind, self.worker_bind) if each is not None]
         own = {(each.host, each.port) for each in listening}
         for url in (self.database_url, self.replica_url):
-            own |= read.database_addresses(url) if url else set()
+            if url:
+                own |= read.database_addresses(url)
         return EndpointRules(
             self.allow_http,
             self.allow_networks,
@@ -505,7 +511,7 @@ class Settings:
         return replace(self, database_url=url)
 
     def keyring(self, shelf: KeyStore | None = None) -> Keyring:
-        """Return the payload keys, or raise SettingsError. ``shelf`` stores KMS-wrapped keys."""
+        """Return the payload keys, or raise SettingsError. The key store holds KMS-wrapped keys."""
         return Keyring.parse(self._secret("keys", Keyring.generate), key_store=shelf)
 
     def endpoint_keyring(self, shelf: KeyStore | None = None) -> Keyring:
@@ -581,7 +587,7 @@ def _unused_secrets(program: Program | None, require: Collection[str]) -> list[s
 
 
 def _check_database_files(values: dict[str, Any], errors: list[str], *, uses_replica: bool) -> None:
-    """Add what is wrong with the files that the database URLs name, as errors or warnings."""
+    """Check the certificate and password files in the database URLs. Add errors or warnings."""
     names = ("database_url", "replica_url") if uses_replica else ("database_url",)
     for name in filter(values.get, names):
         for fault in database_files.find_file_faults(values[name]):
@@ -617,12 +623,13 @@ def _build_header_conventions(get: Callable[[str], Any]) -> Conventions:
     prefix = get("header_prefix")
     signature = {name: get(name) for name in signing.SIGNATURE_FIELDS if get(name)}
     if get("signature_scheme") in signing.STANDARD_SCHEMES:
-        signature.pop("standard_signature", None)  # these schemes already include it
+        signature.pop("standard_signature", None)  # these schemes always send that signature
+    is_default_prefix = prefix == DEFAULT_HEADER_PREFIX
+    default_agent = DEFAULT_CONVENTIONS.user_agent if is_default_prefix else "Webhooks"
     return Conventions(
         prefix,
         get("event_type_header"),
-        get("user_agent")
-        or (DEFAULT_CONVENTIONS.user_agent if prefix == DEFAULT_HEADER_PREFIX else "Webhooks"),
+        get("user_agent") or default_agent,
         signature,
         get("retry_preset"),
         get("endpoint_notices"),
@@ -645,7 +652,7 @@ def _fill_defaults(values: dict[str, Any]) -> None:
     if not values["trusted_hosts"]:
         values["trusted_hosts"] = _browser_host_names(values["bind"].host)
     if host := urlsplit(values["public_url"]).hostname:
-        values["trusted_hosts"] += (f"[{host}]" if ":" in host else host,)
+        values["trusted_hosts"] += (_bracket_if_ipv6(host),)
     values["outgoing_proxy_bypass"] = values["outgoing_proxy_bypass"] or ()
     if values["node_name"] is None:
         values["node_name"] = _host_name()
@@ -658,15 +665,21 @@ def _fill_defaults(values: dict[str, Any]) -> None:
 
 
 def _non_kms_keys(text: str | None) -> set[bytes]:
-    """Return the local keys. Both settings may share a KMS key, which only wraps other keys."""
-    return set() if text is None else {key for _, key in ParsedKeySetting.parse(text, name="").keys}
+    """Return a key setting's local keys. KMS keys only wrap other keys, so they may be shared."""
+    if text is None:
+        return set()
+    return {key for _, key in ParsedKeySetting.parse(text, name="").keys}
 
 
 def _browser_host_names(host: str) -> tuple[str, ...]:
     """Return the names that a browser can use to reach ``host``."""
     if host in _LOCAL_HOSTS:
         return ("localhost", "127.0.0.1", "[::1]")
-    return (f"[{host}]" if ":" in host else host,)
+    return (_bracket_if_ipv6(host),)
+
+
+def _bracket_if_ipv6(host: str) -> str:
+    return f"[{host}]" if ":" in host else host
 
 
 def _host_name() -> str:

@@ -24,7 +24,10 @@ _ENV_VAR_BY_LIBPQ_OPTION: Final = {
     "sslkey": "PGSSLKEY",
     "sslcrl": "PGSSLCRL",
 }
-"""libpq's fallback variables. ``PGPASSFILE`` is left out: it may be meant for another program."""
+"""The environment variable that libpq reads for each option that the URL omits.
+
+``PGPASSFILE`` is left out: it may be meant for another program.
+"""
 _LIBPQ_FILE_OPTIONS: Final = ("sslrootcert", "sslcert", "sslkey", "sslcrl", "passfile")
 _NON_FILE_OPTION_PATTERN: Final = re.compile(r"sslrootcert=system|passfile=/dev/null|sslkey=\w+:.*")
 """Values that name no file to check: the system's CAs, /dev/null, or a key in an OpenSSL engine."""
@@ -32,14 +35,14 @@ _GROUP_OR_OTHER_BITS: Final = stat.S_IRWXG | stat.S_IRWXO
 
 
 class Fault(NamedTuple):
-    """A file that libpq cannot use. If it is not fatal, libpq goes on without it."""
+    """A problem with a file that libpq opens. If not fatal, libpq connects without the file."""
 
     message: str
     is_fatal: bool
 
 
 def find_file_faults(url: str, environ: Mapping[str, str] = os.environ) -> Iterator[Fault]:
-    """Yield what is wrong with the files of a valid URL, for this process's user."""
+    """Yield the problems that this process would have with the files that a database URL names."""
     options = {
         name: environ[key] for name, key in _ENV_VAR_BY_LIBPQ_OPTION.items() if environ.get(key)
     }
@@ -99,5 +102,6 @@ def _describe_file_problem(name: str, path: Path) -> str | None:
         return f"cannot be read: {error.strerror}"
     allowed = stat.S_IRGRP if name == "sslkey" and status.st_uid == 0 else 0
     if name in {"sslkey", "passfile"} and status.st_mode & _GROUP_OR_OTHER_BITS & ~allowed:
-        return f"is open to others, so libpq refuses it: chmod {'640' if allowed else '600'} it"
+        mode = "640" if allowed else "600"
+        return f"is open to others, so libpq refuses it: chmod {mode} it"
     return None

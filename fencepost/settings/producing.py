@@ -21,11 +21,12 @@ USED_SETTING_NAMES: Final = frozenset(
     for name in ("KEYS", "SCHEMA", "OUTBOX", "NODE_NAME", "MAX_PAYLOAD_BYTES", "HOME")
 )
 
-# A producer only checks whether it is set.
+# A producer never connects to this URL. It only checks whether the variable is set.
 _DATABASE_URL_ENV_VAR: Final = ENV_PREFIX + "DATABASE_URL"
 _SETTING_NAME_PATTERN: Final = re.compile(rf"{ENV_PREFIX}\w+")
 _PERMISSIVE_OVERRIDES: Final = {
-    ENV_PREFIX + "MAX_BATCH_BYTES": str(2**30),  # allows any payload limit
+    # MAX_PAYLOAD_BYTES must not exceed the batch limit, so set the highest possible batch limit.
+    ENV_PREFIX + "MAX_BATCH_BYTES": str(2**30),
 }
 
 
@@ -49,7 +50,6 @@ def load_for_producer(environ: Mapping[str, str] = os.environ) -> Settings:
 
 def _error_concerns_producer(error: str) -> bool:
     named = _SETTING_NAME_PATTERN.search(error)
-    return named is None or named[0].removesuffix("_FILE") in {
-        *USED_SETTING_NAMES,
-        CONFIG_FILE_ENV_VAR,
-    }
+    if named is None:
+        return True
+    return named[0].removesuffix("_FILE") in {*USED_SETTING_NAMES, CONFIG_FILE_ENV_VAR}

@@ -13,7 +13,7 @@ from typing import Final
 from fencepost.errors import SettingsError
 
 POSTGRES_DATA_FOLDER: Final = "postgres"
-"""The embedded database's cluster, inside ``FENCEPOST_HOME``."""
+"""The embedded PostgreSQL's data directory, inside ``FENCEPOST_HOME``."""
 
 _GROUP_OR_OTHER_BITS: Final = stat.S_IRWXG | stat.S_IRWXO
 
@@ -32,7 +32,7 @@ def wrong_home_advice(home: Path) -> str:
 
 
 def missing_secret_advice(name: str, home: Path | None, *, is_embedded: bool) -> str:
-    """Return advice on a missing secret. A new key is no use if workers already have theirs."""
+    """Return the error for a missing secret. If workers have a key already, it must be copied."""
     setting = f"FENCEPOST_{name.upper()}"
     if home is not None and is_embedded:
         return (

@@ -20,9 +20,8 @@ CONFIG_FILE_ENV_VAR: Final = "FENCEPOST_CONFIG"
 UNREADABLE_FILE_MARKER: Final = "\0"
 """Placeholder for an unreadable file: the setting counts as set, and the error is reported once."""
 _FILE_VARIABLE_SUFFIX: Final = "_FILE"
-_CLIENT_ONLY_VARIABLES: Final = frozenset(
-    {"FENCEPOST_URL", "FENCEPOST_TOKEN"}
-)  # read by `fencepost listen`
+# Variables that `fencepost listen` reads. They are not settings, but cause no warning.
+_CLIENT_ONLY_VARIABLES: Final = frozenset({"FENCEPOST_URL", "FENCEPOST_TOKEN"})
 _UTF_16_BOMS: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _CONFIG_LINE_PATTERN: Final = re.compile(
     r"""(?:export\s+)?(?P<name>\w+)\s*=
@@ -33,7 +32,7 @@ _CONFIG_LINE_PATTERN: Final = re.compile(
 _GAP_BEFORE_COLOUR_PATTERN: Final = re.compile(
     r"(?<=_ACCENT)\s*=\s+(?=#([0-9a-f]{3}){1,2}\b)", re.IGNORECASE
 )
-_MAX_FILE_BYTES: Final = 1 << 20  # bytes
+_MAX_FILE_BYTES: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,7 +179,7 @@ def _settings_from_source(
     unknown: list[str],
     where: str,
 ) -> dict[str, _RawSetting]:
-    """Return the settings of one source, with ``NAME_FILE`` under ``NAME``."""
+    """Return the settings in the environment or the config file. ``NAME_FILE`` becomes ``NAME``."""
     given = {}
     for name, text in sorted(values.items()):
         target = name.removesuffix(_FILE_VARIABLE_SUFFIX)
@@ -228,7 +227,7 @@ def _read_config(path: str, errors: list[str]) -> dict[str, str]:
 def _prefer_systemd_credential(path: str, credentials: str | None) -> str:
     """Return systemd's copy of a file that only root can read, or else the file itself.
 
-    The units set a blank credential for each optional file, so that they start without it.
+    A blank copy is ignored: our systemd units default to one, so that they start without the file.
     """
     if credentials and not os.access(path, os.R_OK, effective_ids=True):
         copy = str(Path(credentials, Path(path).name))
@@ -282,8 +281,9 @@ def _describe_read_error(error: OSError | ValueError) -> str:
 
 def decode_text_file(data: bytes) -> str:
     """Decode UTF-8, or UTF-16 with a byte order mark, and normalize newlines."""
+    encoding = "utf-16" if data.startswith(_UTF_16_BOMS) else "utf-8-sig"
     try:
-        text = data.decode("utf-16" if data.startswith(_UTF_16_BOMS) else "utf-8-sig")
+        text = data.decode(encoding)
     except UnicodeDecodeError:
         text = "\0"
     if "\0" in text:

@@ -32,11 +32,8 @@ _URL_AUTHORITY_PATTERN: Final = r"([a-z0-9-]+(\.[a-z0-9-]+)*|\[::1\])(:[0-9]{1,5
 _LOOPBACK_HOST_PATTERN: Final = r"(localhost|127(\.[0-9]{1,3}){3}|\[::1\])(:[0-9]{1,5})?"
 _TRUE_WORDS: Final = frozenset({"1", "true", "t", "yes", "y", "on"})
 _FALSE_WORDS: Final = frozenset({"0", "false", "f", "no", "n", "off"})
-_ROLES: Final = (
-    "viewer",
-    "operator",
-    "admin",
-)  # duplicated from fencepost.access.accounts, which producers cannot import
+# The roles are duplicated from fencepost.access.accounts, which producers cannot import.
+_ROLES: Final = ("viewer", "operator", "admin")
 
 IMAGE_MIME_TYPES: Final = {
     ".svg": "image/svg+xml",
@@ -113,9 +110,9 @@ def parse_database_url(text: str) -> str:
     except ProgrammingError:
         parts = {"host": "@"}
     # With an unescaped password, libpq may parse its tail as the host or port.
-    if "@" in str(parts.get("host")) or not _PORT_LIST_PATTERN.fullmatch(
-        str(parts.get("port", ""))
-    ):
+    hosts = str(parts.get("host"))
+    ports = str(parts.get("port", ""))
+    if "@" in hosts or not _PORT_LIST_PATTERN.fullmatch(ports):
         raise ValueError(
             "cannot be read: in a password write % as %25, / as %2F and @ as %40; the query may"
             " only contain libpq parameters"
@@ -137,7 +134,7 @@ def database_addresses(url: str) -> set[tuple[str, int]]:
 
 def parse_proxy_url(text: str) -> str:
     """Validate the URL of an HTTP proxy, which may contain a password."""
-    with suppress(ValueError):  # its message can quote the password
+    with suppress(ValueError):  # hide urlsplit's error, which can quote the password
         parts = urlsplit(text)
         is_bare = parts.path in {"", "/"} and not (parts.query or parts.fragment)
         is_plain = text.isascii() and text.isprintable() and " " not in text
@@ -263,7 +260,7 @@ def parse_printable_line(text: str) -> str:
 
 
 def parse_header_prefix(text: str) -> str:
-    """Parse the beginning of header names. The final dash is optional."""
+    """Parse the prefix of header names, such as ``X-Acme-``. The final dash is optional."""
     if not _matches_pattern(r"[A-Za-z][A-Za-z0-9_-]{0,39}", text):
         raise ValueError("expected up to 40 letters, digits and dashes, such as X-Acme-")
     return text.rstrip("-") + "-"
@@ -278,13 +275,14 @@ def parse_header_value(text: str) -> str:
 
 def parse_signature_prefix(text: str) -> str:
     """Parse a signature prefix. Settings are stripped, so a trailing space must be escaped."""
-    if not re.fullmatch(signing.SIGNATURE_PREFIX_PATTERN, text := re.sub(r"\\s$", " ", text)):
+    text = re.sub(r"\\s$", " ", text)
+    if not re.fullmatch(signing.SIGNATURE_PREFIX_PATTERN, text):
         raise ValueError("expected up to 32 ASCII characters, such as sha256=")
     return text
 
 
 def parse_signature_content(text: str) -> str:
-    """Parse what a custom signature covers."""
+    """Parse the description of what a custom signature signs, such as ``timestamp.body``."""
     if not re.fullmatch(signing.SIGNED_CONTENT_PATTERN, text):
         raise ValueError("expected body, or timestamp, a separator and body, as in timestamp.body")
     return text
@@ -337,7 +335,7 @@ def parse_origins(text: str) -> tuple[str, ...]:
 
 
 def is_url_in_origins(url: str, listed: Collection[str]) -> bool:
-    """Return whether a URL is on one of these ``origins``."""
+    """Return whether a URL's origin is among the listed origins, which may have wildcards."""
     found = re.fullmatch(
         rf"(https?://{_URL_AUTHORITY_PATTERN})([/?#][!-~]{{0,2000}})?",
         url,
@@ -346,7 +344,8 @@ def is_url_in_origins(url: str, listed: Collection[str]) -> bool:
 
     def plain(origin: str) -> str:
         origin = origin.lower()
-        return origin.removesuffix(":443" if origin.startswith("https") else ":80")
+        default_port = ":443" if origin.startswith("https") else ":80"
+        return origin.removesuffix(default_port)
 
     patterns = (re.escape(plain(each)).replace(r"\*", "[^/]+") for each in listed)
     return found is not None and any(re.fullmatch(each, plain(found[1])) for each in patterns)
@@ -361,7 +360,7 @@ def parse_page_url(text: str) -> str:
 
 def parse_smtp_url(text: str) -> str:
     """Validate the URL of a mail server, which may contain a password."""
-    with suppress(ValueError):  # its message can quote the password
+    with suppress(ValueError):  # hide urlsplit's error, which can quote the password
         parts = urlsplit(text)
         is_local = _matches_pattern(_LOOPBACK_HOST_PATTERN, parts.netloc) and parts.scheme == "smtp"
         if parts.query == "tls=off" and not is_local:
@@ -384,7 +383,7 @@ def parse_mail_addresses(text: str) -> tuple[str, ...]:
 
 
 def parse_mail_address(text: str) -> str:
-    """Validate an e-mail address without a name."""
+    """Validate a bare e-mail address, without a display name."""
     try:
         return text and check_email_address(text, field="address")
     except InvalidInputError:

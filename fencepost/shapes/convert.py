@@ -1,7 +1,7 @@
 """Convert dataclasses to the JSON objects used by the API, ``--json`` output and alert events.
 
-A shape decides which fields appear, and in what order. The functions here supply only the fields
-that are renamed or computed.
+A shape (a TypedDict in ``fencepost.shapes``) decides which fields appear, and in what order. The
+functions here supply only the fields that are renamed or computed.
 """
 
 from __future__ import annotations
@@ -46,17 +46,19 @@ def format_rfc3339(at: datetime | None) -> str | None:
 
 
 _FIELDS_ADDED_BY_CALLER: Final = frozenset({"warnings", "waiting"})
-"""What only the answer about a single subscription or tenant has. The caller adds it."""
+"""Fields that only a response about a single subscription or tenant has. The caller adds them."""
 
 
 def to_shape(shape: type[Shape], source: object, /, **overrides: object) -> Shape:
     """Fill each field of ``shape`` from ``overrides`` or the same attribute of ``source``."""
-    fields = {
-        name: _json_value(overrides[name] if name in overrides else getattr(source, name))
-        for name in shape.__annotations__
-        if name != "fleet_node"
-        and (name in overrides or name not in _FIELDS_ADDED_BY_CALLER or hasattr(source, name))
-    }
+    fields: dict[str, object] = {}
+    for name in shape.__annotations__:
+        if name == "fleet_node":
+            continue
+        if name in overrides:
+            fields[name] = _json_value(overrides[name])
+        elif name not in _FIELDS_ADDED_BY_CALLER or hasattr(source, name):
+            fields[name] = _json_value(getattr(source, name))
     return cast("Shape", fields)
 
 
@@ -65,7 +67,9 @@ def _json_value(value: object) -> object:
         return format_rfc3339(value)
     if isinstance(value, Mapping):
         return dict(value)
-    return msgspec.to_builtins(list(value) if isinstance(value, tuple) else value)
+    if isinstance(value, tuple):
+        return msgspec.to_builtins(list(value))
+    return msgspec.to_builtins(value)
 
 
 def delivery_json(delivery: models.Delivery) -> shapes.Delivery:
@@ -87,9 +91,9 @@ def event_json(
     schema_finding: str | None = None,
     filtered: Iterable[object] = (),
 ) -> shapes.Event:
-    """Convert an event. ``filtered`` is from ``store.bodies.list_filtered``.
+    """Convert an event. ``filtered`` lists the subscriptions whose filter rejected the event.
 
-    Its deliveries are null until it has been fanned out.
+    ``deliveries`` is null in the result until the event has been fanned out.
     """
     listed = [delivery_json(each) for each in deliveries] if event.is_fanned_out else None
     return to_shape(
@@ -104,7 +108,7 @@ def event_json(
 
 
 class _LoggedEventLike(Protocol):
-    """The store's ``LoggedEvent``."""
+    """The attributes that this module reads from the store's ``LoggedEvent``."""
 
     @property
     def event(self) -> models.Event: ...
@@ -133,7 +137,7 @@ def logged_event_json(logged: _LoggedEventLike) -> shapes.LoggedEvent:
 
 
 class _ExpressionTrialLike(Protocol):
-    """What ``expression_trial_json`` reads of a trial, besides the fields that it copies."""
+    """The attributes of an expression trial that need converting, rather than just copying."""
 
     @property
     def created_at(self) -> datetime: ...
@@ -223,15 +227,17 @@ def subscription_json(
 
 
 def _health_fields(diagnosis: Diagnosis | None) -> dict[str, object]:
+    if diagnosis is None:
+        return {"health": None, "problems": []}
     problems = [
-        to_shape(shapes.HealthProblem, each.reason, detail=each.detail, since=each.since)
-        for each in (diagnosis.problems if diagnosis else ())
+        to_shape(shapes.HealthProblem, problem.reason, detail=problem.detail, since=problem.since)
+        for problem in diagnosis.problems
     ]
-    return {"health": diagnosis and diagnosis.health, "problems": problems}
+    return {"health": diagnosis.health, "problems": problems}
 
 
 def public_keys_json(keys: Sequence[tuple[str, datetime | None]]) -> shapes.PublicKeys:
-    """Convert ``whpk_`` keys, each with its expiry."""
+    """Convert public keys (``whpk_…``), each with its expiry."""
     return {
         "data": [
             {"key": key, "expires_at": format_rfc3339(expires_at)} for key, expires_at in keys
@@ -281,7 +287,9 @@ def _move_node_field_last(fields: Shape) -> Shape:
     """Move ``node`` to the end, or leave it out if there is none."""
     others = dict(cast("Mapping[str, object]", fields))
     node = others.pop("node")
-    return cast("Shape", others if node is None else {**others, "node": node})
+    if node is not None:
+        others["node"] = node
+    return cast("Shape", others)
 
 
 def user_json(user: models.User) -> shapes.User:
@@ -320,7 +328,7 @@ def incident_json(incident: Incident) -> shapes.Incident:
 
 
 def detailed_incident_json(story: IncidentReport, *, for_customer: bool) -> shapes.DetailedIncident:
-    """Convert an incident with its account and timeline."""
+    """Convert an incident with its counts of deliveries by outcome, and its timeline."""
     entries = [
         to_shape(
             shapes.IncidentEntry, entry, delivery_id=entry.failure and entry.failure.delivery_id
@@ -338,7 +346,7 @@ def detailed_incident_json(story: IncidentReport, *, for_customer: bool) -> shap
 def sent_missing_events_json(
     replay: models.Replay | None, *, was_resumed: bool
 ) -> shapes.SentMissing:
-    """Convert what was done to send an incident's missing events."""
+    """Convert the result of sending an incident's missing events."""
     return {"resumed": was_resumed, "replay": replay_json(replay) if replay else None}
 
 
@@ -413,15 +421,15 @@ def _percentiles_json(percentiles: Percentiles) -> shapes.Percentiles:
 
 
 def source_json(source: Source) -> shapes.Source:
-    """Return a source, without its URL."""
+    """Convert a source, without its URL."""
     return to_shape(shapes.Source, source)
 
 
 def refused_row_json(row: Refusal) -> shapes.RefusedRow:
-    """Return a source's refused row, without its content."""
+    """Convert a source's refused row, without its content."""
     return to_shape(shapes.RefusedRow, row)
 
 
 def waiting_deliveries_json(count: int, oldest_at: datetime | None) -> shapes.WaitingDeliveries:
-    """Return what a resume would send."""
+    """Convert the count of deliveries that resuming would send, and the time of the oldest."""
     return {"count": count, "oldest_at": None if oldest_at is None else format_rfc3339(oldest_at)}

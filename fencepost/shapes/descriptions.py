@@ -1,7 +1,7 @@
-"""What the API's fields mean, where a shape does not say so itself.
+"""Descriptions of the API's fields, for the fields that their shape does not describe.
 
-A name has one meaning throughout the API. ``Shape.name`` is an exception, which also holds for the
-shapes that extend that one. The options of a subscription have the help of their declaration.
+A plain key applies to every field of that name. A key ``Shape.name`` overrides it for that shape
+and the shapes that extend it. A subscription's options use the help text of their declaration.
 """
 
 from __future__ import annotations
@@ -216,10 +216,7 @@ FIELD_DESCRIPTIONS: Final[Mapping[str, str]] = _OPTION_DESCRIPTIONS | {
 
 
 def describe_field(shapes: list[str], name: str) -> str:
-    """Return what a field means in the first of these shapes, which extends the others."""
-    exceptions = (
-        FIELD_DESCRIPTIONS[key]
-        for each in shapes
-        if (key := f"{each}.{name}") in FIELD_DESCRIPTIONS
-    )
+    """Return a field's description. ``shapes`` names the field's shape, then its base shapes."""
+    keys = (f"{shape}.{name}" for shape in shapes)
+    exceptions = (FIELD_DESCRIPTIONS[key] for key in keys if key in FIELD_DESCRIPTIONS)
     return next(exceptions, None) or FIELD_DESCRIPTIONS[name]

@@ -1,1 +1,1 @@
-"""Figures and histograms. No I/O."""
+"""Calculations for delivery statistics and duration histograms. No I/O."""

@@ -17,13 +17,14 @@ from fencepost.deliveries.timeline import SegmentKind, WaitReason
 from fencepost.models import ErrorClass
 from fencepost.stats.histograms import OVERFLOW_BUCKET, Histogram
 
-# A rollup's cells count durations by measure and bucket, and dead letters by reason. Cell numbers
-# are stored, so never change their meaning; add new ones at the end.
+# A rollup (one period's statistics) has numbered counters, called cells: one for each kind of
+# duration (measure) and histogram bucket, and one for each DLQ reason. Cell numbers are stored, so
+# never change their meaning; add new numbers at the end.
 
 CELLS_PER_MEASURE: Final = OVERFLOW_BUCKET + 1
 """A duration is counted in cell ``measure * CELLS_PER_MEASURE + bucket``.
 
-The cells below the first measure count reasons.
+The cells below ``CELLS_PER_MEASURE`` count dead letters by reason.
 """
 
 
@@ -31,7 +32,7 @@ class DurationKind(IntEnum):
     """The kind of duration that a cell counts."""
 
     INGEST = 1
-    WAITING = 2  # no reason was recorded because an operator ended the wait
+    WAITING = 2  # a wait with no recorded reason, because an operator ended it
     WAITING_WORKER = 3
     WAITING_SLOT = 4
     WAITING_RATE = 5
@@ -47,7 +48,7 @@ class DurationKind(IntEnum):
 MEASURE_BY_SEGMENT_KIND: Final[Mapping[SegmentKind, DurationKind]] = MappingProxyType(
     {kind: DurationKind[kind.name] for kind in SegmentKind if kind is not SegmentKind.FENCED}
 )
-"""``fenced`` is omitted because it measures a worker's time, not the delivery's."""
+"""The kind of duration for each timeline segment, except ``fenced``, which is a worker's time."""
 
 MEASURE_BY_WAIT_REASON: Final = MappingProxyType(
     {
@@ -91,13 +92,13 @@ CELL_BY_DLQ_REASON: Final = MappingProxyType(
 FIRST_INTERNAL_EVENT_CELL: Final = 1000 * CELLS_PER_MEASURE
 """The first of four cells that count attempts for Fencepost's own alerts and notices.
 
-The offset from it is 1 for a retry, plus 2 for a success. Only 0.2.0 workers write these cells;
+The cell's offset is 1 for a retry, plus 2 for a success. Only 0.2.0 workers write these cells;
 later workers leave such events out of the rollups.
 """
 
 
 END_TO_END_KIND: Final = "total"
-"""The end-to-end duration, listed with the segment kinds."""
+"""The name under which a delivery's end-to-end duration is listed among the timeline segments."""
 
 MEASURES_IN_SEGMENT: Final[Mapping[str, tuple[DurationKind, ...]]] = {
     SegmentKind.INGEST: (DurationKind.INGEST,),
@@ -115,7 +116,7 @@ MEASURES_IN_SEGMENT: Final[Mapping[str, tuple[DurationKind, ...]]] = {
     SegmentKind.PARKED: (DurationKind.PARKED,),
     END_TO_END_KIND: (DurationKind.TOTAL,),
 }
-"""The measures that make up each segment, in display order."""
+"""The kinds of duration that make up each timeline segment, in display order."""
 
 
 _NON_FAILURE_DLQ_REASONS: Final = (ErrorClass.CRASH_LOOP, ErrorClass.LEASE_EXPIRED)
@@ -131,7 +132,7 @@ class TimeWindow:
 
 @dataclass(frozen=True, slots=True)
 class Percentiles:
-    """Durations of one kind of segment, accurate to ``histograms.RELATIVE_ERROR``."""
+    """Percentiles of one kind of duration, accurate to ``histograms.RELATIVE_ERROR``."""
 
     kind: str
     count: int
@@ -143,7 +144,7 @@ class Percentiles:
 
 @dataclass(frozen=True, slots=True)
 class Figures:
-    """A sum of rollups. Everything counts at the time it ended, not when its delivery began.
+    """Delivery statistics, summed from rollups. Each thing is counted at the time when it ended.
 
     Attributes:
         received: deliveries created.
@@ -190,7 +191,7 @@ class Figures:
 
     @property
     def growth(self) -> int:
-        """The change in the number of unfinished deliveries. Needs ``DurationKind.PARKED``.
+        """The change in the number of unfinished deliveries. Needs the ``PARKED`` histogram.
 
         A parked segment ends when a finished delivery is replayed, which adds one, or when a dead
         letter is discarded, which cancels out that discard. Replaying a retry changes nothing.
@@ -225,19 +226,19 @@ class Figures:
         return dict(sorted(counts.items(), key=lambda item: (-item[1], item[0])))
 
     def histogram(self, *measures: DurationKind) -> Histogram:
-        """Return the combined histogram of these measures."""
+        """Return the combined histogram of the given kinds of duration."""
         cells = sorted(self.cells)
         counts: dict[int, int] = {}
         for measure in measures:
             start = measure * CELLS_PER_MEASURE
-            for cell in cells[
-                bisect_left(cells, start) : bisect_left(cells, start + CELLS_PER_MEASURE)
-            ]:
+            first_index = bisect_left(cells, start)
+            end_index = bisect_left(cells, start + CELLS_PER_MEASURE)
+            for cell in cells[first_index:end_index]:
                 counts[cell - start] = counts.get(cell - start, 0) + self.cells[cell]
         return Histogram(counts)
 
     def percentiles(self) -> tuple[Percentiles, ...]:
-        """Return percentiles for each entry of ``MEASURES_IN_SEGMENT`` that has data.
+        """Return percentiles for each kind of timeline segment that has data, and for the total.
 
         Every occurrence counts: a delivery with three attempts was in flight three times.
         """
@@ -252,7 +253,7 @@ class Figures:
         return _percentiles(kind, histogram) if histogram.total else None
 
     def waits(self) -> tuple[Percentiles, ...]:
-        """Return percentiles of waiting time, including held time, by cause."""
+        """Return percentiles of waiting time for each reason to wait, including a pause."""
         merged = ((reason, self.histogram(MEASURE_BY_WAIT_REASON[reason])) for reason in WaitReason)
         return tuple(_percentiles(kind, histogram) for kind, histogram in merged if histogram.total)
 
@@ -322,7 +323,7 @@ ROLLUP_PERIOD_LENGTHS: Final = (HOUR, DAY, WEEK, 4 * WEEK)
 """Rollup period lengths. Each divides the next, so a year is the sum of a few dozen rows."""
 
 PERIOD_ALIGNMENT_EPOCH: Final = datetime(1970, 1, 5, tzinfo=UTC)
-"""Midnight on a Monday. Periods of every length are aligned to it."""
+"""Rollup periods of every length are aligned to this time, which is midnight on a Monday."""
 
 
 class PeriodRange(NamedTuple):
@@ -353,7 +354,8 @@ def split_into_periods(
     if not lengths:
         return
     *shorter, longest = lengths
-    first, last = round_up_to_period(since, longest), floor(until, longest)
+    first = round_up_to_period(since, longest)
+    last = floor(until, longest)
     if first >= last:
         yield from split_into_periods(since, until, shorter)
         return

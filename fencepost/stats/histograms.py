@@ -20,7 +20,7 @@ OVERFLOW_BUCKET: Final = 999
 """The overflow bucket, for durations of thousands of years."""
 
 LOG_BUCKET_RATIO: Final = math.log((1 + RELATIVE_ERROR) / (1 - RELATIVE_ERROR))
-"""Gamma is the ratio between the upper bounds of adjacent buckets."""
+"""The natural logarithm of gamma, the ratio between the upper bounds of adjacent buckets."""
 
 
 def bucket_of(ms: float) -> int:
@@ -68,7 +68,7 @@ class Histogram:
         return next(iter(self.percentiles(share)), None)
 
     def percentiles(self, *shares: float) -> list[float]:
-        """Return several percentiles from one pass, or none without data."""
+        """Return several percentiles in milliseconds, or an empty list without data."""
         for share in shares:
             if not 0 < share <= 1:
                 raise ValueError(f"share must be above 0 and at most 1, not {share}")

@@ -15,7 +15,7 @@ MAX_BACKLOG_COUNTED: Final = 100_000
 
 _MIN_BACKLOG_CHANGE: Final = 3
 _NOISE_FRACTION: Final = 0.005
-"""A change below this fraction of new deliveries is just noise from deliveries in flight."""
+"""A change in the backlog below this fraction of the new deliveries is ignored as noise."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,9 +32,8 @@ class BacklogTrend:
     @classmethod
     def of(cls, size: int, recent: Figures, covered: timedelta) -> BacklogTrend:
         """Build a trend from recent figures and the time that they cover."""
-        if not size or abs(recent.growth) < max(
-            _MIN_BACKLOG_CHANGE, _NOISE_FRACTION * recent.received
-        ):
+        noise = max(_MIN_BACKLOG_CHANGE, _NOISE_FRACTION * recent.received)
+        if not size or abs(recent.growth) < noise:
             return cls(size, is_known=covered > timedelta())
         per_minute = recent.growth / max(1.0, covered / MINUTE)
         return cls(size, _round_to_two_digits(per_minute))
@@ -50,12 +49,12 @@ class BacklogTrend:
 
     @property
     def is_capped(self) -> bool:
-        """Whether counting stopped, so that ``size`` is a lower bound."""
+        """Whether the count hit its limit, so that ``size`` is only a lower bound."""
         return self.size > MAX_BACKLOG_COUNTED
 
     @property
     def direction(self) -> Literal["growing", "shrinking", "steady"]:
-        """The sign of the change."""
+        """Whether the backlog is growing, shrinking or steady."""
         if not self.per_minute:
             return "steady"
         return "growing" if self.per_minute > 0 else "shrinking"
@@ -80,9 +79,11 @@ class BacklogTrend:
 
     @property
     def describe_backlog(self) -> str:
-        """Sentences to append about the size and the trend, if there is a backlog."""
+        """A sentence on the backlog's size and trend, with a leading space; empty if no backlog."""
         size = f"{self.size - 1:,}+" if self.is_capped else f"{self.size:,}"
-        when = f" over the last {TREND_WINDOW // MINUTE} minutes" * (self.direction == "growing")
+        when = ""
+        if self.direction == "growing":
+            when = f" over the last {TREND_WINDOW // MINUTE} minutes"
         return f" Backlog: {size}, {self.in_words}{when}." if self.size else ""
 
 
@@ -91,7 +92,7 @@ def _round_to_two_digits(rate: float) -> float:
 
 
 def past_backlog_sizes(size: int, changes: Sequence[int], *, is_capped: bool) -> list[int]:
-    """Return the size after each of the changes that led to ``size``.
+    """Return the backlog's size after each of the changes that led to its current ``size``.
 
     A capped ``size`` is only a lower bound, so all sizes are then raised until none is negative.
     """

@@ -1,7 +1,7 @@
 -- Statements that a benchmark runs on its own database, as the owner.
 
 -- name: add_waiting
--- Due times are spread randomly over an hour, like retries.
+-- Insert waiting deliveries whose due times are spread randomly over an hour, as those of retries are.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 s AS MATERIALIZED (
@@ -37,7 +37,7 @@ SELECT pg_backend_pid() AS pid, current_setting('server_version') AS version, cu
 SELECT count(*) FROM webhook_workers WHERE state = 'running';
 
 -- name: measure_drain
--- Steady-state throughput: leaves out the first and last tenth of the deliveries.
+-- Measure steady-state throughput, leaving out the first and the last tenth of the deliveries.
 WITH
 done AS MATERIALIZED (
     SELECT a.created_at FROM webhook_delivery_attempts a WHERE a.state = 'DELIVERED' AND a.created_at >= %(since)s
@@ -107,7 +107,8 @@ events AS (
     SELECT id, 'bench.old', 'application/json', 0, key, 'bench', 'producer', tenant, at FROM old
 ),
 keys AS (
-    -- Leave out the MAC, as a newly published key does. With longer rows, every index page would have room for one new key.
+    -- Store the idempotency keys without a MAC, like newly published keys. With longer rows, every index page would be left with room
+    -- for one new key, which would skew the benchmark.
     INSERT INTO webhook_tenant_idempotency_keys (key, tenant, event_id) SELECT key, tenant, id FROM old
 ),
 refs AS (INSERT INTO webhook_references (event_id, sealed) SELECT id, sha512(key::bytea) FROM old)

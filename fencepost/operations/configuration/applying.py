@@ -49,7 +49,7 @@ DEFAULT_TENANT_SETTINGS: Final[Mapping[str, object]] = {
 }
 """A tenant's default settings.
 
-Contacts and features are kept unless an entry lists them, as applications set them by API.
+Stored contacts and features change only if the file lists them, as applications set them by API.
 """
 _STATE_BY_FLAG: Final = {"paused": "paused", "turned_off": "off"}
 """The subscription state that each flag in the file selects."""
@@ -76,7 +76,7 @@ _UNMATCHED_ID_NOTE: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One object to ``add``, ``update`` or ``remove``. ``details`` hold no secrets."""
+    """A planned ``add``, ``update`` or ``remove`` of one object. ``details`` hold no secrets."""
 
     action: str
     kind: str
@@ -96,12 +96,15 @@ class _MaskedSecret:
 
 
 def section_for_event_types(patterns: Iterable[str]) -> str:
-    """Return the section that a subscription with these event types belongs in."""
+    """Return the file's section for a subscription with these event types."""
     return "alerts" if all(each.startswith("fencepost.") for each in patterns) else "subscriptions"
 
 
 def precheck_expressions(file: ConfigFile) -> None:
-    """Check expressions, which is slow, before the transaction. ``Plan`` reports errors later."""
+    """Check filters and transforms before the transaction begins, because checking is slow.
+
+    Errors are ignored here: ``Plan`` reports them later.
+    """
     for section in ("subscriptions", "alerts"):
         for entry in file.sections.get(section, ()):
             with suppress(InvalidInputError):
@@ -109,20 +112,22 @@ def precheck_expressions(file: ConfigFile) -> None:
 
 
 class Plan:
-    """The changes that a file asks for. Make and run it in one transaction.
+    """The changes that a configuration file asks for. Build and run a plan in one transaction.
 
-    With ``prune``, it also removes objects that the file omits; with ``tenant``, only that
+    ``prune`` also removes the objects that the file omits; with ``tenant``, only that
     tenant's subscriptions. Raises SettingsError with all of the file's problems.
     """
 
     def __init__(self, ctx: Context, file: ConfigFile, *, prune: bool, tenant: str | None) -> None:
         self.changes: list[Change] = []
         self.unchanged = 0
-        self.new_terms: list[SubscriptionOptions] = []  # of added and updated subscriptions
+        # The options of each subscription that the plan adds or updates.
+        self.new_terms: list[SubscriptionOptions] = []
         self.generated = 0  # the number of signing secrets to generate
         self.twins: list[tuple[str, Subscription]] = []
         """Possible renames: a new entry's name, and an unlisted subscription with the same URL."""
-        self._added: dict[tuple[str | None, str], str] = {}  # names, by tenant and URL
+        # The names of the subscriptions that the plan adds, by tenant and URL.
+        self._added: dict[tuple[str | None, str], str] = {}
         self._ctx = ctx
         self._conn = ctx.conn
         self._file = file
@@ -144,7 +149,7 @@ class Plan:
         file.check()
 
     def run(self) -> None:
-        """Make the changes. The caller commits, or rolls back on an error."""
+        """Apply the planned changes. The caller commits, or rolls back on an error."""
         for change in self.changes:
             try:
                 change.run()
@@ -155,11 +160,12 @@ class Plan:
     def _validate_entry(
         self, entry: Entry, needs: Iterable[str], read: Callable[[dict[str, Any]], _T]
     ) -> _T | None:
-        """Return ``read(fields)``. Each invalid field is reported and left out of the next try."""
+        """Parse an entry with ``read``. Report each invalid field, and retry without that field."""
         fields = dict(entry.fields)
         left_out = set()
         for name in needs:
-            if name not in entry.lines or fields.get(name, ...) is None:
+            is_null = name in fields and fields[name] is None
+            if name not in entry.lines or is_null:
                 self._file.report(entry.line, f"{name} is missing; add it")
             if fields.get(name) is None:
                 fields[name] = _INVALID_FIELD_FALLBACKS[name]
@@ -186,7 +192,8 @@ class Plan:
             problem = f"the {kind} {name!r} is also on line {first}; rename or remove one"
             self._file.report(entry.line, problem)
         self._named.setdefault(key, entry.line)
-        if (owner := name if kind == "tenant" else tenant) in self._removed:
+        owner = name if kind == "tenant" else tenant
+        if owner in self._removed:
             problem = f"tenant {owner!r} was removed; delete this, or run `fencepost tenant create`"
             self._file.report(entry.line, problem)
 
@@ -226,10 +233,11 @@ class Plan:
             run = partial(event_types.import_event_types, conn, contents, actor=who)
             action = "update" if old else "add"
             self._add(Change(action, "event type", new.name, None, details, entry.line, run))
-        for name in stored if prune else ():
+        to_remove = stored if prune else {}
+        for name, event_type in to_remove.items():
             if (name, None) in self._file.left_out:
                 continue
-            if stored[name].is_private:
+            if event_type.is_private:
                 self._file.report(1, _PRUNE_PRIVATE_TYPE_ERROR.format(name=name))
             remove = partial(event_types.remove_event_type, conn, name, actor=who)
             self._add(Change("remove", "event type", name, None, [], 1, remove))
@@ -265,7 +273,9 @@ class Plan:
         stored = {source.name: source for source in sources.list_sources(self._conn)}
         for entry in self._file.sections["sources"]:
             self._plan_source(entry, stored.pop(entry.fields.get("name", ""), None))
-        for source in stored.values() if prune else ():
+        if not prune:
+            return
+        for source in stored.values():
             run = partial(sources.remove_source, self._conn, source.name, actor=self._actor)
             details = [f"url: {source.address}"]
             self._add(Change("remove", "source", source.name, None, details, 1, run))
@@ -277,18 +287,16 @@ class Plan:
             self._file.report(entry.line, f"its stored URL cannot be compared: {error}")
             return
 
-        if (
-            spec := self._validate_entry(
-                entry, ["name", "url"], partial(_parse_source_entry, before)
-            )
-        ) is None:
+        spec = self._validate_entry(entry, ["name", "url"], partial(_parse_source_entry, before))
+        if spec is None:
             return
         self._claim(entry, "source", spec.name)
         details = _format_field_diffs(
             _source_fields_to_diff(before), _source_fields_to_diff(spec), is_new=not old
         )
         is_paused = entry.fields.get("paused")
-        if is_paused not in (None, bool(old and old.paused_at)):
+        was_paused = bool(old and old.paused_at)
+        if is_paused not in (None, was_paused):
             details.append(f"paused: {json.dumps(is_paused)}")
 
         def run() -> None:
@@ -397,7 +405,8 @@ class Plan:
             details = _describe_changes(old, secrets, spec, new)
             run = partial(self._update_subscription, old, secrets, spec, state)
             schemes = {old.signature_scheme, terms.signature_scheme}
-            self.generated += spec.secret is None and "ed25519" in schemes and len(schemes) > 1
+            changes_key_type = "ed25519" in schemes and len(schemes) > 1
+            self.generated += spec.secret is None and changes_key_type
         details += _describe_state_changes(was, state)
         if details:
             self.new_terms.append(terms)
@@ -413,7 +422,7 @@ class Plan:
         secrets: Secrets | None,
         given: Mapping[str, Any],
     ) -> SubscriptionSpec:
-        """Validate an entry like a new subscription, with stored values for its masked ones."""
+        """Validate an entry as a new subscription, replacing masked values with the stored ones."""
         fields = {**given, "secret": given.get("secret") or None}
         fields.pop("id", None)
         for flag in _STATE_BY_FLAG:
@@ -438,7 +447,7 @@ class Plan:
     def _defaults_for_entry(
         self, old: Subscription | None, fields: Mapping[str, Any]
     ) -> Conventions:
-        """Return an entry's defaults.
+        """Return the defaults for the fields that a subscription's entry omits.
 
         The installation's defaults are left out where they would change an existing endpoint's
         requests.
@@ -501,22 +510,25 @@ class Plan:
 
 
 def _wanted_state(state: str, fields: Mapping[str, Any]) -> str:
-    """Return the state that an entry asks for. Omitted flags are kept, and off overrides paused."""
-    is_in = {
-        name: state == name if fields.get(flag) is None else fields[flag]
-        for flag, name in _STATE_BY_FLAG.items()
-    }
+    """Return the state that an entry asks for. An omitted flag is unchanged; off beats paused."""
+    is_in: dict[str, bool] = {}
+    for flag, name in _STATE_BY_FLAG.items():
+        if fields.get(flag) is None:
+            is_in[name] = state == name
+        else:
+            is_in[name] = fields[flag]
     return next((name for name in ("off", "paused") if is_in[name]), "active")
 
 
 def _parse_source_entry(stored: SourceSpec | None, fields: Mapping[str, Any]) -> SourceSpec:
-    """Validate an entry, with the stored URL for a masked one."""
+    """Validate a source's entry, replacing a masked URL with the stored URL."""
     if not isinstance(fields.get("paused"), bool | None):
         raise InvalidInputError("paused", "paused must be true or false")
     url = fields["url"]
     if url is _INVALID_FIELD_FALLBACKS["url"]:
         url = "postgresql://placeholder"
-    url = _unmask("url", url, stored.url if stored and url == MASK else None)
+    stored_url = stored.url if stored and url == MASK else None
+    url = _unmask("url", url, stored_url)
     return read_source({**fields, "url": url})
 
 
@@ -532,7 +544,7 @@ def _has_tenant_limits(settings: Mapping[str, object]) -> bool:
 
 
 def _unmask(name: str, text: str | None, stored: str | None) -> str | None:
-    """Return the stored value if there is one, else the text, which then must not be masked."""
+    """Return ``stored``, or else ``text``. Raise if ``text`` is masked and nothing is stored."""
     if stored is None and text and (text == MASK or "/***" in text or text.endswith("?***")):
         raise InvalidInputError(
             name,
@@ -544,19 +556,21 @@ def _unmask(name: str, text: str | None, stored: str | None) -> str | None:
 
 def _unmask_url(url: str, old: Subscription | None, secrets: Secrets | None) -> str | None:
     is_unchanged = old and url == old.endpoint_masked
-    return _unmask("url", url, secrets.url if secrets and is_unchanged else None)
+    stored_url = secrets.url if secrets and is_unchanged else None
+    return _unmask("url", url, stored_url)
 
 
 def _unmask_headers(headers: Mapping[str, str], secrets: Secrets | None) -> dict[str, str | None]:
     stored = {name.lower(): value for name, value in secrets.headers.items()} if secrets else {}
-    return {
-        name: _unmask("headers", text, stored.get(name.lower())) if text == MASK else text
-        for name, text in headers.items()
-    }
+    unmasked: dict[str, str | None] = dict(headers)
+    for name, text in headers.items():
+        if text == MASK:
+            unmasked[name] = _unmask("headers", text, stored.get(name.lower()))
+    return unmasked
 
 
 def _unmask_oauth2(oauth2: dict[str, Any], secrets: Secrets | None) -> dict[str, Any]:
-    """Keep the stored client secret only for the token URL that it belongs to."""
+    """Restore masked OAuth2 values. The stored client secret is reused only with its token URL."""
     client = secrets and secrets.oauth2
     url = oauth2.get("token_url")
     secret = oauth2.get("client_secret")
@@ -573,11 +587,16 @@ def _unmask_oauth2(oauth2: dict[str, Any], secrets: Secrets | None) -> dict[str,
 def _take_masked_certificate(
     fields: dict[str, Any], secrets: Secrets | None
 ) -> ClientCertificate | None:
-    """Return the stored certificate and drop its mask, so that an expired one is not refused."""
+    """Remove a masked client certificate from ``fields``, and return the stored certificate.
+
+    The stored certificate thus skips validation, which would refuse it once it has expired.
+    """
     if fields.get("client_certificate") != MASK:
         return None
     kept = secrets.client_certificate if secrets else None
-    _unmask("client_certificate", fields.pop("client_certificate"), MASK if kept else None)
+    mask = fields.pop("client_certificate")
+    if not kept:
+        _unmask("client_certificate", mask, None)  # raises: no certificate is stored
     return kept
 
 
@@ -592,7 +611,7 @@ def _default_options(terms: SubscriptionOptions) -> dict[str, Any]:
 def _describe_changes(
     old: Subscription, secrets: Secrets, spec: SubscriptionSpec, new: Mapping[str, Any]
 ) -> list[str]:
-    """Return the plan's lines for a subscription that exists."""
+    """Return the plan's lines that describe the changes to an existing subscription."""
     compared = secrets if spec.secret else replace(secrets, secret="")
     details = _format_field_diffs(_subscription_diff_fields(old.terms, secrets.url, compared), new)
     if spec.secret not in (None, secrets.secret) and spec.terms.signs_with_one_secret:
@@ -632,17 +651,21 @@ def _format_field_diffs(
 ) -> list[str]:
     def lines() -> Iterator[str]:
         for name in {**new, **old}:
-            before, after = old.get(name), new.get(name)
+            before = old.get(name)
+            after = new.get(name)
             if name in {"example", "schema"}:  # compared as JSON, because True == 1 in Python
-                before, after = (None if v is None else json.dumps(v) for v in (before, after))
+                before = None if before is None else json.dumps(before)
+                after = None if after is None else json.dumps(after)
             if before == after:
                 continue
             was = _format_plan_value(before)
             now = _format_plan_value(after)
             if is_new:
                 yield f"{name}: {now}"
+            elif was == now:
+                yield f"{name}: {now} (changed)"
             else:
-                yield f"{name}: {now} (changed)" if was == now else f"{name}: {was} -> {now}"
+                yield f"{name}: {was} -> {now}"
 
     return list(lines())
 

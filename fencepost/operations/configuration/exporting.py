@@ -34,7 +34,7 @@ from fencepost.subscriptions.options import OPTIONS, SubscriptionOptions
 def read_sections(
     ctx: Context, tenant: str | None, recipient: Recipient | None
 ) -> dict[str, list[dict[str, Any]]]:
-    """Return the sections, without default values. Secrets are sealed if there is a recipient."""
+    """Return the file's sections, without default values. Only a ``recipient`` gets secrets."""
     sections: dict[str, list[dict[str, Any]]] = {name: [] for name in FIELD_KINDS_BY_SECTION}
     for section, fields in _read_subscriptions(ctx, tenant, recipient):
         sections[section].append(fields)
@@ -45,7 +45,8 @@ def read_sections(
             )
     if tenant is not None:
         return {name: items for name, items in sections.items() if items or name == "subscriptions"}
-    del sections["sources"]  # omitted if empty, since earlier releases reject this section
+    # Write the section `sources` only if there are sources, because earlier releases reject it.
+    del sections["sources"]
     if stored := sources.list_sources(ctx.conn):
         sections["sources"] = [_export_source(ctx, source, recipient) for source in stored]
     blank = asdict(EventType(""))
@@ -87,7 +88,7 @@ def _export_source(ctx: Context, source: Source, recipient: Recipient | None) ->
     }
     if recipient:
         url = sources.read_source_settings(ctx.conn, ctx.endpoint_keyring, source).url
-        # Two installations must never relay one table: each would get a part of its rows.
+        # Export the source as paused: two installations that relay one table would split its rows.
         fields |= {"url": {"sealed": recipient.seal(url)}, "paused": True}
         params = {"for": str(recipient)}
         sources.audit_source_action(ctx.conn, ctx.caller.name, "export", source, params=params)
@@ -112,13 +113,17 @@ def _export_subscription(
         "backoff_cap_seconds",
         "ordered",
     }
-    if {sub.retry_preset} != (
-        {None} if has_own else {DEFAULT_CONVENTIONS.retry_preset, conventions.retry_preset}
-    ):
+    implied_presets: set[str | None]
+    if has_own:
+        implied_presets = {None}
+    else:
+        implied_presets = {DEFAULT_CONVENTIONS.retry_preset, conventions.retry_preset}
+    if {sub.retry_preset} != implied_presets:
         fields["retry_preset"] = sub.retry_preset
     fields |= _overrides_of_defaults(sub, fields, conventions, is_moving=is_moving)
     if is_moving and sub.state == "paused":
-        fields["turned_off" if sub.off_at else "paused"] = True
+        flag = "turned_off" if sub.off_at else "paused"
+        fields[flag] = True
     if sub.header_names:
         fields["headers"] = dict.fromkeys(sub.header_names, MASK)
     if sub.oauth2:
@@ -172,18 +177,16 @@ def _seal_secret_fields(
 
 
 def _without_defaults(fields: dict[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
-    """Drop default values, and escape text that would be read as a variable."""
-    return {
-        name: value.replace("${", "$${")
-        if isinstance(value, str) and name not in {"example", "schema"}
-        else value
-        for name, value in fields.items()
-        if value != defaults.get(name)
-    }
+    """Drop default values, and escape ``${``, which would be read as an environment variable."""
+    result = {name: value for name, value in fields.items() if value != defaults.get(name)}
+    for name, value in result.items():
+        if isinstance(value, str) and name not in {"example", "schema"}:
+            result[name] = value.replace("${", "$${")
+    return result
 
 
 class _YamlDumper(yaml.SafeDumper):
-    """Indents lists, and writes text so that YAML 1.1 and 1.2 both read it as text."""
+    """Indents lists, and quotes strings that YAML 1.1 or 1.2 would read as another type."""
 
     def increase_indent(self, flow: bool = False, indentless: bool = False) -> None:  # noqa: FBT001, FBT002
         del indentless

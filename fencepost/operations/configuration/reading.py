@@ -27,8 +27,8 @@ from fencepost.text import escape_to_one_line
 
 MAX_CONFIG_FILE_BYTES: Final = 64_000_000
 
-# What each field holds. A text field takes its value as written, so `tenant: 007` and `name: no`
-# mean what they say.
+# The kind of value in each field of a subscription. A "text" field is taken as written, so
+# `tenant: 007` is not read as a number, nor `name: no` as a boolean.
 _SUBSCRIPTION_FIELD_KINDS: Final[Mapping[str, Any]] = dict.fromkeys(WRITABLE_FIELDS, "text") | {
     "id": "text",
     "paused": "flag",
@@ -78,16 +78,16 @@ _MAX_YAML_REPAIRS: Final = 20
 _MAX_PROBLEMS_SHOWN: Final = 100
 
 NOT_IMPORTED_SECTION: Final = "x-left-out"
-"""The section where an import lists what it could not migrate. Pruning keeps those objects."""
+"""The section that lists what an import could not migrate. ``--prune`` keeps the listed objects."""
 
 
 class _AlreadyReportedError(Exception):
-    """A value is unusable, and its problem is recorded."""
+    """Raised to skip an invalid value, whose problem has already been recorded."""
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One item of a section. ``lines`` also has the keys whose values were unusable."""
+    """One list item in a section. ``lines`` has each key's line number, even for invalid values."""
 
     line: int
     fields: dict[str, Any] = field(repr=False)
@@ -102,7 +102,8 @@ class ConfigFile:
 
     def __init__(self, data: bytes, name: str, folder: Path, unseal: Callable[[str], str]) -> None:
         self.sections: dict[str, list[Entry]] = {}
-        self.left_out: set[tuple[str, str | None]] = set()  # names or ids, with their tenants
+        # The name or id, and the tenant, of each object in the section x-left-out.
+        self.left_out: set[tuple[str, str | None]] = set()
         self._name = name
         self._folder = folder
         self._unseal = unseal
@@ -111,7 +112,7 @@ class ConfigFile:
         self._read(self._parse(data))
 
     def report(self, line: int, problem: object) -> None:
-        """Record a problem."""
+        """Record a problem on a line of the file, to be raised later with all other problems."""
         self._problems.add((line, escape_to_one_line(str(problem))))
 
     def check(self) -> None:
@@ -123,7 +124,8 @@ class ConfigFile:
         count = len(self._problems)
         shown = sorted(self._problems)[:_MAX_PROBLEMS_SHOWN]
         lines = [f"{self._name}:{line}: {problem}" for line, problem in shown]
-        summary = f"{count} problem{'s' * (count > 1)}; nothing was changed"
+        noun = "problems" if count > 1 else "problem"
+        summary = f"{count} {noun}; nothing was changed"
         return SettingsError("\n".join([*lines, summary]))
 
     def _stop(self, line: int, problem: str) -> NoReturn:
@@ -149,7 +151,8 @@ class ConfigFile:
             except ParseError as error:
                 line = min(error.line, len(self._lines))
                 is_hopeless = line in repairs or len(repairs) == _MAX_YAML_REPAIRS
-                if is_hopeless or not (advice := self._add_missing_quotes(line)):
+                advice = None if is_hopeless else self._add_missing_quotes(line)
+                if not advice:
                     repairs.pop(line, None)  # repairing this line did not help
                     self._problems.update(repairs.items())
                     self._stop(*self._explain_yaml_error(line, error.problem))
@@ -161,11 +164,12 @@ class ConfigFile:
     def _add_missing_quotes(self, line: int) -> str | None:
         """Add the quotes that YAML needs on a line, and return advice for the user, or None."""
         text = self._lines[line - 1]
-        if (found := _EXPRESSION_LINE_PATTERN.match(text)) and not re.fullmatch(
-            r"'.*'( +#.*)?", found[3]
-        ):
+        found = _EXPRESSION_LINE_PATTERN.match(text)
+        if found and not re.fullmatch(r"'.*'( +#.*)?", found[3]):
             indent, name, expression = found.groups()
-            if sum(map(expression.count, "{[(")) > sum(map(expression.count, ")]}")):
+            opening_brackets = sum(map(expression.count, "{[("))
+            closing_brackets = sum(map(expression.count, ")]}"))
+            if opening_brackets > closing_brackets:
                 self._stop(line, f"write `{name}: |`, and indent the expression below it")
             fixed = "{}: '{}'".format(name, expression.replace("'", "''"))
             self._lines[line - 1] = indent + fixed
@@ -180,7 +184,7 @@ class ConfigFile:
     def _explain_yaml_error(self, line: int, problem: str) -> tuple[int, str]:
         if not problem.startswith("invalid YAML"):
             return line, problem
-        for number in (line, max(1, line - 1)):  # the parser may notice it a line late
+        for number in (line, max(1, line - 1)):  # the parser may report a mistake a line late
             for pattern, advice in _COMMON_MISTAKES.items():
                 if re.search(pattern, self._lines[number - 1]):
                     return number, advice
@@ -275,11 +279,9 @@ class ConfigFile:
             return self._refuse(key.line, f"{key} must be {forms}")
         if kind != "expression":
             return self._refuse(key.line, f"{key}: expected a single value, not a list or mapping")
-        advice = (
-            self._add_missing_quotes(key.line)
-            if _EXPRESSION_LINE_PATTERN.match(self._lines[key.line - 1])
-            else None
-        )
+        advice = None
+        if _EXPRESSION_LINE_PATTERN.match(self._lines[key.line - 1]):
+            advice = self._add_missing_quotes(key.line)
         return self._refuse(key.line, advice or f"{key} must be text: put it in single quotes")
 
     def _expand_env_variables(self, text: LocatedScalar) -> str:
@@ -352,10 +354,11 @@ def _unknown_key_message(what: str, key: str, known: Iterable[str]) -> str:
 
 
 def _parse_value_reference(value: object, kind: str) -> tuple[str, LocatedScalar] | None:
-    """Return the two parts of a value such as ``{file: PATH}``, if its kind may have that form."""
+    """Return the key and value of a reference such as ``{file: PATH}``, if ``kind`` allows one."""
     if kind not in {"secret", "expression", "document"} or not isinstance(value, dict):
         return None
-    for source in ("file", "env", "sealed") if kind == "secret" else ("file",):
+    allowed_sources = ("file", "env", "sealed") if kind == "secret" else ("file",)
+    for source in allowed_sources:
         if value.keys() == {source} and isinstance(value[source], LocatedScalar):
             return source, value[source]
     return None

@@ -18,9 +18,10 @@ _LIST_PATTERN: Final = re.compile(
     rf"\[(?:{_LIST_ITEM_PATTERN},)*{_LIST_ITEM_PATTERN}\]|\{{(?:{_LIST_ITEM_PATTERN},)*{_LIST_ITEM_PATTERN}\}}"
 )
 _KEY_VALUE_PATTERN: Final = r' *"([^"\\]*)" *=> *("[^"\\]*"|true|false) *'
+# Matches a PostgreSQL hstore or a Ruby hash.
 _KEY_VALUE_LIST_PATTERN: Final = re.compile(
     rf"\{{?(?:{_KEY_VALUE_PATTERN},)*{_KEY_VALUE_PATTERN}\}}?"
-)  # hstore, or a hash of Ruby's
+)
 _LIST_OR_MAP_SYNTAX_PATTERN: Final = re.compile(r"""[][{}"'=]|^---""")
 _NULL_SPELLINGS: Final = frozenset({"", "~", "null", "NULL", "nil", "None"})
 _MAX_YAML_LENGTH: Final = 100_000
@@ -31,7 +32,7 @@ class AmbiguousCellError(ValueError):
 
 
 class _TextLoader(yaml.BaseLoader):
-    """Reads each scalar as text, except null."""
+    """A YAML loader that reads every scalar as a string, except null."""
 
     def construct_scalar(self, node: yaml.ScalarNode) -> Any:  # noqa: ANN401
         is_null = not node.style and node.value in _NULL_SPELLINGS
@@ -60,7 +61,9 @@ def parse_event_types(text: str) -> list[str]:
 
 def parse_headers(text: str) -> dict[str, str]:
     """Return the headers in a mapping of names to values."""
-    match _parse_cell(text) if text else {}:
+    if not text:
+        return {}
+    match _parse_cell(text):
         case [] | None:
             return {}
         case dict(headers) if None not in headers and all(
@@ -99,7 +102,7 @@ def _parse_list_item(text: str) -> str | None:
 
 
 def _parse_cell(text: str) -> object:
-    """Return the lists, mappings and text in a cell, or the cell itself if it has none."""
+    """Parse a cell as JSON, hstore, an array or YAML. If none fits, return the text unchanged."""
     with suppress(ValueError, RecursionError):
         return json.loads(text)
     if _KEY_VALUE_LIST_PATTERN.fullmatch(text):

@@ -33,7 +33,7 @@ _NOW_PAUSED_NOTE: Final = (
     "disabled endpoints, now paused (a pause keeps events, and sends them on resuming; to keep"
     " none, pass --disabled-as-off)"
 )
-_ENTRIES_PER_DUMP: Final = 200  # the YAML library holds a whole dump in memory
+_ENTRIES_PER_DUMP: Final = 200  # write YAML in batches: PyYAML holds a whole dump in memory
 
 Entry = dict[str, Any]
 
@@ -66,7 +66,7 @@ class Draft:
         self._add("event_types", source, fields, lambda: check_fields(fields))
 
     def add_endpoint(self, source: str, fields: Entry, *, obstacle: str | None = None) -> None:
-        """Add a subscription, unless it has an ``obstacle`` or is invalid."""
+        """Add a subscription, or list it as left out if it is invalid or ``obstacle`` is given."""
         given = _move_to_dedicated_fields(
             {name: value for name, value in fields.items() if value is not None}
         )
@@ -76,7 +76,7 @@ class Draft:
 
         def check() -> None:
             if "tenant" in entry:
-                check_tenant(entry["tenant"])  # "*" would get every tenant's events
+                check_tenant(entry["tenant"])  # refuses "*", which would get all tenants' events
             plain = {
                 name: value for name, value in entry.items() if name not in _INACTIVE_STATE_FIELDS
             }
@@ -101,15 +101,14 @@ class Draft:
         return None
 
     def _name(self, fields: Entry) -> str:
-        """Return the given name or else the host, and a digest of the URL.
+        """Name a subscription: its given name or else its host, followed by a digest of its URL.
 
         ``apply`` matches by name. So that another import finds the same subscription, the name
         must not depend on the other endpoints or their order.
         """
         url = str(fields.get("url"))
-        words = "".join(
-            each if each.isprintable() else " " for each in fields.get("name", "")
-        ).split()
+        printable = (char if char.isprintable() else " " for char in fields.get("name", ""))
+        words = "".join(printable).split()
         label = (" ".join(words) or host_of(url))[: MAX_NAME_LENGTH - 20].strip()
         digest = hashlib.sha256(url.encode(errors="replace")).hexdigest()[:6]
         first = name = f"{label} {digest}"
@@ -121,10 +120,11 @@ class Draft:
         return name
 
     def write(self, seal: Callable[[str], str] | None = None) -> Iterator[bytes]:
-        """Yield the file in pieces. With ``seal``, its secrets are encrypted."""
+        """Yield the configuration file in chunks. With ``seal``, its secrets are encrypted."""
         yield _FILE_HEADER_COMMENT.encode()
         for name, entries in self.sections.items():
-            if entries:  # with --prune, an empty section would remove all of its kind
+            # Omit an empty section: with --prune, it would remove every object of its kind.
+            if entries:
                 yield f"\n{name}:\n".encode()
             for at in range(0, len(entries), _ENTRIES_PER_DUMP):
                 some = [
@@ -138,7 +138,8 @@ def _move_to_dedicated_fields(fields: Entry) -> Entry:
     """Move a URL's credentials and reserved headers to the fields that Fencepost has for them."""
     headers = dict(fields.pop("headers", {}))
     with suppress(ValueError):  # an invalid URL is reported later, by validation
-        parts = urlsplit(url := fields.get("url", "").partition("#")[0])
+        url = fields.get("url", "").partition("#")[0]
+        parts = urlsplit(url)
         if parts.username is not None and "authorization" not in map(str.lower, headers):
             pair = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
             headers["Authorization"] = f"Basic {base64.b64encode(pair).decode()}"
@@ -149,7 +150,9 @@ def _move_to_dedicated_fields(fields: Entry) -> Entry:
             fields["user_agent"] = headers.pop(name)
         elif (name.lower(), headers[name]) == ("content-type", JSON_CONTENT_TYPE):
             del headers[name]
-    return fields | ({"headers": headers} if headers else {})
+    if headers:
+        return fields | {"headers": headers}
+    return fields
 
 
 def _format_entry_for_file(entry: Entry, seal: Callable[[str], str] | None) -> Entry:
@@ -160,10 +163,10 @@ def _format_entry_for_file(entry: Entry, seal: Callable[[str], str] | None) -> E
             return tuple(map(text, value))
         return value.replace("${", "$${") if isinstance(value, str) else value
 
-    fields = {
-        name: value if name == "schema" else text(value, is_secret=name in {"url", "secret"})
-        for name, value in entry.items()
-    }
+    fields = dict(entry)
+    for name, value in entry.items():
+        if name != "schema":
+            fields[name] = text(value, is_secret=name in {"url", "secret"})
     if "headers" in entry:
         fields["headers"] = {k: text(v, is_secret=True) for k, v in entry["headers"].items()}
     return fields

@@ -32,7 +32,7 @@ def read_text(data: bytes) -> str:
 def read_rows(
     text: str, delimiter: str, *, is_strict: bool = False
 ) -> Iterator[tuple[int, list[str]]]:
-    """Yield the cells of each row as they are written, with the line on which it begins."""
+    """Yield each row's first line number and its raw cells."""
     reader = csv.reader(
         io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True, strict=is_strict
     )
@@ -57,7 +57,8 @@ def read_psql_aligned_rows(text: str) -> Iterator[tuple[int, list[str]]]:
     for number, (line, following) in enumerate(zip(lines, [*lines[1:], ""], strict=True), 1):
         cells = line.split("|")
         goes_on = [cell.endswith("+") for cell in cells]
-        goes_on[-1] &= following.lstrip().startswith("|")  # the last cell is not padded
+        # psql does not pad the last cell, so a final + may be data: check the next line too.
+        goes_on[-1] &= following.lstrip().startswith("|")
         rows.append([_without_padding(*each) for each in zip(cells, goes_on, strict=True)])
         if not any(goes_on):
             columns = zip_longest(*rows, fillvalue="")
@@ -71,7 +72,7 @@ def _without_padding(cell: str, goes_on: bool) -> str:  # noqa: FBT001
 
 
 def split_lines(text: str) -> list[str]:
-    """Return the lines, counted as ``read_rows`` counts them."""
+    """Split text into lines, so that the line numbers agree with those of ``read_rows``."""
     return re.split(r"\r\n?|\n", text)
 
 

@@ -50,7 +50,7 @@ _KNOWN_APP_FIELDS: Final = _HARMLESS_FIELDS | {"name"}
 _KNOWN_ENDPOINT_FIELDS: Final = _HARMLESS_FIELDS | {
     "url", "description", "disabled", "eventTypes", "filterTypes", "channels", "version",
 }  # fmt: skip
-"""The known fields. An endpoint is left out if it or its application sets any other."""
+"""The Svix fields that the import understands. Any other field makes it leave an endpoint out."""
 _SKIP_REASON_BY_AUTH_TYPE: Final = {
     "oauth": "it has OAuth, whose secret Svix hides; give it oauth2",
     "mtls": "it has mTLS or its own authority; give it client_certificate or certificate_authority",
@@ -61,7 +61,7 @@ class ImportOptions(NamedTuple):
     """The user's options for the import.
 
     Attributes:
-        ignored: fields of applications and endpoints that do not matter.
+        ignored: the fields of applications and endpoints that the user has chosen to ignore.
     """
 
     channels_as_refs: bool = False
@@ -86,7 +86,10 @@ class _Endpoint(NamedTuple):
 def read_svix(
     svix: Svix, draft: Draft, choices: ImportOptions, *, on_progress: Callable[[int], None]
 ) -> None:
-    """Add everything to the draft, or raise SvixError. ``on_progress`` gets the count so far."""
+    """Add Svix's event types and endpoints to the draft, or raise SvixError.
+
+    ``on_progress`` is called with the number of endpoints read so far.
+    """
     pool = ThreadPoolExecutor(CONNECTIONS)
     count = 0
     try:
@@ -96,7 +99,8 @@ def read_svix(
         for apps in svix.pages("app"):
             for one in _read_endpoints(svix, pool, apps):
                 _add_endpoint(draft, one, choices)
-                on_progress(count := count + 1)
+                count += 1
+                on_progress(count)
             for app, sinks in zip(apps, pool.map(partial(_read_sinks, svix), apps), strict=True):
                 draft.notes[_DROPPED_METADATA_NOTE] += bool(app.get("metadata"))
                 _record_skipped_sinks(draft, app, sinks)
@@ -120,8 +124,8 @@ def _read_endpoints(
     def details_of(pair: tuple[_Object, _Object]) -> _Endpoint | None:
         path = ("app", pair[0]["id"], "endpoint", pair[1]["id"])
         try:
-            # A deleted endpoint looks like one without a transformation, so ask for that first.
-            # The later requests then detect the deletion.
+            # Request the transformation first: its 404 may also mean that the endpoint was just
+            # deleted, which the later requests then detect.
             has_code = _has_transformation(svix, path)
             credentials = {
                 kind: _has_credentials(svix, (*path, kind)) for kind in _SKIP_REASON_BY_AUTH_TYPE
@@ -217,7 +221,7 @@ def _tenant_of(app: _Object) -> str:
 
 
 def _rate_limit_of(given: _Object) -> object:
-    """Return the rate limit, under its present name or its former one."""
+    """Return a Svix object's rate limit: ``throttleRate``, or the older field ``rateLimit``."""
     return given.get("throttleRate") or given.get("rateLimit")
 
 
@@ -233,17 +237,19 @@ def _unknown_fields(one: _Endpoint, ignored: Collection[str]) -> list[str]:
 def _add_endpoint(draft: Draft, one: _Endpoint, choices: ImportOptions) -> None:
     listed = one.listed
     hidden = one.headers["sensitive"]
-    types = listed.get("eventTypes", listed.get("filterTypes"))  # the names in SDK 2.x and 1.x
+    # The field is eventTypes in Svix's SDK 2.x, and filterTypes in 1.x.
+    types = listed.get("eventTypes", listed.get("filterTypes"))
     channels = listed.get("channels")
+    channel_filter = None
+    if channels is not None:
+        channel_filter = _CHANNEL_FILTER_TEMPLATE.format(json.dumps(sorted(channels)))
     fields = {
         "name": listed.get("description") or listed.get("uid"),
         "tenant": _tenant_of(one.app),
         "url": listed["url"],
         "secret": one.secret,
         "event_types": types if types is None else sorted(types),
-        "filter": None
-        if channels is None
-        else _CHANNEL_FILTER_TEMPLATE.format(json.dumps(sorted(channels))),
+        "filter": channel_filter,
         "headers": one.headers["headers"] | dict.fromkeys(hidden, MASK),
         "rate_limit_per_second": _rate_limit_of(listed) or _rate_limit_of(one.app) or None,
         "paused": bool(listed.get("disabled")),

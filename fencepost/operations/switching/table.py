@@ -43,7 +43,7 @@ _HARMLESS_COLUMN_PATTERN: Final = re.compile(
     r"(uu)?id|name|description|lockversion|(created|inserted|updated|modified)(at|on|by|byid)?"
     r"|last[a-z]+(at|on)"
 )
-"""Columns that cannot affect what an endpoint gets."""
+"""Headings of columns that cannot affect which events an endpoint gets."""
 _STATUS_COLUMN_PATTERN: Final = re.compile(
     r"status|state|(is)?(deleted|removed|discarded|archived|revoked|disabled|paused|suspended)(at|on)?"
 )
@@ -54,7 +54,8 @@ _ACTIVATION_COLUMN_PATTERN: Final = re.compile(
 
 _DELIMITERS: Final = ",;\t|"
 _MAX_TITLE_ROWS: Final = 20
-_DIVIDER_OR_FOOTER_PATTERN: Final = re.compile(r"[-+]*|\(\d+ rows?\)")  # psql's rule and footer
+# Matches psql's line of dashes under the headings, and its footer such as "(3 rows)".
+_DIVIDER_OR_FOOTER_PATTERN: Final = re.compile(r"[-+]*|\(\d+ rows?\)")
 _TRIMMED_SECRETS_WARNING: Final = (
     "warning: aligned output hides a space at the end of a secret, so --csv is safer for these rows"
 )
@@ -70,10 +71,10 @@ class ImportOptions(NamedTuple):
     """The user's options for the import.
 
     Attributes:
-        columns: headings by field, where they are not the usual ones. An empty one means none.
+        columns: the heading that the user chose for a field; empty if the field has no column.
         fields: settings for every subscription. ``secret`` applies to rows that have none.
         blank_means_all: a row without event types gets all of them.
-        ignored: the headings of columns that do not matter.
+        ignored: the headings of the columns that the user has chosen to ignore.
     """
 
     columns: Mapping[str, str]
@@ -91,10 +92,10 @@ class _EscapeWarning(NamedTuple):
 
 @dataclass
 class _Endpoint:
-    """One row, or all rows that differ only in their event types."""
+    """An endpoint, read from one row or from several that differ only in their event types."""
 
     line: int
-    cells: dict[str, str]  # by field
+    cells: dict[str, str]  # each cell's text, by field name
     type_cells: list[str] = field(default_factory=list)
     # Headings of unknown columns that may affect the endpoint.
     unread: dict[str, None] = field(default_factory=dict)
@@ -112,9 +113,8 @@ def read_table(data: bytes, draft: Draft, choices: ImportOptions) -> None:
     csv_text, escapes = _convert_to_csv(text, delimiter)
     rows = _read_data_rows(csv_text, delimiter, start, headings, places)
     endpoints = _merge_rows(rows, places, unknown)
-    draft.notes[_TRIMMED_SECRETS_WARNING] = (
-        len(endpoints) if is_psql_aligned(text) and "secret" in places else 0
-    )
+    may_trim_secrets = is_psql_aligned(text) and "secret" in places
+    draft.notes[_TRIMMED_SECRETS_WARNING] = len(endpoints) if may_trim_secrets else 0
     for endpoint in endpoints:
         _add_endpoint_to_draft(draft, endpoint, choices, escapes=escapes)
 
@@ -122,7 +122,7 @@ def read_table(data: bytes, draft: Draft, choices: ImportOptions) -> None:
 def _merge_rows(
     rows: Iterable[tuple[int, list[str]]], places: Mapping[str, int], unknown: Mapping[int, str]
 ) -> list[_Endpoint]:
-    """Make one endpoint of the rows that differ only in their event types."""
+    """Turn rows into endpoints, merging the rows that differ only in their event types."""
     endpoints: dict[tuple[str, ...], _Endpoint] = {}
     for line, cells in rows:
         row = {name: cells[place] for name, place in places.items()}
@@ -164,9 +164,8 @@ def _read_data_rows(
     lines = split_lines(text)
     aligned = is_psql_aligned(text)
     is_padded = any(each != each.strip() for each in lines[start - 1].split(delimiter))
-    for line, raw in (
-        read_psql_aligned_rows(text) if aligned else read_rows(text, delimiter, is_strict=True)
-    ):
+    rows = read_psql_aligned_rows(text) if aligned else read_rows(text, delimiter, is_strict=True)
+    for line, raw in rows:
         cells = list(map(clean_cell, raw))
         if (
             line <= start
@@ -212,9 +211,10 @@ def _find_matching_columns(field: str, headings: list[str], choices: ImportOptio
     named = choices.columns.get(field)
     if named == "":
         return []
-    pattern = (
-        HEADING_PATTERN_BY_FIELD[field] if named is None else re.escape(_normalize_heading(named))
-    )
+    if named is None:
+        pattern = HEADING_PATTERN_BY_FIELD[field]
+    else:
+        pattern = re.escape(_normalize_heading(named))
     ignored = set(map(_normalize_heading, choices.ignored))
     return [
         place
@@ -224,7 +224,7 @@ def _find_matching_columns(field: str, headings: list[str], choices: ImportOptio
 
 
 def _find_headings(text: str, choices: ImportOptions) -> tuple[str, int, list[str]]:
-    """Return the delimiter, and the line and cells of the row that best names the columns."""
+    """Find the row with the most known headings. Return its delimiter, line number and cells."""
     candidates = [
         (
             sum(
@@ -334,7 +334,7 @@ def _add_endpoint_to_draft(
 
 
 def _read_event_types(cells: Sequence[str], choices: ImportOptions) -> list[str] | None:
-    """Return the event types in these cells, or None for all types."""
+    """Return the event types in an endpoint's cells, or None for all types."""
     types = list(
         dict.fromkeys(name for cell in cells for name in structured.parse_event_types(cell))
     )
@@ -353,7 +353,9 @@ def _read_is_disabled(row: Mapping[str, str]) -> bool | None:
     for name, flag in flags.items():
         if flag is None:
             raise structured.AmbiguousCellError(f"{name} is neither true nor false")
-    return (flags.get("active") is False or flags.get("disabled", False)) if flags else None
+    if not flags:
+        return None
+    return flags.get("active") is False or flags.get("disabled", False)
 
 
 def _reasons_to_distrust_row(
@@ -365,7 +367,8 @@ def _reasons_to_distrust_row(
             f"the column {heading[:60]!r} may affect what it gets; if it does not, pass"
             " --ignore-column with that heading"
         )
-    if (secret := endpoint.cells.get("secret", "")) != secret.strip():
+    secret = endpoint.cells.get("secret", "")
+    if secret != secret.strip():
         yield "its secret begins or ends with a space; keep that if the receiver has it"
     for name, value in (endpoint.cells | {"event_types": "".join(endpoint.type_cells)}).items():
         damaged = _DAMAGE_REASON_BY_PATTERN.items() if name in {"tenant", "secret"} else ()

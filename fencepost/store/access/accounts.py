@@ -138,7 +138,7 @@ def issue_login_link(
 def reset_password(
     conn: Connection[Any], user_id: UUID, password_hash: str, *, actor: str
 ) -> tuple[User, str]:
-    """Replace the password with a random one. Return the user and a new link token."""
+    """Replace the password with a random one. Return the user and the token of a new login link."""
     _refuse_if_sso_user(_lock_user(conn, user_id))
     changed = _update_user(
         conn, user_id, actor, "user.reset_password", {"password_hash": password_hash}
@@ -200,7 +200,7 @@ def _refuse_if_sso_user(
 
 
 def _lock_user(conn: Connection[Any], user_id: UUID, *, takes_admin: bool = False) -> User:
-    """Lock a user's row. With ``takes_admin``, refuse if they are the last admin."""
+    """Lock a user's row. If the change removes admin rights, refuse it for the last admin."""
     require_transaction(conn)
     if takes_admin and fetch_column(conn, _SQL.lock_admins) == [user_id]:
         raise ConflictError("They are the last admin; make another user an admin first.")
@@ -237,7 +237,7 @@ def _audit_user(conn: Connection[Any], user: User, actor: str, action: str, **de
     log_change(conn, actor, action, user.id, {"name": user.name, **details})
 
 
-# API tokens: ``fp_``, an id and 256 random bits
+# API tokens. A token's text is ``fp_``, its id, and a secret of 256 random bits.
 
 
 def create_token(
@@ -280,9 +280,8 @@ def create_token(
     }
     if parent and not _find_token(conn, _SQL.lock_token, {"id": parent.id}):
         raise ConflictError("Your token has just been revoked.")
-    query = _compose_token_query(
-        _UNBOUND_TOKENS_TABLE if tenant is None else _BOUND_TOKENS_TABLE, _SQL.add_token
-    )
+    table = _UNBOUND_TOKENS_TABLE if tenant is None else _BOUND_TOKENS_TABLE
+    query = _compose_token_query(table, _SQL.add_token)
     token = fetch_one(conn, ApiToken, query, params)
     if token is None:
         raise _tenant_removed_error(tenant)
@@ -332,8 +331,10 @@ def token_hash_of(text: str, role: str) -> bytes:
 
 
 def _hash_secret(secret: str, role: str) -> bytes:
-    """Hash a token's secret. A customer's gets a prefix, which stored hashes depend on."""
-    return hash_session_token(f"{CUSTOMER_ROLE} {secret}" if role == CUSTOMER_ROLE else secret)
+    """Hash a token's secret. A customer's secret gets a prefix, which stored hashes rely on."""
+    if role == CUSTOMER_ROLE:
+        return hash_session_token(f"{CUSTOMER_ROLE} {secret}")
+    return hash_session_token(secret)
 
 
 def list_tokens(
@@ -360,7 +361,8 @@ def revoke_token(conn: Connection[Any], token_id: UUID, *, actor: str) -> ApiTok
     if token is None:
         raise NotFoundError(f"There is no token {token_id} to revoke.")
     children = [str(child.id) for child in list_descendant_tokens(conn, token_id)]
-    _audit_token(conn, token, actor, "token.revoke", {"children": children} if children else {})
+    details = {"children": children} if children else {}
+    _audit_token(conn, token, actor, "token.revoke", details)
     return token
 
 
@@ -463,7 +465,8 @@ def make_portal_link(
         raise _tenant_removed_error(tenant)
     guest_id, expires_at = row
     details: dict[str, object] = {"read_only": read_only, "guest": str(guest_id)}
-    details |= {} if user is None else {"user": names["user"]}
+    if user is not None:
+        details["user"] = names["user"]
     log_action(
         conn, actor=actor, action="tenant.portal_link", target=tenant, params=details, affected=1
     )
@@ -486,14 +489,18 @@ def end_portal_sessions(
 
 
 def _check_portal_names(**names: str | None) -> dict[str, str | None]:
-    return {
-        field: None if text is None else check_line(text, field=field, longest=MAX_HOST_NAME_LENGTH)
-        for field, text in names.items()
-    }
+    checked = dict(names)
+    for field_name, text in names.items():
+        if text is not None:
+            checked[field_name] = check_line(text, field=field_name, longest=MAX_HOST_NAME_LENGTH)
+    return checked
 
 
 def end_tenant_access(conn: Connection[Any], tenant: str) -> None:
-    """End a tenant's tokens, links and sessions. Mark it as removed first, to block new ones."""
+    """End a tenant's tokens, links and sessions.
+
+    The caller must mark the tenant as removed first, so that no more can be created.
+    """
     conn.execute(_SQL.end_access, {"tenant": tenant})
 
 

@@ -32,11 +32,11 @@ SELECT {columns} FROM webhook_users u WHERE u.id = %(id)s
 SELECT {columns} FROM webhook_users u WHERE u.id = %(id)s FOR NO KEY UPDATE
 
 -- name: lock_admins
--- Serializes admins who demote each other, so the second sees that only one is left.
+-- Lock all enabled admins. If two admins demote each other at once, the second then sees that only one admin is left.
 SELECT u.id FROM webhook_users u WHERE u.role = 'admin' AND u.disabled_at IS NULL ORDER BY u.id FOR UPDATE
 
 -- name: change_user
--- NULL keeps the current value.
+-- A NULL parameter leaves its column unchanged.
 UPDATE webhook_users u
    SET role = coalesce(%(role)s, u.role), password_hash = coalesce(%(password_hash)s, u.password_hash),
        disabled_at = CASE WHEN %(disabled)s::boolean IS NULL THEN u.disabled_at
@@ -54,11 +54,11 @@ VALUES (fencepost_uuid7(fencepost_now()), %(name)s, %(secret_hash)s, %(role)s, %
 RETURNING {columns}
 
 -- name: lock_token
--- Lock the parent token while it creates another. A concurrent revocation then waits, and so lists the new token as a child.
+-- Lock a token while it creates a child token. A concurrent revocation then waits, and so lists the new child in the audit log.
 SELECT {columns} FROM {tokens} WHERE id = %(id)s AND revoked_at IS NULL FOR SHARE
 
 -- name: list_children
--- Follow revoked tokens too, because the tokens that they made may still be valid.
+-- List a token's valid descendants. The recursion passes through revoked tokens, because their children may still be valid.
 WITH RECURSIVE
 made AS MATERIALIZED (
     SELECT {columns}, parent_id FROM webhook_api_tokens WHERE parent_id IS NOT NULL

@@ -11,9 +11,8 @@ from fencepost.errors import InvalidInputError
 from fencepost.models import ApiToken
 from fencepost.store.access.accounts import list_tokens
 
-_DUPLICATE_WINDOW: Final = timedelta(
-    hours=1
-)  # after this, an identical token counts as a replacement
+# An identical token created within this time is an accident. Later, it counts as a replacement.
+_DUPLICATE_WINDOW: Final = timedelta(hours=1)
 
 
 def refuse_duplicate_token(conn: Connection[Any], new: ApiToken) -> None:

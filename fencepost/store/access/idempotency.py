@@ -55,12 +55,13 @@ def save_response(conn: Connection[Any], keyring: Keyring, key: Key, answer: byt
 def read_response(
     conn: Connection[Any], keyring: Keyring, key: Key
 ) -> tuple[bytes | None, timedelta]:
-    """Return a key's response, or None if it is not stored yet, and the age of the claim.
+    """Return a key's stored response (None if there is none yet), and the time since its first use.
 
     Raises KeyUnavailableError or UndecryptableError if the response cannot be decrypted.
     """
     sealed, age = conn.execute(_SQL.read, key.params).fetchone() or (None, timedelta(0))
-    return sealed and keyring.open(sealed, context=key.context), age
+    response = sealed and keyring.open(sealed, context=key.context)
+    return response, age
 
 
 def delete_expired_keys(conn: Connection[Any]) -> None:

@@ -129,7 +129,7 @@ def hash_session_token(token: str) -> bytes:
 
 
 def filter_valid_token_hashes(conn: Connection[Any], keys: Collection[bytes]) -> frozenset[bytes]:
-    """Return the keys whose sessions or bound tokens are still valid, without extending them."""
+    """Return the hashes whose session or bound token is still valid. No session is extended."""
     query = sql.SQL(_SQL.list_open).format(**_SESSION_SQL_FRAGMENTS)
     params = {"token_hashes": list(keys), **_SESSION_TIMEOUT_PARAMS}
     return frozenset(map(bytes, fetch_column(conn, query, params)))
@@ -138,7 +138,7 @@ def filter_valid_token_hashes(conn: Connection[Any], keys: Collection[bytes]) ->
 def list_sessions(
     conn: Connection[Any], user_id: UUID, *, current: bytes | None = None
 ) -> list[Session]:
-    """List a user's open sessions, last used first. ``current`` is the caller's session key."""
+    """List a user's open sessions, last used first. ``current`` is the caller's token hash."""
     query = sql.SQL(_SQL.list_sessions).format(**_SESSION_SQL_FRAGMENTS)
     params = {"user_id": user_id, "current": current, **_SESSION_TIMEOUT_PARAMS}
     return fetch_all(conn, Session, query, params)
@@ -167,7 +167,7 @@ def end_session(conn: Connection[Any], user_id: UUID, session_id: UUID, *, actor
 def end_sessions(
     conn: Connection[Any], user_id: UUID, *, actor: str, but: bytes | None = None
 ) -> int:
-    """Run ``delete_sessions_and_links`` and record it in the audit log. Needs a transaction."""
+    """End a user's sessions and login links, and audit that. Return the number of sessions."""
     require_transaction(conn)
     ended = delete_sessions_and_links(conn, user_id, but=but)
     log_action(conn, actor=actor, action="user.end_sessions", target=str(user_id), affected=ended)
@@ -177,7 +177,10 @@ def end_sessions(
 def delete_sessions_and_links(
     conn: Connection[Any], user_id: UUID, *, but: bytes | None = None
 ) -> int:
-    """Delete a user's login links and sessions, except ``but``. Return the number of sessions."""
+    """Delete a user's login links and sessions, and return the number of sessions deleted.
+
+    The session whose token hash is given, if any, is kept.
+    """
     return cast("int", fetch_value(conn, _SQL.end_sessions, {"user_id": user_id, "but": but}))
 
 
@@ -232,11 +235,9 @@ def log_in(
         query = sql.SQL(_SQL.confirm_account).format(columns=_USER_COLUMNS)
         params = {"id": checked.user.id, "password_hash": checked.password_hash}
         user = fetch_one(conn, User, query, params)
-        return (
-            LoginResult()
-            if user is None
-            else open_audited_session(conn, user, client, by="password")
-        )
+        if user is None:
+            return LoginResult()
+        return open_audited_session(conn, user, client, by="password")
 
 
 def check_login(
@@ -359,7 +360,7 @@ def _find_account(conn: Connection[Any], name: str) -> tuple[User | None, str | 
 def _throttle_login_attempt(
     conn: Connection[Any], subject: str, free: int, longest: float
 ) -> float:
-    """Count an attempt and return 0, or return the seconds to wait without counting it."""
+    """Count a login attempt and return 0. If throttled, only return the seconds to wait."""
     params = {
         "subject": subject,
         "free": free,
@@ -376,4 +377,5 @@ def _subnet_of(address: str | None) -> str:
         return "unknown"
     if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped is not None:
         ip = ip.ipv4_mapped
-    return str(ipaddress.ip_network((ip, 24 if ip.version == 4 else 64), strict=False))  # noqa: PLR2004
+    prefix_length = 24 if ip.version == 4 else 64  # noqa: PLR2004
+    return str(ipaddress.ip_network((ip, prefix_length), strict=False))

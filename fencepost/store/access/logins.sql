@@ -11,7 +11,7 @@ SELECT {columns} FROM webhook_users u
    FOR SHARE
 
 -- name: add_login_link
--- Only the newest link is valid.
+-- Delete the user's earlier login links, so that only the newest link is valid.
 WITH older AS (DELETE FROM webhook_login_links WHERE user_id = %(user_id)s)
 INSERT INTO webhook_login_links (token_hash, user_id, expires_at)
 VALUES (%(token_hash)s, %(user_id)s, fencepost_now() + %(life)s)
@@ -66,7 +66,7 @@ INSERT INTO webhook_sessions (token_hash, user_id, address, agent, by_link)
 VALUES (%(token_hash)s, %(user_id)s, %(address)s, %(agent)s, %(by_link)s)
 
 -- name: read_session
--- Updates last_seen_at at most once a minute.
+-- Return a valid session's user, and update the session's last_seen_at, at most once a minute.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 found AS MATERIALIZED (
@@ -84,7 +84,7 @@ seen AS (
 SELECT u.id, u.name, u.role, u.disabled_at, u.created_at, u.issuer FROM found u
 
 -- name: list_open
--- Unlike read_session, this does not count as activity.
+-- Return the hashes of the sessions and bound tokens that are still valid. Unlike read_session, leave last_seen_at unchanged.
 SELECT s.token_hash
   FROM webhook_sessions s
  CROSS JOIN (SELECT fencepost_now() AS now) t

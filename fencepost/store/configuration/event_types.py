@@ -65,7 +65,7 @@ def read_type_labels(conn: Connection[Any], names: Iterable[str]) -> dict[str, s
 
 
 def list_entries(conn: Connection[Any], name: str | None = None) -> list[Entry]:
-    """List the catalogue's types, then the most recently published types that it lacks.
+    """List the catalogue's types, then the most recently published types that are not in it.
 
     A connection that is bound to a tenant sees no published types.
     """
@@ -131,7 +131,7 @@ def add_event_type(conn: Connection[Any], fields: Mapping[str, object], *, actor
 def update_event_type(
     conn: Connection[Any], name: str, fields: Mapping[str, object], *, actor: str
 ) -> Entry:
-    """Change the given fields, which cannot include the name."""
+    """Change the given fields of an event type. Its name cannot be changed."""
     checked = check_fields(fields)
     _lock_catalogue(conn)
     old = get_event_type(conn, name)
@@ -167,14 +167,18 @@ def import_event_types(
         for name, fields in contents.types.items():
             old = known.get(name)
             new = replace(old or EventType(name), **fields)
-            may_keep = new.schema is None and new.validation == "off"
-            if old and old.schema is not None and may_keep and not contents.removes_schemas:
+            has_no_schema = new.schema is None and new.validation == "off"
+            may_keep_schema = has_no_schema and not contents.removes_schemas
+            if old and old.schema is not None and may_keep_schema:
                 new = replace(new, schema=old.schema)
                 result.warnings.append(f"{name}: the file has no schema, so the stored one stays")
-            if _save_type_if_changed(conn, old, new, "event_type.import", actor):
-                (result.updated if old else result.added).append(name)
-            else:
+            was_saved = _save_type_if_changed(conn, old, new, "event_type.import", actor)
+            if not was_saved:
                 result.unchanged.append(name)
+            elif old:
+                result.updated.append(name)
+            else:
+                result.added.append(name)
     return result
 
 
@@ -190,7 +194,7 @@ def _lock_catalogue(conn: Connection[Any]) -> None:
 def _save_type_if_changed(
     conn: Connection[Any], old: EventType | None, new: EventType, action: str, actor: str
 ) -> bool:
-    """Write and log a type, unless it is unchanged. Return whether it was written."""
+    """Save and audit an event type, unless it is unchanged. Return whether it was saved."""
     if new.validation != "off" and new.schema is None:
         raise InvalidInputError(
             "validation",
@@ -205,8 +209,9 @@ def _save_type_if_changed(
     try:
         conn.execute(_SQL.save, row)
     except UntranslatableCharacter:
+        invalid_field = "group" if new.description.isascii() else "description"
         raise InvalidInputError(
-            "group" if new.description.isascii() else "description",
+            invalid_field,
             f"{new.name}: the database's encoding lacks a character of the description or group",
         ) from None
     params = {"changed": ", ".join(changed) if old else None, "validation": new.validation}

@@ -12,8 +12,8 @@ SELECT name, description, group_name AS "group", example, schema, validation, de
  ORDER BY name
 
 -- name: list_entries
--- The types that the catalogue lacks are limited, because a producer that puts ids into its type names creates any number of them.
--- BETWEEN and ORDER BY keep the count of findings on its index, even if one type has all the findings.
+-- Limit the number of uncatalogued types listed, because a producer that puts ids into its type names creates any number of types.
+-- BETWEEN and ORDER BY make the planner count schema findings with the index, even if one type has all the findings.
 SELECT * FROM (
     SELECT name, t.description, t.group_name AS "group", t.validation, t.deprecated, t.updated_at, t.internal, t.feature, t.label,
            true AS described,

@@ -38,17 +38,17 @@ _REPLICATION_WAIT_SECONDS: Final = 5.0
 
 
 def is_rotation_complete(conn: Connection[Any], key_id: str) -> bool:
-    """Return whether all older data has been rewrapped with this key."""
+    """Return whether all data under older keys has been rewrapped with this key."""
     return bool(fetch_value(conn, _SQL.is_rotated, {"id": key_id}))
 
 
 def record_rotation_complete(conn: Connection[Any], key_ids: Sequence[str]) -> None:
-    """Record that all older data has been rewrapped with these keys."""
+    """Record that all data under older keys has been rewrapped with these keys."""
     conn.execute(_SQL.note_rotated, {"ids": list(key_ids)})
 
 
 class DatabaseKeyStore:
-    """Reads and adds wrapped keys. With ``is_for_looking``, it is read-only.
+    """Reads and adds KMS-wrapped keys in the database. An instance can be made read-only.
 
     Each call opens its own connection: calls are rare, and a new key must survive a rollback of the
     caller's transaction. The producer role has no access.
@@ -65,7 +65,7 @@ class DatabaseKeyStore:
             return cur.execute(_SQL.read_wrapped_keys, {"purpose": purpose}).fetchall()
 
     def add(self, purpose: Purpose, key: WrappedKey) -> bool:
-        """Add a key. Return False if another process took its number first.
+        """Add a key. Return False if another process has added a key with the same number.
 
         In a fleet the key is stored on the owner, and this waits until it is replicated here.
 
@@ -76,7 +76,8 @@ class DatabaseKeyStore:
         if self._is_for_looking:
             raise KeyUnavailableError("no key was made yet: start a worker, which makes one")
         with self._open_connection() as conn:
-            if not (fleet := read_fleet(conn)) or fleet.here.is_owner:
+            fleet = read_fleet(conn)
+            if not fleet or fleet.here.is_owner:
                 return _add_wrapped_key(conn, purpose, key)
             with self._open_connection(fleet.owner) as owner:
                 is_added = _add_wrapped_key(owner, purpose, key)
@@ -89,12 +90,10 @@ class DatabaseKeyStore:
     def _open_connection(self, node: Node | None = None) -> Iterator[Connection[Any]]:
         if self._settings.database_url is None:
             raise DatabaseUnavailableError("there is no database yet")
-        opened = connect(
-            node.url(self._settings.database_url) if node else self._settings.database_url,
-            role=self._role,
-            schema=self._settings.schema,
-            name="fencepost keys",
-        )
+        url = self._settings.database_url
+        if node:
+            url = node.url(url)
+        opened = connect(url, role=self._role, schema=self._settings.schema, name="fencepost keys")
         with closing(opened) as conn, translate_database_errors():
             try:
                 yield conn
@@ -104,12 +103,12 @@ class DatabaseKeyStore:
 
 def _add_wrapped_key(conn: Connection[Any], purpose: Purpose, key: WrappedKey) -> bool:
     with conn.transaction():
-        # Other transactions will commit data under this key, so it must survive a crash.
+        # Other transactions will commit data sealed with this key, so the key must survive a crash.
         conn.execute("SET LOCAL synchronous_commit = on")
         return conn.execute(_SQL.add_wrapped_key, {"purpose": purpose, **asdict(key)}).rowcount == 1
 
 
-# Rotation
+# Key rotation
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +126,7 @@ class SealedValueHeader:
 
 @dataclass(frozen=True, slots=True)
 class SealedDataKind:
-    """A kind of sealed data.
+    """A kind of sealed data, such as payloads, and how key rotation reads and rewrites it.
 
     Attributes:
         setting: the setting that holds its keys.
@@ -135,7 +134,7 @@ class SealedDataKind:
         write: the statement that replaces a batch of headers, if they can be rewrapped.
         context: returns a row's encryption context. None for payloads.
         key_id_of: overrides ``Keyring.key_id_of``.
-        first: a value that sorts before every id.
+        first: a value that sorts before every id, where reading in batches starts.
         is_optional: reports omit this kind if it has no rows.
         is_copied: the table is replicated in a fleet, so only the owner may change it.
         first_part: a value that sorts before every part.
@@ -298,7 +297,7 @@ def rewrap(
 
     ``conn`` must be in autocommit, as the owner. A batch only replaces values that are unchanged
     since it read them, so this is safe on a live system and can be rerun after an interruption.
-    Locked and refused rows count as failures.
+    Rows that are locked, or whose update the database refuses, count as failures.
     """
     if kind.write is None:
         raise ValueError(f"{kind.name} cannot be rewrapped")

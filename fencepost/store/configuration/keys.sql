@@ -8,7 +8,7 @@ SELECT id, number, kms_key, wrapped
  ORDER BY number DESC;
 
 -- name: add_wrapped_key
--- If two processes race to create a key, the loser reads the winner's.
+-- If two processes create a key at once, the second inserts nothing, and then reads the first one's key.
 INSERT INTO webhook_wrapped_keys (id, purpose, number, kms_key, wrapped)
 VALUES (%(id)s, %(purpose)s, %(number)s, %(kms_key)s, %(wrapped)s)
 ON CONFLICT DO NOTHING;
@@ -34,7 +34,7 @@ UPDATE webhook_payloads p
    SET key_id = i.key_id, sealed = i.head || substring(p.sealed FROM 99)
   FROM unnest(%(ids)s::uuid[], %(was)b::bytea[], %(heads)b::bytea[], %(key_ids)s::text[]) AS i(id, was, head, key_id)
  WHERE p.event_id = i.id
-   AND substring(p.sealed FOR 98) = i.was;      -- unless a concurrent rotation changed it
+   AND substring(p.sealed FOR 98) = i.was;      -- skip a payload that a concurrent rotation has changed
 
 -- name: read_column
 SELECT {id} AS id, {part} AS part, substring({column} FOR 98) AS head
@@ -49,7 +49,7 @@ UPDATE {table} r
    SET {column} = i.head || substring(r.{column} FROM 99)
   FROM unnest(%(ids)s::uuid[], %(was)b::bytea[], %(heads)b::bytea[]) AS i(id, was, head)
  WHERE r.{id} = i.id
-   AND substring(r.{column} FOR 98) = i.was;    -- unless an edit or a concurrent rotation changed it
+   AND substring(r.{column} FOR 98) = i.was;    -- skip a value that an edit or a concurrent rotation has changed
 
 -- name: read_responses
 SELECT delivery_id AS id, attempt AS part, substring(sealed FOR 98) AS head
@@ -64,7 +64,7 @@ UPDATE webhook_responses r
   FROM unnest(%(ids)s::uuid[], %(parts)s::integer[], %(was)b::bytea[], %(heads)b::bytea[])
        AS i(id, part, was, head)
  WHERE r.delivery_id = i.id AND r.attempt = i.part
-   AND substring(r.sealed FOR 98) = i.was;      -- unless a concurrent rotation changed it
+   AND substring(r.sealed FOR 98) = i.was;      -- skip a response that a concurrent rotation has changed
 
 -- name: read_answers
 SELECT tenant AS id, encode(key_hash, 'hex') AS part, substring(answer FOR 98) AS head
@@ -78,10 +78,10 @@ UPDATE webhook_answers a
    SET answer = i.head || substring(a.answer FROM 99)
   FROM unnest(%(ids)s::text[], %(parts)s::text[], %(was)b::bytea[], %(heads)b::bytea[]) AS i(id, part, was, head)
  WHERE a.tenant = i.id AND a.key_hash = decode(i.part, 'hex')
-   AND substring(a.answer FOR 98) = i.was;      -- unless a new call or a concurrent rotation changed it
+   AND substring(a.answer FOR 98) = i.was;      -- skip a response that a new API call or a concurrent rotation has changed
 
 -- name: read_fingerprints
--- Fingerprints cannot be recomputed without the payload. They expire with their idempotency keys.
+-- Events' fingerprints (MACs) are only read, never rewrapped: recomputing one needs the payload. They expire with their idempotency keys.
 (SELECT key AS id, '' AS part, mac AS head
    FROM webhook_idempotency_keys
   WHERE key > %(id)s AND mac IS NOT NULL

@@ -1,4 +1,4 @@
-"""Reads everything that a configuration file can describe, and serializes applying files."""
+"""Reads everything that a configuration file can describe, and locks out a concurrent ``apply``."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def take_apply_lock(conn: Connection[Any]) -> None:
 def all_subscriptions(
     conn: Connection[Any], *, tenant: str | None = None, with_removed: bool = False
 ) -> list[Subscription]:
-    """Return every page of ``list_subscriptions``."""
+    """Return all subscriptions, or all of one tenant's, newest first."""
     subs: list[Subscription] = []
     after = None
     while True:

@@ -101,8 +101,9 @@ def find_duplicate(
     tenant = spec.terms.tenant
     params = {"name": spec.terms.name, "endpoint_masked": spec.endpoint.masked, "tenant": tenant}
     conn.execute(_SQL.lock_name, params)
-    whose = sql.SQL(_SQL.of_no_tenant if tenant is None else _SQL.of_tenant)
-    ids = [id_ for (id_,) in conn.execute(sql.SQL(_SQL.list_namesakes).format(whose=whose), params)]
+    whose = _SQL.of_no_tenant if tenant is None else _SQL.of_tenant
+    query = sql.SQL(_SQL.list_namesakes).format(whose=sql.SQL(whose))
+    ids = [id_ for (id_,) in conn.execute(query, params)]
     urls = unseal_urls(conn, endpoint_keyring, ids)
     for id_ in ids:
         if id_ not in urls or urls[id_] == spec.endpoint.url:
@@ -127,12 +128,12 @@ def count_endpoints(conn: Connection[Any], tenant: str) -> int:
 
 
 def count_recent_test_events(conn: Connection[Any], tenant: str) -> int:
-    """Count the test events that a tenant itself sent in the last minute."""
+    """Count the test events that a tenant, rather than an operator, sent in the last minute."""
     return cast("int", fetch_value(conn, _SQL.count_tests, {"tenant": tenant}))
 
 
 def check_url_change_allowed(conn: Connection[Any], subscription_id: UUID) -> bool:
-    """Check that a customer may change a URL. Return whether the tenant was assigned later.
+    """Check that a customer may change a URL. Return whether the subscription once had no tenant.
 
     Raises ConflictError while deliveries from before the subscription had its tenant are
     unfinished. The connection must not be bound to a tenant.
@@ -180,7 +181,8 @@ def find_subscription(conn: Connection[Any], text: str, *tenants: str | None) ->
         matches = cur.execute(query, params).fetchall()
     if not matches:
         raise NotFoundError(f"There is no subscription named {text!r}.")
-    if not among:  # prefer the operator's own, so that a customer cannot make a name ambiguous
+    # Prefer the operator's own subscriptions, so that a customer cannot make a name ambiguous.
+    if not among:
         matches = [one for one in matches if one.tenant in (None, EVERY_TENANT)] or matches
     if len(matches) > 1:
         raise _ambiguous_name_error(text, matches)
@@ -209,7 +211,7 @@ def list_subscriptions(
     tenant: str | None = None,
 ) -> Page[Subscription]:
     """List subscriptions, newest first. ``tenant="*"`` lists only those for every tenant."""
-    whose = sql.SQL(_SQL.of_anyone if tenant is None else _SQL.of_tenant)
+    whose = _SQL.of_anyone if tenant is None else _SQL.of_tenant
     return fetch_page(
         conn,
         sql.SQL(_SQL.list_subscriptions),
@@ -219,7 +221,7 @@ def list_subscriptions(
         limit=limit,
         after=after,
         before=before,
-        parts={"columns": _COLUMNS, "whose": whose},
+        parts={"columns": _COLUMNS, "whose": sql.SQL(whose)},
     )
 
 
@@ -253,7 +255,8 @@ def update_subscription(
     headers = change.headers
     oauth2 = change.oauth2
     certificate = change.client_certificate
-    if (change.endpoint, headers, oauth2, certificate) != (None, None, ..., ...):
+    changes_sealed_value = (change.endpoint, headers, oauth2, certificate) != (None, None, ..., ...)
+    if changes_sealed_value:
         endpoint_keyring = keyring_for_workers(conn, endpoint_keyring, "endpoints")
     old_scheme = previous.signature_scheme
     scheme = change.terms.signature_scheme
@@ -336,7 +339,8 @@ def pause_subscription(
     if paused is None:
         return previous
     _audit_change(conn, "pause", paused, actor, reason=why)
-    return replace(paused, paused_reason=why)  # for a tenant, the row hides it until it is logged
+    # The fetched row hid the reason from a tenant, who may see it only once it is in the audit log.
+    return replace(paused, paused_reason=why)
 
 
 def turn_off(
@@ -358,7 +362,7 @@ def turn_off(
     )
     if off is None:
         return previous
-    # Log this as a pause: that audit entry decides who may read the reason, and who is notified.
+    # Audit turning off as a pause: that entry decides who may read the reason, and who is notified.
     _audit_change(conn, "pause", off, actor, reason=why, off=True)
     return replace(off, paused_reason=why)
 
@@ -393,7 +397,8 @@ def _options_as_sql_params(terms: SubscriptionOptions) -> dict[str, Any]:
 
 
 def _subscription_from_row(**columns: Any) -> Subscription:  # noqa: ANN401 - a row
-    columns["oauth2"] = columns["oauth2"] and columns["oauth2"] | {"client_secret": MASK}
+    if columns["oauth2"]:
+        columns["oauth2"] = columns["oauth2"] | {"client_secret": MASK}
     columns |= {name: tuple(value) for name, value in columns.items() if isinstance(value, list)}
     return Subscription(**columns)
 
@@ -466,7 +471,10 @@ def restore_masked_headers(
     values = {
         n.lower(): value for n, value in unseal_headers(keyring, subscription_id, stored).items()
     }
-    headers = {n: values[n.lower()] if value == MASK else value for n, value in given.items()}
+    headers = dict(given)
+    for name, value in given.items():
+        if value == MASK:
+            headers[name] = values[name.lower()]
     check_headers(headers)
     return headers
 
@@ -540,16 +548,16 @@ def read_secret_fingerprints(conn: Connection[Any], subscription_id: UUID) -> di
 
 
 def read_secrets(conn: Connection[Any], keyring: Keyring, subscription_id: UUID) -> Secrets:
-    """Decrypt a subscription's secrets, or raise like ``Keyring.open``. The caller audits it."""
+    """Decrypt a subscription's secrets, or raise like ``Keyring.open``. This audits nothing."""
     id_ = subscription_id
     ((url, headers, oauth2, certificate),) = conn.execute(_SQL.get_sealed, {"id": id_})
     ((secret_id, secret),) = conn.execute(_SQL.get_current_secret, {"id": id_})
     return Secrets(
-        keyring.open(url, context=("endpoint", str(id_))).decode(),
-        unseal_headers(keyring, id_, headers) if headers else {},
-        keyring.open(secret, context=_secret_seal_context(id_, secret_id)).decode(),
-        unseal_oauth2(keyring, id_, oauth2) if oauth2 else None,
-        unseal_certificate(keyring, id_, certificate) if certificate else None,
+        url=keyring.open(url, context=("endpoint", str(id_))).decode(),
+        headers=unseal_headers(keyring, id_, headers) if headers else {},
+        secret=keyring.open(secret, context=_secret_seal_context(id_, secret_id)).decode(),
+        oauth2=unseal_oauth2(keyring, id_, oauth2) if oauth2 else None,
+        client_certificate=unseal_certificate(keyring, id_, certificate) if certificate else None,
     )
 
 
@@ -584,14 +592,12 @@ def _check_secrets_fit_scheme(secrets: Iterable[str], sub: Subscription, scheme:
     """
     is_text = not replace(sub.signature, scheme=scheme).has_key_in_base64
     is_known = sub.standard_signature or sub.signature.has_key_in_base64
-    if (
-        is_text
-        or is_known
-        or all(
-            each == signing.to_standard_secret(each)
-            and not signing.has_unusual_length(each, scheme)
-            for each in secrets
-        )
+    if is_text or is_known:
+        return
+    if all(
+        secret == signing.to_standard_secret(secret)
+        and not signing.has_unusual_length(secret, scheme)
+        for secret in secrets
     ):
         return
     raise InvalidInputError(
@@ -613,10 +619,10 @@ def rotate_secret(
     actor: str,
     secret: str | None = None,
 ) -> tuple[Subscription, str]:
-    """Replace the signing secret with ``secret`` or a new one. Return it, or its public key.
+    """Replace the signing secret. Return the subscription, and the new secret or its public key.
 
-    The old secret stays valid for ``overlap`` (0 to 30 days). At most three are valid at a time;
-    older ones expire immediately.
+    Without ``secret``, one is generated. The old secret stays valid for ``overlap`` (0 to 30 days).
+    At most three secrets are valid at a time; older secrets expire immediately.
     """
     if not timedelta(0) <= overlap <= signing.MAX_ROTATION_OVERLAP:
         longest = int(signing.MAX_ROTATION_OVERLAP.total_seconds())

@@ -6,7 +6,7 @@ id, {terms}, endpoint_origin, endpoint_masked, header_names, state, fencepost_pa
 created_at, removed_at, oauth2, certificate_subject, certificate_expires_at, former_signatures, off_at
 
 -- name: make_ids
--- The ids are needed before the insert, because sealed values are bound to them.
+-- Generate the ids of a subscription and its secret before the insert, because sealed values are bound to these ids.
 SELECT fencepost_uuid7(fencepost_now()) AS id, fencepost_uuid7(fencepost_now()) AS secret_id
 
 -- name: add_subscription
@@ -41,18 +41,18 @@ SELECT {columns} FROM webhook_subscriptions
 SELECT id FROM webhook_subscriptions WHERE name = %(name)s AND tenant = %(tenant)s AND removed_at IS NULL
 
 -- name: lock_name
--- Serialize adding subscriptions of one name. A unique index cannot prevent duplicates, because the URLs are sealed.
+-- Serialize adding subscriptions with the same name. A unique index cannot prevent duplicates, because the URLs are sealed.
 SELECT pg_advisory_xact_lock(hashtextextended('webhook_subscriptions ' || %(name)s, 0))
 
 -- name: lock_allowance
--- A separate statement, so that the count that follows sees what the previous lock holder committed.
+-- Lock a tenant's quota in a statement of its own, so that the count that follows sees what the previous lock holder committed.
 SELECT pg_advisory_xact_lock(hashtextextended('webhook_tenants allowance ' || %(tenant)s, 0))
 
 -- name: count_endpoints
 SELECT count(*) FROM webhook_subscriptions WHERE tenant = %(tenant)s AND removed_at IS NULL
 
 -- name: count_tests
--- The audit log has no index on time, so count among the tenant's newest actions.
+-- Count the last minute's test events among the tenant's newest 1000 audit entries, because the audit log has no index on time.
 SELECT count(*)
   FROM (SELECT * FROM webhook_operator_actions WHERE tenant = %(tenant)s ORDER BY id DESC LIMIT 1000) a
  WHERE action = 'subscription.test' AND outcome = 'done' AND created_at > fencepost_now() - interval '1 minute'
@@ -96,7 +96,7 @@ SELECT endpoint_sealed, headers_sealed, oauth2_sealed, certificate_sealed FROM w
 SELECT {columns} FROM webhook_subscriptions WHERE id = %(id)s AND removed_at IS NULL FOR NO KEY UPDATE
 
 -- name: update_subscription
--- NULL keeps the current sealed value.
+-- A NULL parameter for the URL or the header names leaves the sealed URL or headers unchanged.
 UPDATE webhook_subscriptions
    SET ({terms}) = ({values}), event_type_patterns = %(event_type_patterns)s,
        endpoint_sealed = coalesce(%(endpoint_sealed)s, endpoint_sealed),
@@ -110,7 +110,7 @@ UPDATE webhook_subscriptions
        certificate_expires_at = CASE WHEN %(keeps_certificate)s THEN certificate_expires_at ELSE %(certificate_expires_at)s END,
        certificate_sealed = CASE WHEN %(keeps_certificate)s THEN certificate_sealed ELSE %(certificate_sealed)s END,
        former_signatures = %(former_signatures)s,
-       -- Keep a needs_revision above our own: a newer version set it, for an option that this statement does not touch.
+       -- Keep a needs_revision above this release's revision: a newer release set it, for an option that this statement does not touch.
        needs_revision = CASE WHEN needs_revision > %(revision)s THEN needs_revision ELSE %(needs_revision)s END,
        config_version = config_version + 1, updated_at = fencepost_now()
  WHERE id = %(id)s
@@ -177,7 +177,7 @@ UPDATE webhook_subscriptions
 RETURNING {columns}
 
 -- name: revoke_secrets
--- Workers pick up the change with their next batch.
+-- Expire the old signing secrets now. Raising config_version makes workers reload the secrets with their next batch.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 ended AS (

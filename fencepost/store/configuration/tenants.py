@@ -43,14 +43,15 @@ ERASE_BATCH_SIZE: Final = 500
 
 
 def validate_settings(given: Mapping[str, object]) -> dict[str, Any]:
-    """Validate any of a tenant's limits, contacts and features."""
+    """Validate those of a tenant's limits, contacts and features that are given."""
     lists = {
         "contacts": (check_email_address, MAX_CONTACTS),
         "features": (check_feature_name, MAX_TENANT_FEATURES),
     }
     checked: dict[str, Any] = read_tenant_limits({k: v for k, v in given.items() if k not in lists})
     for name in lists.keys() & given.keys():
-        (check, maximum), values = lists[name], given[name] or []
+        check, maximum = lists[name]
+        values = given[name] or []
         if not isinstance(values, list | tuple) or len(values) > maximum:
             raise InvalidInputError(name, f"{name} must be a list of at most {maximum}")
         checked[name] = sorted({check(each, field=name) for each in values})
@@ -130,20 +131,19 @@ def create_tenant(
             to erase.
     """
     limits = validate_settings(limits)
-    current = (
-        _register_and_lock_tenant(conn, check_tenant(tenant))
-        if node is None
-        else _place_tenant_on_node(conn, tenant, node)
-    )
+    if node is None:
+        current = _register_and_lock_tenant(conn, check_tenant(tenant))
+    else:
+        current = _place_tenant_on_node(conn, tenant, node)
     if current.removed_at is not None:
         require_erasure_scan_done(conn, tenant)
-        if fetch_value(conn, _SQL.is_moving, {"id": tenant}):  # erasure resumes after the move
+        # Do not restore the tenant during a move, because its erasure resumes after the move.
+        if fetch_value(conn, _SQL.is_moving, {"id": tenant}):
             raise ConflictError(f"Tenant {tenant!r} is being moved. Try again after that.")
         conn.execute(_SQL.restore, {"id": tenant})
     _set_limits(conn, current, limits)
-    return _audit_and_reload_tenant(
-        conn, "create", tenant, actor, {**limits, "node": node} if node else limits
-    )
+    details = {**limits, "node": node} if node else limits
+    return _audit_and_reload_tenant(conn, "create", tenant, actor, details)
 
 
 def is_erasure_scan_running(conn: Connection[Any], tenant: str) -> bool:
@@ -167,7 +167,10 @@ def require_erasure_scan_done(conn: Connection[Any], tenant: str) -> None:
 def update_tenant(
     conn: Connection[Any], tenant: str, limits: Mapping[str, object], *, actor: str
 ) -> Tenant:
-    """Change a tenant's limits, contacts or features, creating it if needed. None clears one."""
+    """Change a tenant's limits, contacts or features, creating it if needed.
+
+    A value of None clears that setting.
+    """
     limits = validate_settings(limits)
     if limits:  # an empty change must not create the tenant
         _register_and_lock_tenant(conn, check_tenant(tenant))
@@ -179,7 +182,8 @@ def pause_tenant(
     conn: Connection[Any], tenant: str, *, reason: str | None = None, actor: str
 ) -> Tenant:
     """Hold a tenant's own deliveries until it is resumed. Does nothing if already paused."""
-    why = check_reason(reason) or "paused by an operator"  # tenants see this, so omit the actor
+    # The tenant sees the reason, so the default does not name the operator.
+    why = check_reason(reason) or "paused by an operator"
     current = _lock_unremoved_tenant(conn, tenant)
     if current.paused_reason is not None:
         return current
@@ -199,7 +203,9 @@ def resume_tenant(conn: Connection[Any], tenant: str, *, actor: str) -> Tenant:
 def check_removable(conn: Connection[Any], tenant: str) -> str:
     """Return a tenant's id. Raise NotFoundError unless it exists, or has events or refused rows."""
     id_ = check_tenant(tenant)
-    return id_ if fetch_value(conn, _SQL.has_data, {"id": id_}) else get_tenant(conn, id_).id
+    if fetch_value(conn, _SQL.has_data, {"id": id_}):
+        return id_
+    return get_tenant(conn, id_).id
 
 
 def remove_tenant(conn: Connection[Any], tenant: str, *, actor: str) -> Tenant:
@@ -222,7 +228,7 @@ def remove_tenant(conn: Connection[Any], tenant: str, *, actor: str) -> Tenant:
 
 
 def next_tenant_to_erase(conn: Connection[Any]) -> str | None:
-    """Return a tenant for which ``erase_batch`` has work."""
+    """Return a removed tenant that has data to erase now, or None."""
     return fetch_value(conn, _SQL.pick_to_erase)
 
 
@@ -287,7 +293,9 @@ def _set_limits(conn: Connection[Any], current: Tenant, limits: Mapping[str, obj
 def _audit_and_reload_tenant(
     conn: Connection[Any], verb: str, tenant: str, actor: str, params: Mapping[str, object]
 ) -> Tenant:
-    if isinstance(contacts := params.get("contacts"), list):  # the audit log is never erased
+    contacts = params.get("contacts")
+    # Log only the number of contacts, because e-mail addresses in the audit log cannot be erased.
+    if isinstance(contacts, list):
         params = {**params, "contacts": len(contacts)}
     log_action(conn, actor=actor, action=f"tenant.{verb}", target=tenant, params=params, affected=1)
     return get_tenant(conn, tenant)

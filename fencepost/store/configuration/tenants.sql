@@ -41,7 +41,7 @@ SELECT {columns}
  LIMIT %(limit)s
 
 -- name: read_activity
--- The last success is exact if it is among the newest deliveries. Otherwise the rollups give its minute or hour.
+-- last_success_at is exact if the success is among the tenant's newest 1000 deliveries. Otherwise the rollups give its minute or hour.
 WITH
 subs AS MATERIALIZED (SELECT s.id, s.tenant_since FROM webhook_subscriptions s WHERE s.tenant = %(id)s AND s.removed_at IS NULL),
 recent AS MATERIALIZED (
@@ -139,7 +139,7 @@ UPDATE webhook_tenants
  WHERE id = %(id)s
 
 -- name: pick_to_erase
--- Choose a removal at random, so that a large or failing one does not hold up the others.
+-- Choose a removed tenant at random, so that a large or failing erasure does not hold up other tenants' erasures.
 SELECT p.tenant
   FROM (SELECT r.tenant FROM webhook_removals r WHERE r.last_id IS NOT NULL
         UNION ALL
