@@ -32,7 +32,7 @@ EVENT_TYPE_PATTERN: Final = r"^[A-Za-z0-9_:-]+([./][A-Za-z0-9_:-]+)*$"
 MAX_EVENT_TYPE_LENGTH: Final = 128
 IDEMPOTENCY_KEY_PATTERN: Final = r"^[!-~]{1,255}$"
 TYPE_GLOB_PATTERN: Final = r"^[A-Za-z0-9_:*-]+([./][A-Za-z0-9_:*-]+)*$"
-MAX_GLOB_LENGTH: Final = MAX_EVENT_TYPE_LENGTH  # characters in a glob
+MAX_GLOB_LENGTH: Final = MAX_EVENT_TYPE_LENGTH  # characters in an event type glob (invoice.*)
 TRACEPARENT_HEADER: Final = "traceparent"
 MAX_TENANT_LENGTH: Final = 128
 EVERY_TENANT: Final = "*"
@@ -51,7 +51,7 @@ _RESERVED_TYPE_PREFIX: Final = "fencepost."
 
 _MIME_TOKEN_PATTERN: Final = r"[A-Za-z0-9!#$&^_.+-]+"  # noqa: S105  # as in RFC 9110, not a secret
 _MEDIA_TYPE_REGEX: Final = re.compile(
-    # Also checked by the database.
+    # A content type with optional parameters. The database checks the same syntax.
     rf"{_MIME_TOKEN_PATTERN}/{_MIME_TOKEN_PATTERN}"
     rf'( *; *{_MIME_TOKEN_PATTERN}=({_MIME_TOKEN_PATTERN}|"[ !#-\[\]-~]*"))*'
 )
@@ -59,14 +59,14 @@ _MAX_CONTENT_TYPE_LENGTH: Final = 255
 _CHARSET_REGEX: Final = re.compile(r'; *charset="?([^;"]*)', re.IGNORECASE)
 
 
-# An unterminated string matches up to the end of the input, so no byte is scanned twice.
+# Matches a JSON string. An unterminated one matches to the end, so that no byte is scanned twice.
 _JSON_STRING_REGEX: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+(?:"|\\?\Z)', re.DOTALL)
 _NON_BRACKET_BYTES: Final = bytes(set(range(256)) - set(b"[]{}"))
 _DEPTH_CHANGE_BY_BRACKET: Final = {ord("["): 1, ord("{"): 1, ord("]"): -1, ord("}"): -1}
 
 _TRACEPARENT_LENGTH: Final = 55
 _TRACEPARENT_REGEX: Final = re.compile(
-    # Version 00 ends after the flags. Fields that later versions append are ignored.
+    # A version 00 traceparent must end after its flags. Extra fields of later versions are ignored.
     r"(?!ff|00.{54})[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?=-|\Z)"
 )
 _LOW_64_BITS: Final = 2**64 - 1
@@ -104,28 +104,23 @@ def check_event_type(event_type: str) -> None:
 
 def type_of_test_event(event_type: str) -> str | None:
     """Return the type that a test event is sent as, or None for any other event."""
-    return (
-        event_type.removeprefix(TEST_TYPE_PREFIX)
-        if event_type.startswith(TEST_EVENT_TYPE)
-        else None
-    )
+    if not event_type.startswith(TEST_EVENT_TYPE):
+        return None
+    return event_type.removeprefix(TEST_TYPE_PREFIX)
 
 
 def check_content_type(content_type: str, *, is_utf8: bool = False) -> None:
     """Raise InvalidInputError unless this is a media type, with optional parameters."""
-    if len(content_type) > _MAX_CONTENT_TYPE_LENGTH or not _MEDIA_TYPE_REGEX.fullmatch(
-        content_type
-    ):
+    is_too_long = len(content_type) > _MAX_CONTENT_TYPE_LENGTH
+    if is_too_long or not _MEDIA_TYPE_REGEX.fullmatch(content_type):
         raise InvalidInputError(
             "content_type",
             "a content type must be a media type such as application/json,"
             f" at most {_MAX_CONTENT_TYPE_LENGTH} characters",
         )
-    charset = (
-        _CHARSET_REGEX.search(content_type)
-        if is_utf8 or is_any_json_media_type(content_type)
-        else None
-    )
+    if not (is_utf8 or is_any_json_media_type(content_type)):
+        return
+    charset = _CHARSET_REGEX.search(content_type)
     if charset and charset[1].strip().lower() not in {"utf-8", "utf8"}:
         raise InvalidInputError("content_type", "JSON must be UTF-8; other charsets are refused")
 
@@ -152,13 +147,13 @@ def _is_lazy_text(value: object) -> bool:
     """Recognise the lazy strings of Django, Babel and the like by the methods that they forward."""
     if issubclass(type(value), str | type):
         return False
-    if isinstance(value, str):  # a proxy that forwards its class, such as SimpleLazyObject
+    if isinstance(value, str):  # a proxy that poses as a str, such as Django's SimpleLazyObject
         return True
     return hasattr(type(value), "__mod__") and hasattr(value, "casefold")
 
 
 def id_as_text(id_: object) -> object:
-    """Like ``plain``, but also convert an integer or a UUID to the text that PostgreSQL would."""
+    """Convert an integer or UUID to text as PostgreSQL would, and unwrap enums and lazy strings."""
     match value := plain(id_):
         case str() | bool():
             return value
@@ -254,7 +249,7 @@ def _is_short_text(text: str, longest: int) -> bool:
 
 
 def is_json(content_type: str) -> bool:
-    """Return whether this is ``application/json``."""
+    """Return whether a content type is ``application/json``, ignoring its parameters."""
     return content_type.partition(";")[0].strip().lower() == JSON_CONTENT_TYPE
 
 
@@ -343,7 +338,8 @@ def _to_json_value(value: object) -> object:
         return value.isoformat()
     if isinstance(value, timedelta):
         seconds = f"{abs(value).total_seconds():f}".rstrip("0").rstrip(".")
-        return f"{'-' if value.days < 0 else ''}PT{seconds}S"
+        sign = "-" if value.days < 0 else ""
+        return f"{sign}PT{seconds}S"
     if isinstance(value, Enum):
         return value.value
     return _model_to_dict(value)
@@ -354,9 +350,9 @@ def _model_to_dict(value: Any) -> object:  # noqa: ANN401 - the value may be of 
         return {each.name: getattr(value, each.name) for each in dataclasses.fields(value)}
     if isinstance(value, Mapping):
         return dict(value)
-    if hasattr(type(value), "model_dump"):  # Pydantic
+    if hasattr(type(value), "model_dump"):  # a Pydantic 2 model
         return value.model_dump(mode="json")
-    if hasattr(type(value), "__fields__") and hasattr(value, "json"):  # Pydantic 1
+    if hasattr(type(value), "__fields__") and hasattr(value, "json"):  # a Pydantic 1 model
         return json.loads(value.json())
     raise TypeError(f"cannot encode a value of type {type(value).__name__}")
 
@@ -391,11 +387,12 @@ def parse_json(payload: bytes, *, exact: bool = False) -> object:
         raise InvalidJsonError(
             "payload", "JSON must not begin with a byte order mark: save it as UTF-8 without one"
         )
-    # Check the depth first, because the parser is recursive.
+    # Check the nesting depth before parsing, because the JSON parser is recursive.
     if _nesting_depth(payload) > MAX_JSON_DEPTH:
         raise InvalidJsonError("payload", _TOO_DEEP_MESSAGE)
     if not exact:
-        with suppress(ValueError):  # also raised for an integer of more than 4,300 digits
+        # The fast decoder fails on invalid JSON, but also on integers of over 4,300 digits.
+        with suppress(ValueError):
             return _JSON_DECODER.decode(text)
     try:
         return _DECIMAL_JSON_DECODER.decode(text)
@@ -511,5 +508,5 @@ def child_traceparent(traceparent: str, delivery_id: UUID, attempt: int) -> str:
     attempt number, so a span can be traced back to its delivery.
     """
     parent_id = (delivery_id.int & _LOW_64_BITS) + attempt
-    is_sampled = int(traceparent[_TRACEPARENT_LENGTH - 1], 16) & 1  # the only flag in version 00
+    is_sampled = int(traceparent[_TRACEPARENT_LENGTH - 1], 16) & 1  # W3C's "sampled" flag
     return f"00-{trace_id(traceparent)}-{parent_id:016x}-0{is_sampled}"

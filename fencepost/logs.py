@@ -84,7 +84,8 @@ def with_syslog_priority(text: str, level: int) -> str:
     """If stderr is systemd's journal, prefix each line with its syslog priority."""
     if not _is_stderr_journald():
         return text
-    prefix = f"<{next((number for least, number in _SYSLOG_PRIORITIES if level >= least), 7)}>"
+    priority = next((number for min_level, number in _SYSLOG_PRIORITIES if level >= min_level), 7)
+    prefix = f"<{priority}>"
     return prefix + text.replace("\n", f"\n{prefix}")
 
 

@@ -125,7 +125,7 @@ class EndpointSlowdown:
 
     subscription_id: UUID
     since: datetime
-    share: int  # requests at a time, per worker
+    share: int  # how many concurrent requests each worker may send to the endpoint
     error: str  # the ErrorClass of the latest failure
     status: int | None
     has_retry_after: bool  # whether the latest failed response had Retry-After
@@ -136,17 +136,17 @@ class Outgoing:
     """An HTTP request that is ready to send because its ATTEMPTED row is committed."""
 
     lease: Lease
-    url: str  # the transport checks again that the address is allowed
-    headers: tuple[tuple[str, str], ...]  # all except Host, Content-Length and Connection
+    url: str  # the transport checks again that this URL's address is allowed
+    headers: tuple[tuple[str, str], ...]  # all headers but Host, Content-Length and Connection
     body: bytes = field(repr=False)
     is_to_tenant: bool = False
-    deadline: float | None = None  # seconds; None for the transport's default
+    deadline: float | None = None  # the request's timeout in seconds; None for the default
     # The client certificate and its private key, as PEM.
     certificate: tuple[str, str] | None = field(default=None, repr=False)
-    tenant: str | None = None  # whose quota of concurrent DNS lookups the request uses
+    tenant: str | None = None  # the request uses this tenant's quota of concurrent DNS lookups
     authority: str | None = None  # a CA certificate as PEM, trusted instead of the default CAs
-    # Statuses that count as success besides 2xx. If one arrives early, the rest of the request is
-    # still sent.
+    # HTTP statuses that count as success besides 2xx. If the receiver responds with such a status
+    # before it has the whole request, the rest of the request is still sent.
     success_statuses: Collection[int] = ()
     method: str = "POST"
 
@@ -158,12 +158,12 @@ class AttemptResult:
     All text is safe to store: no NUL, no lone surrogate, bounded length.
     """
 
-    status: int | None  # 100 to 999, or None if no status line arrived
-    error: ErrorClass | None = None  # why there is no status
-    # Human-readable. If there is a status, the message describes a faulty body or an early close.
+    status: int | None  # the HTTP status, 100 to 999, or None if no status line arrived
+    error: ErrorClass | None = None  # why the request got no HTTP status
+    # The error text. If a response arrived, it describes a faulty body or an early close instead.
     message: str | None = None
     headers: tuple[tuple[str, str], ...] = ()
-    body: bytes = field(default=b"", repr=False)  # at most 4 KiB, never decoded
+    body: bytes = field(default=b"", repr=False)  # the response body's first 4 KiB, not decoded
     body_truncated: bool = False
     latency_ms: int = 0  # from the DNS lookup to the last byte read
     detail: Mapping[str, object] = field(default_factory=dict)
@@ -188,7 +188,7 @@ class Subscription(SubscriptionOptions):
     certificate_expires_at: datetime | None = None
     former_signatures: Mapping[str, Mapping[str, Any]] | None = field(default=None, hash=False)
     """The signature settings last used with each earlier scheme, restored on switching back."""
-    off_at: datetime | None = None  # when it was turned off; ``state`` is then "paused"
+    off_at: datetime | None = None  # when the subscription was turned off; ``state`` is "paused"
 
     @property
     def shown_state(self) -> str:
@@ -205,7 +205,7 @@ class Subscription(SubscriptionOptions):
 
 @dataclass(frozen=True, slots=True)
 class Tenant:
-    """A customer of the application. Its subscriptions share the limits."""
+    """A customer of the application. Its subscriptions share its rate and concurrency limits."""
 
     id: str
     max_in_flight: int | None
@@ -217,13 +217,13 @@ class Tenant:
     # The tenant's node in a fleet; None on a single database, or when the tenant reads its own
     # record.
     node: str | None = None
-    contacts: Sequence[str] = field(default=(), hash=False)  # e-mail addresses
+    contacts: Sequence[str] = field(default=(), hash=False)  # e-mail addresses that get its notices
     # Features give the tenant access to private event types.
     features: Sequence[str] = field(default=(), hash=False)
 
     @property
     def state(self) -> Literal["active", "paused", "removing", "removed"]:
-        """A tenant is ``removing`` until all its data is erased."""
+        """The tenant's state. A removed tenant is ``removing`` until all its data is erased."""
         if self.removed_at is not None:
             return "removing" if self.erased_at is None else "removed"
         return "active" if self.paused_reason is None else "paused"
@@ -234,11 +234,13 @@ class TenantActivity:
     """Health figures for a tenant's endpoints."""
 
     endpoints: int
-    backlog: int  # unfinished deliveries; see MAX_ROWS_COUNTED
+    backlog: int  # the number of unfinished deliveries, counted up to MAX_ROWS_COUNTED
     dead_letters: int
-    failing_since: datetime | None  # of the endpoint that has failed longest without a success
+    # The start of the longest ongoing run of failures among the tenant's endpoints.
+    failing_since: datetime | None
     last_success_at: datetime | None
-    events_to_erase: int | None = None  # only after a removal; see MAX_ROWS_COUNTED
+    # For a removed tenant, the number of events not erased yet, counted up to MAX_ROWS_COUNTED.
+    events_to_erase: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -334,11 +336,11 @@ class Event:
 class BulkAction(ABC):
     """Base class for bulk replays and discards. The fields are the columns of their tables."""
 
-    thing: ClassVar[LiteralString]  # the table is webhook_<thing>s
+    thing: ClassVar[LiteralString]  # "replay" or "discard"; the table is webhook_<thing>s
 
     id: UUID
     state: str
-    filter: Mapping[str, list[str]]  # with absolute times and explicit states
+    filter: Mapping[str, list[str]]  # the list filter, with absolute times and explicit states
     reason: str | None
     matched: int  # deliveries that matched the filter when drafted
     eligible: int  # matched deliveries that can be acted on
@@ -350,7 +352,7 @@ class BulkAction(ABC):
     started_by: str | None
     started_at: datetime | None
     finished_at: datetime | None
-    tenant: str | None = None  # set if a token or session of this tenant drafted it
+    tenant: str | None = None  # set if a token or session of this tenant drafted the action
     # In a fleet, the number of eligible deliveries by node.
     nodes: Mapping[str, int | None] | None = None
     portions: Mapping[str, BulkAction | None] = field(default_factory=dict)
@@ -395,15 +397,18 @@ class Replay(BulkAction):
     max_failures: ClassVar[int] = 5  # the maximum length of first_failures
 
     is_newest_first: bool
-    rate_per_second: float | None  # per subscription; None means no limit
+    rate_per_second: float | None  # deliveries per second for each subscription; None: no limit
     already_delivered: int  # eligible deliveries that were already delivered when drafted
-    not_eligible: Mapping[str, int]  # keys: removed, erased, discarded, held, waiting, replayed
+    # How many matching deliveries cannot be replayed, by reason: removed, erased, discarded, held,
+    # waiting or replayed.
+    not_eligible: Mapping[str, int]
     requeued: int
-    delivered: int  # delivered, failed and passed_on can lag by a second under load
-    failed: int  # back in the DLQ
-    passed_on: int  # taken over by another replay before finishing, or left out by a filter
+    # The counts ``delivered``, ``failed`` and ``passed_on`` can lag by a second under load.
+    delivered: int
+    failed: int  # requeued deliveries that are back in the DLQ
+    passed_on: int  # requeued deliveries that another replay took over, or that a filter left out
     first_failures: Sequence[UUID]  # the first few requeued deliveries with a failed attempt
-    paused_reason: str | None  # set while the replay has paused itself
+    paused_reason: str | None  # why the replay paused itself; None unless it has
 
     @property
     def done(self) -> int:
@@ -487,10 +492,10 @@ class Session:
     id: UUID
     address: str | None
     agent: str | None  # the User-Agent header
-    by_link: bool  # opened with a login link instead of a password
+    by_link: bool  # the user logged in with a login link instead of a password
     created_at: datetime
     last_seen_at: datetime
-    is_current: bool  # the session making this request
+    is_current: bool  # whether the current request comes from this session
 
 
 @dataclass(frozen=True, slots=True)
@@ -521,12 +526,12 @@ class Worker:
     state: str | None  # running, draining or stopped
     started_at: datetime | None
     beat_at: datetime | None
-    attempts_per_minute: float | None  # over the five minutes before beat_at, like p95_ms
+    attempts_per_minute: float | None  # averaged over the five minutes before the last heartbeat
     p95_ms: float | None
     trouble: str | None  # what blocks the worker, such as an unavailable KMS key
     trouble_since: datetime | None
     leases: int
-    oldest_at: datetime | None  # when its oldest leased delivery entered its current state
+    oldest_at: datetime | None  # when the worker's oldest leased delivery last changed state
     overdue: int  # leases that have expired but are not yet reaped
     fenced_last_hour: int
     fenced_last_day: int
@@ -536,8 +541,8 @@ class Worker:
 class DeliveriesMissingKey:
     """Deliveries that wait for the same missing encryption key."""
 
-    why: str  # what is missing and how to fix it
-    count: int  # estimated above MAX_ROWS_COUNTED
+    why: str  # a message that names the missing key and how to restore it
+    count: int  # the number of waiting deliveries; an estimate if above MAX_ROWS_COUNTED
     since: datetime  # when a worker first released one of these deliveries
 
 

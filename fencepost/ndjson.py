@@ -57,11 +57,10 @@ class EventEnvelope(NamedTuple):
 
 def parse_event_envelope(tenant: object, refs: object, subscription: object) -> EventEnvelope:
     """Validate an event's tenant, references and subscription, each of which may be None."""
-    return EventEnvelope(
-        None if tenant is None else payloads.check_tenant(tenant),
-        None if refs is None else payloads.check_refs(refs),
-        None if subscription is None else payloads.check_subscription_id(subscription),
-    )
+    tenant_id = None if tenant is None else payloads.check_tenant(tenant)
+    references = None if refs is None else payloads.check_refs(refs)
+    subscription_id = None if subscription is None else payloads.check_subscription_id(subscription)
+    return EventEnvelope(tenant_id, references, subscription_id)
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +95,8 @@ def parse_event_lines(
     """
     entries: list[EventLine] = []
     body = body.removeprefix(codecs.BOM_UTF8)
-    longest = 3 * max_payload_bytes + _MAX_NON_PAYLOAD_BYTES  # fits base64 with escaped slashes
+    # A payload can take up to three times its size in a line: as base64 with its slashes escaped.
+    longest = 3 * max_payload_bytes + _MAX_NON_PAYLOAD_BYTES
     for number, line in enumerate(io.BytesIO(body.rstrip()), start=1):
         if number > max_lines:
             message = f"A batch has at most {max_lines} lines; split it into several."
@@ -104,7 +104,7 @@ def parse_event_lines(
         if _BLANK_LINE_PATTERN.fullmatch(line):
             continue
         # Check the length first: parsed JSON takes up to 35 times the memory of its text. An array
-        # is exempt, because _entry rejects it without parsing and with a better message.
+        # is exempt, because _parse_line rejects it without parsing and with a better message.
         if len(line) > longest and not line.lstrip().startswith(b"["):
             message = (
                 f"it has {len(line)} bytes, and the limit for a payload is {max_payload_bytes}."
@@ -163,7 +163,7 @@ def _read_payload(number: int, members: Mapping[str, JsonMember], text: str) -> 
         message = "give either payload or payload_base64."
         raise LineError(number, "payload", message)
     if member is not None:
-        # Strict decoding loses nothing, so encoding the slice again gives its source bytes.
+        # The line was decoded as strict UTF-8, so encoding this slice gives the original bytes.
         return text[member.start : member.end].encode("utf-8")
     try:
         return base64.b64decode(

@@ -14,7 +14,7 @@ from fencepost.models import ErrorClass
 
 @dataclass(frozen=True, slots=True)
 class FailureTally:
-    """How many deliveries of a subscription last failed in one way, and when."""
+    """The count and time range of a subscription's dead letters with one error class and status."""
 
     subscription_id: UUID
     error: str
@@ -31,14 +31,14 @@ class DeadGroup:
     subscription_id: UUID
     subscription: str | None  # the subscription's name, or None if the id is unknown
     error: str  # an error class, or empty if none was recorded
-    status: int  # of the last response, or 0 if there was none
+    status: int  # the HTTP status of the last response, or 0 if there was none
     count: int
-    first_at: datetime  # when the first one entered the DLQ
+    first_at: datetime  # when the group's oldest dead letter entered the DLQ
     last_at: datetime
-    sample_id: UUID  # the most recent entry
-    said: str | None  # the sample's last error message
+    sample_id: UUID  # the group's newest dead letter, shown as an example
+    said: str | None  # the last error message of the example dead letter
     is_removed: bool  # the subscription was removed
-    tenant: str | None = None  # the sample's tenant
+    tenant: str | None = None  # the tenant of the example dead letter
 
     @property
     def obstacle(self) -> str | None:
@@ -50,7 +50,7 @@ class DeadGroup:
         return None
 
     def scope(self, chosen: DeliveryFilter) -> DeliveryFilter | None:
-        """Narrow ``chosen`` to this group. Return None if no filter can express it."""
+        """Narrow a list filter to this group. Return None if the group has no error class."""
         if not self.error:
             return None
         return replace(
@@ -66,9 +66,9 @@ class DeadGroups:
     """The groups that match a filter, largest first."""
 
     rows: Sequence[DeadGroup]
-    as_of: datetime | None = None  # set if the counts are from an earlier time
-    newest: int | None = None  # set if only this many recent entries were counted
-    is_cut: bool = False  # smaller groups were left out
+    as_of: datetime | None = None  # when the counts were taken; None if they are current
+    newest: int | None = None  # if set, only this many of the newest dead letters were counted
+    is_cut: bool = False  # the list was truncated, so the smallest groups are missing
     tallies: Sequence[FailureTally] = ()
 
 

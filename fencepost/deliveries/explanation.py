@@ -26,7 +26,7 @@ from fencepost.models import (
 )
 from fencepost.text import escape_to_one_line, format_timestamp
 
-FENCED_OUT_LABEL: Final = "FENCED_OUT"  # labels a refused write; not a state, never in the trail
+FENCED_OUT_LABEL: Final = "FENCED_OUT"  # shown in place of a state for a fenced write
 _STATE_WIDTH: Final = 9
 _LONG_WAIT_MS: Final = 1_000
 _MAX_EXPIRIES_SHOWN: Final = 3
@@ -43,7 +43,7 @@ WAIT_REASONS: Final[Mapping[str, str]] = {
     "order": "an earlier delivery",
     "paused": "its subscription to be resumed",
 }
-"""Completes "waiting for ..." for each value of ``WaitReason``."""
+"""The words that complete "waiting for ...", for each value of ``WaitReason``."""
 _TENANT_WAIT_REASONS: Final[Mapping[str, str]] = {
     "slot": "its tenant's concurrency limit",
     "rate": "its tenant's rate limit",
@@ -104,16 +104,18 @@ class DeliveryContext:
     now: datetime  # the database clock
     subscription: Subscription
     is_erased: bool  # the payload was erased
-    workers: int  # how many are running
+    workers: int  # the number of running workers
     last_beat: datetime | None  # the most recent heartbeat of any worker
-    behind: UUID | None  # the unfinished earlier delivery of an ordered subscription
-    trouble: str | None = None  # set if no worker can claim anything
+    behind: UUID | None  # in an ordered subscription, the earlier delivery that must finish first
+    trouble: str | None = None  # why no worker can claim deliveries, if that is the case
     tenant_paused_reason: str | None = None
     tenant_max_in_flight: int | None = None
     tenant_rate: float | None = None
-    is_bound: bool = False  # read through a tenant's views
-    slowdown: EndpointSlowdown | None = None  # only read for a delivery that is due
-    backlog: str = ""  # sentences to append, if the subscription is slowed down
+    is_bound: bool = False  # the caller sees only one tenant, and gets the wording for customers
+    slowdown: EndpointSlowdown | None = (
+        None  # the endpoint's slowdown, loaded only for due deliveries
+    )
+    backlog: str = ""  # describes the subscription's backlog; shown only during a slowdown
 
     @property
     def is_removed(self) -> bool:
@@ -134,7 +136,7 @@ class Explanation:
 
     state: str
     next: str
-    next_at: datetime | None  # also mentioned in ``next``
+    next_at: datetime | None  # when the next attempt is due, if that is in the future
     causes: tuple[str, ...]  # failures and delays so far, most serious first
 
 
@@ -198,7 +200,7 @@ def _explain_dead_letter(delivery: Delivery, context: DeliveryContext) -> tuple[
         )
     if delivery.discarded_at is not None:
         note = reason.removeprefix("discarded").removeprefix(": ")
-        state = "An operator discarded it" + (f": {note}" if note else "") + "."
+        state = f"An operator discarded it: {note}." if note else "An operator discarded it."
         return state, "Nothing more: it is not sent again, and bulk replays skip it."
     last = delivery.last_status or delivery.last_error
     outcome = f" (last outcome: {last})" if last and str(last) != reason else ""
@@ -230,7 +232,9 @@ def _explain_leased(delivery: Delivery, context: DeliveryContext) -> tuple[str, 
     if expires > context.now:
         return state, f"Its lease expires at {until}. If the worker dies, another takes over."
     following = f"Its lease expired at {until}. The next available worker will reclaim it."
-    return state, following if context.workers else f"{following} {_no_worker_text(context)}"
+    if not context.workers:
+        following += f" {_no_worker_text(context)}"
+    return state, following
 
 
 def _explain_waiting(
@@ -247,7 +251,8 @@ def _explain_waiting(
     attempt = delivery.attempt_count + 1
     if context.is_paused:
         why = context.subscription.paused_reason
-        held = f"It is held: its subscription is paused{f' ({why})' if why else ''}."
+        suffix = f" ({why})" if why else ""
+        held = f"It is held: its subscription is paused{suffix}."
         return f"{state} {held}", f"Attempt {attempt} is made when it is resumed.", None
     due = delivery.next_attempt_at
     if due is not None and due > context.now:
@@ -257,7 +262,7 @@ def _explain_waiting(
 
 
 def _why_waiting(timeline: Timeline) -> str:  # noqa: PLR0911 - one return per fact
-    """Explain a wait from the fact that precedes the latest RETRIED row."""
+    """Explain why a delivery waits, from the trail row before its latest RETRIED row."""
     before = timeline.rows[-2] if len(timeline.rows) > 1 else None
     if before is None or before.state not in set(Fact):
         return "It is encrypted and waiting for its first attempt."
@@ -283,7 +288,7 @@ def _why_waiting(timeline: Timeline) -> str:  # noqa: PLR0911 - one return per f
 
 
 def _explain_missing_key(timeline: Timeline, last: TrailRow) -> str:
-    """Name the missing key, and the first of the consecutive releases that it caused."""
+    """Say which encryption key the delivery waits for, and since when."""
     again = {State.LEASED, Fact.RELEASED, State.RETRIED}
     run = takewhile(lambda row: row.state in again, reversed(timeline.rows))
     since = min(row.created_at for row in run if row.state == Fact.RELEASED)
@@ -291,7 +296,7 @@ def _explain_missing_key(timeline: Timeline, last: TrailRow) -> str:
 
 
 def _why_not_claimed(context: DeliveryContext) -> str:
-    """Return the likely reason a due delivery is waiting. Only its claim records the actual one."""
+    """Guess why a due delivery is waiting. The real reason is recorded only when it is claimed."""
     subscription = context.subscription
     if not context.workers:
         return _no_worker_text(context)
@@ -311,9 +316,8 @@ def _why_not_claimed(context: DeliveryContext) -> str:
         ),
         "tenant": _format_limits(context.tenant_rate, context.tenant_max_in_flight),
     }
-    if allows := [
-        f"as its {whose}'s limit allows: {text}" for whose, text in limits.items() if text
-    ]:
+    allows = [f"as its {whose}'s limit allows: {text}" for whose, text in limits.items() if text]
+    if allows:
         return f"A worker claims it {'; and '.join(allows)}."
     return "The next worker with a free slot claims it."
 
@@ -328,7 +332,9 @@ def _format_limits(rate: float | None, max_in_flight: int | None) -> str:
 
 
 def _no_worker_caveat(context: DeliveryContext) -> str:
-    return "" if context.workers else f", if a worker runs by then. {_no_worker_text(context)[:-1]}"
+    if context.workers:
+        return ""
+    return f", if a worker runs by then. {_no_worker_text(context)[:-1]}"
 
 
 def _no_worker_text(context: DeliveryContext) -> str:
@@ -373,11 +379,10 @@ def _describe_lease_expiries(timeline: Timeline) -> Iterator[str]:
     ]
     late = {(write.worker_id, write.fencing_token): write for write in timeline.fenced}
     for segment, ending in lost[:_MAX_EXPIRIES_SHOWN]:
-        when = (
-            "while its request was in flight"
-            if segment.kind is SegmentKind.IN_FLIGHT
-            else "before its request was sent"
-        )
+        if segment.kind is SegmentKind.IN_FLIGHT:
+            when = "while its request was in flight"
+        else:
+            when = "before its request was sent"
         text = f"The lease of {ending.worker_id} (token {ending.fencing_token}) expired {when}"
         write = late.get((ending.worker_id or "", ending.fencing_token or 0))
         if write is None:
@@ -465,7 +470,8 @@ def _is_outcome_unknown(ending: TrailRow | None) -> bool:
 
 def wait_reason(waited_for: str, *, of_tenant: bool) -> str:
     """Complete "waiting for ..." for a value of ``WaitReason``."""
-    return (_TENANT_WAIT_REASONS if of_tenant else WAIT_REASONS).get(waited_for, waited_for)
+    phrases = _TENANT_WAIT_REASONS if of_tenant else WAIT_REASONS
+    return phrases.get(waited_for, waited_for)
 
 
 def _describe_long_waits(timeline: Timeline) -> Iterator[str]:
@@ -480,10 +486,12 @@ def _describe_long_waits(timeline: Timeline) -> Iterator[str]:
         if _total_duration_ms(segments) < _LONG_WAIT_MS:
             continue
         longest = max(segments, key=lambda segment: segment.duration_ms)
-        times = "" if len(segments) == 1 else (
-            f" (longest wait: {format_duration(longest.duration_ms)}"
-            f" before attempt {longest.attempt})"
-        )  # fmt: skip
+        times = ""
+        if len(segments) > 1:
+            times = (
+                f" (longest wait: {format_duration(longest.duration_ms)}"
+                f" before attempt {longest.attempt})"
+            )
         yield f"It waited {format_duration(_total_duration_ms(segments))} for {what}{times}."
 
 
@@ -513,12 +521,13 @@ def format_trail(rows: Sequence[TrailRow], fenced: Sequence[FencedWrite]) -> lis
     if not rows:
         return []
     origin = rows[0].created_at
-    return [
-        format_trail_row(entry, origin, before=before)
-        if isinstance(entry, TrailRow)
-        else format_fenced_write(entry, origin)
-        for entry, before in interleave_fenced_writes(rows, fenced)
-    ]
+    lines = []
+    for entry, before in interleave_fenced_writes(rows, fenced):
+        if isinstance(entry, TrailRow):
+            lines.append(format_trail_row(entry, origin, before=before))
+        else:
+            lines.append(format_fenced_write(entry, origin))
+    return lines
 
 
 def interleave_fenced_writes(
@@ -639,7 +648,8 @@ def _describe_failed(row: TrailRow, detail: Mapping[str, object]) -> str:
     if row.http_status_code is not None:
         message = row.error_message or ""
         code = str(row.http_status_code)
-        answer = message if message.startswith(code) else code  # includes the reason or redirect
+        # A message that starts with the status code adds the reason phrase or redirect target.
+        answer = message if message.startswith(code) else code
         return f"Endpoint returned HTTP {answer}{_latency_suffix(row)}"
     why = f": {row.error_message}" if row.error_message else ""
     if detail.get("class") == ErrorClass.TOKEN_UNAVAILABLE:
@@ -655,7 +665,8 @@ def _describe_retried(detail: Mapping[str, object], before: TrailRow | None) -> 
     why = _RETRY_REASONS.get(str(detail.get("reason")))
     if why is None and before is not None and before.state == Fact.FAILED:
         why = "backoff with jitter"
-    return f"Rescheduled for +{format_duration(delay_ms)}{f' ({why})' if why else ''}"
+    suffix = f" ({why})" if why else ""
+    return f"Rescheduled for +{format_duration(delay_ms)}{suffix}"
 
 
 def _describe_delivered(row: TrailRow, _: Mapping[str, object]) -> str:
@@ -674,7 +685,7 @@ def _latency_suffix(row: TrailRow) -> str:
 def _format_http_status(code: int | None) -> str:
     try:
         return f"{code} {HTTPStatus(code or 0).phrase}"
-    except ValueError:  # no registered phrase
+    except ValueError:  # the status code has no standard reason phrase
         return str(code)
 
 

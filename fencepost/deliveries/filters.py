@@ -33,11 +33,11 @@ DURATION_STATISTICS: Final = (
     "total",
 )
 LISTABLE_STATISTICS: Final = (*COUNT_STATISTICS, *DURATION_STATISTICS)
-"""The figures of the statistics whose deliveries can be listed."""
+"""The statistics for which the ``counted`` filter can list the deliveries behind the number."""
 
 MAX_ATTEMPTS: Final = 2**31 - 1
 MAX_TEXT_LENGTH: Final = 200
-MAX_VALUES_PER_FILTER: Final = 100  # per parameter
+MAX_VALUES_PER_FILTER: Final = 100  # how often one query parameter may be repeated
 
 Value = TypeVar("Value")
 Row = TypeVar("Row")
@@ -52,7 +52,7 @@ _SPACED_UTC_OFFSET_REGEX: Final = re.compile(r"(:\d\d(?:\.\d+)?) (\d\d:\d\d)$")
 _TIME_UNIT_BY_SUFFIX: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 _MIN_YEAR: Final = 1970
 _MAC_BYTES: Final = 16
-_MAX_CURSOR_LENGTH: Final = 800  # fits the longest tenant id
+_MAX_CURSOR_LENGTH: Final = 800  # characters; enough for a cursor holding the longest tenant id
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -89,7 +89,7 @@ class DeliveryFilter:
     fenced: bool | None = None
     discarded: bool | None = None
     counted: str | None = None
-    is_bound: bool = field(default=False, compare=False)  # read through a tenant's views
+    is_bound: bool = field(default=False, compare=False)  # the caller sees only one tenant
 
     @classmethod
     def from_params(
@@ -120,10 +120,11 @@ class DeliveryFilter:
             raise InvalidInputError("filter", "filter must be an object")
         params: dict[str, list[str]] = {}
         for name, value in data.items():
-            texts = [
-                str(item) if isinstance(item, int) and not isinstance(item, bool) else item
-                for item in (value if isinstance(value, list) else [value])
-            ]
+            items = value if isinstance(value, list) else [value]
+            texts = []
+            for item in items:
+                is_integer = isinstance(item, int) and not isinstance(item, bool)
+                texts.append(str(item) if is_integer else item)
             if not all(isinstance(text, str) for text in texts) or not texts:
                 raise InvalidInputError(name, f"{name[:40]} must be a string or a list of strings")
             params[name] = texts
@@ -157,12 +158,13 @@ class DeliveryFilter:
     def to_json(self) -> dict[str, list[str]]:
         """Return the form that bulk actions store and ``from_json`` parses."""
         hashes = [str(value) for value in self.ref_hash]
-        more = {"ref_hash": hashes, "as_sent": ["1"] * self.as_sent}
+        as_sent = ["1"] if self.as_sent else []
+        more = {"ref_hash": hashes, "as_sent": as_sent}
         return self.to_params() | {name: texts for name, texts in more.items() if texts}
 
     @property
     def stored_error_classes(self) -> tuple[ErrorClass, ...]:
-        """The values of ``last_error`` that ``err`` stands for.
+        """The values of the column ``last_error`` that match this filter's error classes.
 
         Each error's own name is included too, so that a later release can store that name instead.
         """
@@ -177,7 +179,9 @@ class DeliveryFilter:
         """
         answered = ErrorClass.HTTP_5XX in self.err
         tokenless = ErrorClass.TOKEN_UNAVAILABLE in self.err
-        return None if answered == tokenless or (answered and self.code) else answered
+        if answered == tokenless or (answered and self.code):
+            return None
+        return answered
 
     def in_words(self) -> str:
         """Describe the filter in one line, such as ``state dlq, sub 0190… or 0191…``."""
@@ -193,12 +197,13 @@ class DeliveryFilter:
 
     @property
     def is_by_entry(self) -> bool:
-        """Whether only dead letters match, so that order and range use the time of DLQ entry."""
+        """Whether only dead letters match. Sorting and time bounds then use the DLQ entry time."""
         return self.state == (State.DLQ,)
 
     def sort_key_of(self, row: Delivery) -> KeysetPosition:
         """Return a delivery's sort key in this list."""
-        return KeysetPosition(row.id, row.dead_at if self.is_by_entry else None)
+        dead_at = row.dead_at if self.is_by_entry else None
+        return KeysetPosition(row.id, dead_at)
 
     @property
     def has_relative_time(self) -> bool:
@@ -218,7 +223,8 @@ class DeliveryFilter:
         """
         if not self.counted:
             return self
-        return replace(self, since=None, until=None if self.is_by_entry else self.until)
+        until = None if self.is_by_entry else self.until
+        return replace(self, since=None, until=until)
 
     def with_dlq_as_default(self) -> DeliveryFilter:
         """Default the state to the DLQ, as bulk actions do."""
@@ -235,7 +241,7 @@ def _is_time_range_reversed(
     if isinstance(since, datetime) and isinstance(until, datetime):
         return since > until
     if isinstance(since, timedelta) and isinstance(until, timedelta):
-        return since < until  # a shorter time ago is later
+        return since < until  # both count back from now, so the smaller one is the later time
     return False
 
 
@@ -277,7 +283,8 @@ def _select_params(
         if name not in known:
             raise InvalidInputError(name, f"there is no filter {name[:40]!r}")
         kept = [value for value in values if value] if known_only else list(values)
-        if len(kept) > (MAX_VALUES_PER_FILTER if name in repeatable else 1):
+        max_values = MAX_VALUES_PER_FILTER if name in repeatable else 1
+        if len(kept) > max_values:
             raise InvalidInputError(name, f"{name} is given too often")
         if kept:
             given[name] = kept
@@ -290,7 +297,7 @@ def parse_id(text: str) -> UUID | None:
 
 
 def parse_ids(name: str, texts: Iterable[str]) -> tuple[UUID, ...]:
-    """Parse ids."""
+    """Parse a parameter's values as UUIDs, sorted and without duplicates."""
     return _parse_sorted_unique(texts, lambda text: _require_parsed(name, parse_id(text), "a UUID"))
 
 
@@ -305,13 +312,11 @@ def parse_states(name: str, texts: Iterable[str]) -> tuple[State, ...]:
 
 
 def parse_phase(name: str, text: str | None) -> Phase | None:
-    """Parse a phase."""
+    """Parse the name of a delivery's phase, such as ``waiting``."""
+    if text is None:
+        return None
     known = {item.value: item for item in Phase}
-    return (
-        None
-        if text is None
-        else _require_parsed(name, known.get(text), f"one of {' '.join(known)}")
-    )
+    return _require_parsed(name, known.get(text), f"one of {' '.join(known)}")
 
 
 def parse_error_classes(name: str, texts: Iterable[str]) -> tuple[ErrorClass, ...]:
@@ -336,7 +341,8 @@ def _parse_status_range(text: str) -> StatusCodeRange | None:
         return NO_RESPONSE_RANGE
     if not _STATUS_CODE_REGEX.fullmatch(text):
         return None
-    first, last = text.replace("xx", "00"), text.replace("xx", "99")
+    first = text.replace("xx", "00")
+    last = text.replace("xx", "99")
     parsed = StatusCodeRange(int(first[:3]), int(last[-3:]))
     return parsed if parsed.low <= parsed.high else None
 
@@ -362,7 +368,7 @@ def parse_time_bound(name: str, text: str | None) -> datetime | timedelta | None
 
 
 def format_time_bound(bound: datetime | timedelta | None) -> list[str]:
-    """Format a bound as parameter values that ``moment`` can parse."""
+    """Format a time bound as the query parameter value that ``parse_time_bound`` reads."""
     if bound is None:
         return []
     if isinstance(bound, datetime):
@@ -390,9 +396,9 @@ def text(name: str, value: str | None) -> str | None:
 
 def parse_flag(name: str, text: str | None) -> bool | None:
     """Parse ``0`` or ``1``."""
-    return (
-        None if text is None else _require_parsed(name, {"0": False, "1": True}.get(text), "0 or 1")
-    )
+    if text is None:
+        return None
+    return _require_parsed(name, {"0": False, "1": True}.get(text), "0 or 1")
 
 
 def _require_parsed(name: str, parsed: Value | None, expected: str) -> Value:
@@ -438,10 +444,12 @@ class Parameter:
 
     def read(self, texts: Sequence[str]) -> Any:  # noqa: ANN401 - the field's type
         """Parse the values that were given, or raise InvalidInputError."""
-        return self.parse(self.name, texts if self.is_repeatable else texts[0])
+        if self.is_repeatable:
+            return self.parse(self.name, texts)
+        return self.parse(self.name, texts[0])
 
     def write(self, value: object) -> list[str]:
-        """Format a field's value as parameter values. This is the inverse of ``read``."""
+        """Format the value of a ``DeliveryFilter`` field as query parameter values."""
         match value:
             case None | datetime() | timedelta():
                 return format_time_bound(value)
@@ -464,11 +472,8 @@ def _parse_globs(name: str, texts: Sequence[str]) -> tuple[str, ...]:
 
 
 def _parse_statistic_name(name: str, text: str) -> str:
-    return _require_parsed(
-        name,
-        text if text in LISTABLE_STATISTICS else None,
-        f"one of {' '.join(LISTABLE_STATISTICS)}",
-    )
+    statistic = text if text in LISTABLE_STATISTICS else None
+    return _require_parsed(name, statistic, f"one of {' '.join(LISTABLE_STATISTICS)}")
 
 
 def _parse_single_id(name: str, text: str) -> UUID:
@@ -634,10 +639,10 @@ _REPEATABLE_PARAMETERS: Final = frozenset(
 class AuditLogFilter:
     """Selects audit log entries. Time bounds work as in ``DeliveryFilter``."""
 
-    actor: str | None = None  # "user dana", "token ci"
-    action: str | None = None  # "delivery.replay", or "delivery" for the whole group
+    actor: str | None = None  # who acted, such as "user dana" or "token ci"
+    action: str | None = None  # such as "delivery.replay", or "delivery" for all "delivery.*"
     target: str | None = None
-    outcome: str | None = None  # done, denied (by role) or refused (by the target's state)
+    outcome: str | None = None  # "done", "denied" (wrong role) or "refused" (wrong state)
     since: datetime | timedelta | None = None
     until: datetime | timedelta | None = None
 
@@ -690,7 +695,7 @@ class KeysetPosition:
     """A row's sort key, for keyset pagination."""
 
     id: UUID | int | str
-    at: datetime | None = None  # timezone-aware; only in lists sorted by time
+    at: datetime | None = None  # the row's time, with a time zone; only in lists sorted by time
 
 
 @dataclass(frozen=True, slots=True)
@@ -733,10 +738,11 @@ class CursorCodec:
                 field, f"{field} is not a cursor of this list with these filters; leave it out"
             )
         key, at, *is_text = json.loads(data)
-        return KeysetPosition(
-            key if is_text or isinstance(key, int) else UUID(key),
-            None if at is None else datetime.fromisoformat(at),
-        )
+        if not (is_text or isinstance(key, int)):
+            key = UUID(key)
+        if at is None:
+            return KeysetPosition(key)
+        return KeysetPosition(key, datetime.fromisoformat(at))
 
     def _mac(self, data: bytes, scope: str) -> bytes:
         scoped = len(scope.encode()).to_bytes(4) + scope.encode() + data

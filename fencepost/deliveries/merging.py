@@ -56,7 +56,8 @@ def _merge_forwards(
         rows = rows[:limit]
         stop = position(rows[-1])
     has_previous = rows and any(page.prev for page in pages)
-    return Page(rows, stop, position(rows[0]) if has_previous else None)
+    previous = position(rows[0]) if has_previous else None
+    return Page(rows, stop, previous)
 
 
 def _sort_key(position: KeysetPosition) -> tuple[Any, ...]:

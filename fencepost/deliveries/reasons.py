@@ -23,7 +23,7 @@ class ResponsibleParty(StrEnum):
 
     RECEIVER = "receiver"  # the endpoint's owner
     SENDER = "sender"  # the operator; customers learn only that the problem is not theirs
-    NOBODY = "nobody"  # intentional, such as a pause or a limit
+    NOBODY = "nobody"  # nothing is broken: the cause is intentional, such as a pause or a limit
 
 
 class DeliveryEffect(StrEnum):
@@ -39,8 +39,8 @@ class DetectionPoint(StrEnum):
     """Where a reason is detected."""
 
     FAILURE = "failure"  # the error class of a failed attempt or a refusal
-    RELEASE = "release"  # a worker gives the delivery back, and notes why
-    QUEUE = "queue"  # nobody takes the delivery; see store/health/diagnoses.sql
+    RELEASE = "release"  # a worker releases the delivery, and records why
+    QUEUE = "queue"  # no worker claims the delivery; see store/health/diagnoses.sql
     PAUSE = "pause"
 
 
@@ -310,8 +310,8 @@ _ALL_REASONS: Final = (
         "no running worker knows one of its options",
         "upgrade a worker, or remove the option",
     ),
-    # Alerts are sent as events, so these two reasons can raise one only after workers recover.
-    # Until then, only Prometheus can page.
+    # Workers send the alerts, so an alert for "no_worker" or "kms_away" arrives only after they
+    # recover. Until then, only Prometheus can page anyone.
     Reason(
         "no_worker",
         ResponsibleParty.SENDER,
@@ -409,7 +409,7 @@ REASONS: Final[Mapping[str, Reason]] = MappingProxyType({each.code: each for eac
 GENERIC_SENDER_REASON: Final = _sender_fault_reason(
     "sender", DetectionPoint.QUEUE, "there is a problem on our side", "you need not change anything"
 )
-"""What a tenant sees instead of any reason whose ``whose`` is ``SENDER``."""
+"""The reason that a tenant sees in place of any reason that only the operator can fix."""
 
 
 def reason_for_code(code: str) -> Reason:
@@ -420,7 +420,7 @@ def reason_for_code(code: str) -> Reason:
 
 
 def reasons_as_markdown() -> str:
-    """Render the list for the documentation."""
+    """Render all reasons as a Markdown table for the documentation."""
     lines = ["| Reason | Meaning | Whose | The delivery | Alert |", "|---|---|---|---|---|"]
     lines += [
         f"| `{each.code}` | {each.detail} | {each.whose} | {each.end} | `{each.alert}` |"

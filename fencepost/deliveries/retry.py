@@ -22,7 +22,7 @@ DEFAULT_BACKOFF_CAP: Final = timedelta(seconds=SendingOptions().backoff_cap_seco
 MAX_RETRY_AFTER: Final = timedelta(hours=24)
 SUCCESS_STATUSES: Final = frozenset(range(200, 300))
 DEFAULT_RETRY_STATUSES: Final = frozenset({408, 425, 429, *range(500, 600)})
-# These requests cannot be sent, and would be identical on a retry.
+# A request with one of these errors cannot be sent, and a retry would fail in the same way.
 _NEVER_SENDABLE_ERRORS: Final = frozenset({ErrorClass.INVALID_URL, ErrorClass.INVALID_HEADER})
 MAX_TEXT_CHARACTERS: Final = 500
 
@@ -56,7 +56,7 @@ class Preset:
     """A named retry policy."""
 
     max_attempts: int
-    delays: tuple[timedelta, ...]  # after each attempt; the last one repeats
+    delays: tuple[timedelta, ...]  # the delay after each failed attempt; the last delay repeats
     horizon: timedelta | None = None  # limit on the total time of all delays and requests
     jitter: tuple[float, float] = (0.5, 1.0)  # range of the random factor applied to each delay
     retries_all_but_gone: bool = False  # retry every status except 2xx and 410
@@ -79,10 +79,10 @@ PRESETS: Final[Mapping[str, Preset]] = MappingProxyType(
                 timedelta(minutes=30),
                 *(timedelta(hours=hours) for hours in (2, 5, 10, 14, 20, 24)),
             ),
-            jitter=(1.0, 1.1),  # never below 1, so that the schedule lasts its full 75 hours
+            jitter=(1.0, 1.1),  # jitter never shortens a delay, so retries last the full 75 hours
             retries_all_but_gone=True,
         ),
-        # The horizon ends this preset: even with minimal jitter, attempt 24 would be too late.
+        # This preset always reaches its 72-hour limit before it uses all 24 attempts.
         "three-days": Preset(
             max_attempts=24,
             delays=_doubling_delays(timedelta(seconds=15), timedelta(hours=12)),
@@ -99,7 +99,7 @@ class RetryPolicy:
     max_attempts: int = DEFAULT_MAX_ATTEMPTS
     base: timedelta = DEFAULT_BACKOFF_BASE
     cap: timedelta = DEFAULT_BACKOFF_CAP
-    preset: str | None = None  # a key of PRESETS; overrides base and cap
+    preset: str | None = None  # a key of PRESETS, whose delays replace the exponential backoff
 
     def delay(self, attempt_of_budget: int, random: Random) -> timedelta:
         """Return the delay after a failed attempt, with jitter."""
@@ -107,7 +107,7 @@ class RetryPolicy:
 
     @property
     def jitter(self) -> tuple[float, float]:
-        """The range of the random factor applied to each step."""
+        """The range of the random factor by which each delay is multiplied."""
         return (0.5, 1.0) if self.preset is None else PRESETS[self.preset].jitter
 
     def step(self, attempt_of_budget: int) -> timedelta:
@@ -151,7 +151,9 @@ def parse_retry_after(value: str | None, now: datetime) -> timedelta | None:
         digits = text.lstrip("0") or "0"
         # Check the length first, because int() rejects very long numbers.
         too_long = len(digits) > len(str(int(MAX_RETRY_AFTER.total_seconds())))
-        return MAX_RETRY_AFTER if too_long else min(MAX_RETRY_AFTER, timedelta(seconds=int(digits)))
+        if too_long:
+            return MAX_RETRY_AFTER
+        return min(MAX_RETRY_AFTER, timedelta(seconds=int(digits)))
     moment = _parse_http_date(text, now)
     if moment is None or moment <= now:
         return None
@@ -159,7 +161,8 @@ def parse_retry_after(value: str | None, now: datetime) -> timedelta | None:
 
 
 def _parse_http_date(text: str, now: datetime) -> datetime | None:
-    parts = next((match for date in _HTTP_DATE_PATTERNS if (match := date.fullmatch(text))), None)
+    matches = (pattern.fullmatch(text) for pattern in _HTTP_DATE_PATTERNS)
+    parts = next(filter(None, matches), None)
     if parts is None or parts["month"].lower() not in _MONTHS:
         return None
     year = int(parts["year"])
@@ -170,7 +173,7 @@ def _parse_http_date(text: str, now: datetime) -> datetime | None:
     day, hour, minute, second = map(int, parts.group("day", "hour", "minute", "second"))
     try:
         return datetime(year, month, day, hour, minute, second, tzinfo=UTC)
-    except ValueError:  # 31 February, 25:61
+    except ValueError:  # an impossible date or time, such as 31 February or 25:61
         return None
 
 
@@ -178,7 +181,7 @@ class Verdict(StrEnum):
     """What to do with the delivery after an attempt."""
 
     DELIVERED = "delivered"
-    RETRY = "retry"  # if attempts remain
+    RETRY = "retry"  # retry later, or dead-letter if no attempts remain
     REJECT = "reject"  # dead-letter without retrying
 
 
@@ -187,10 +190,10 @@ class Outcome:
     """The classified result of one attempt."""
 
     verdict: Verdict
-    error: ErrorClass | None  # None exactly when delivered
-    message: str | None  # human-readable; if delivered, describes a faulty response body
+    error: ErrorClass | None  # None if, and only if, the attempt succeeded
+    message: str | None  # the error text, or for a success any fault in the response body
     status: int | None
-    retry_after_raw: str | None = None  # sanitized but not parsed
+    retry_after_raw: str | None = None  # the Retry-After header, escaped but not parsed
     pauses: bool = False  # the endpoint is permanently gone, so pause the subscription
 
 
@@ -198,7 +201,7 @@ class Outcome:
 class SuccessCriteria:
     """A subscription's own rules for what counts as delivered."""
 
-    statuses: Collection[int] = ()  # empty: every 2xx
+    statuses: Collection[int] = ()  # the HTTP statuses that count as success; empty means any 2xx
     text: str | None = None
     failure_text: str | None = None
     says_failed: Callable[[bytes], bool] | None = None
@@ -226,9 +229,10 @@ def classify_reply(
     preset: str | None = None,
     success: SuccessCriteria | None = None,
 ) -> Outcome:
-    """Classify a reply. Its body matters only to the rules of ``success``.
+    """Decide whether an attempt succeeded, is retried, or makes the delivery a dead letter.
 
     ``retry_statuses`` and ``preset`` extend the defaults. ``no_retry_statuses`` overrides them all.
+    Only the rules in ``success`` look at the response body.
     """
     status = reply.status
     if status is None:
@@ -236,7 +240,8 @@ def classify_reply(
         verdict = Verdict.REJECT if error in _NEVER_SENDABLE_ERRORS else Verdict.RETRY
         return Outcome(verdict, error, reply.message, None)
     if status in SUCCESS_STATUSES or (success and status in success.statuses):
-        if success and (objection := success.why_not_successful(reply)):
+        objection = success.why_not_successful(reply) if success else None
+        if objection:
             message = f"{status_with_phrase(status)}, but {objection}"
             kind = ErrorClass.BAD_RESPONSE
             return Outcome(Verdict.RETRY, kind, message, status, _read_retry_after_header(reply))
@@ -250,7 +255,7 @@ def classify_reply(
         message=_describe_response(reply, status, error),
         status=status,
         retry_after_raw=_read_retry_after_header(reply) if retried else None,
-        # A subscription that retries 410 does not treat it as permanent.
+        # 410 Gone pauses the subscription, unless the subscription is set to retry that status.
         pauses=status == HTTPStatus.GONE and not retried,
     )
 
@@ -269,7 +274,7 @@ def _error_class_of(status: int) -> ErrorClass:
             return ErrorClass.HTTP_4XX
         case 5:
             return ErrorClass.HTTP_5XX
-        case _:  # a final 1xx, or 600 to 999, which HTTP does not define
+        case _:  # a 1xx as the final response, or an undefined status from 600 to 999
             return ErrorClass.BAD_RESPONSE
 
 
@@ -285,7 +290,8 @@ def _describe_response(reply: AttemptResult, status: int, error: ErrorClass) -> 
     text = status_with_phrase(status)
     location = header(reply, "location")
     if error is ErrorClass.REDIRECT and location:
-        text += f" to {mask_url(location)}, not followed"  # may repeat secrets from our URL
+        # Mask the redirect's URL, because it may repeat secrets from the endpoint's URL.
+        text += f" to {mask_url(location)}, not followed"
     if reply.message:
         text += f"; {reply.message}"
     return escape_and_truncate(text)
@@ -309,7 +315,8 @@ def escape_and_truncate(text: str, *, limit: int = MAX_TEXT_CHARACTERS) -> str:
     """
     shown = text[: limit + 1]
     if not shown.isprintable():
-        shown = "".join(char if char.isprintable() else _escape_character(char) for char in shown)
+        escaped = (char if char.isprintable() else _escape_character(char) for char in shown)
+        shown = "".join(escaped)
     return shown if len(shown) <= limit else shown[: limit - 1] + "…"
 
 

@@ -22,17 +22,17 @@ class SegmentKind(StrEnum):
     HELD = "held"  # due, but its subscription or tenant is paused
     PREPARING = "preparing"  # leased, no request yet
     IN_FLIGHT = "in_flight"  # the request was sent
-    FENCED = "fenced"  # overlaps the others: a worker kept running after losing its lease
-    PARKED = "parked"  # finished, unless it is replayed
+    FENCED = "fenced"  # a worker kept running after losing its lease; overlaps other segments
+    PARKED = "parked"  # the delivery is finished, and stays so unless it is replayed
 
 
 class WaitReason(StrEnum):
     """The reason for a wait, as recorded by the claim that ended it."""
 
     WORKER = "worker"  # no worker was available
-    SLOT = "slot"  # the concurrency limit
-    RATE = "rate"  # the rate limit
-    ORDER = "order"  # an older delivery of an ordered subscription
+    SLOT = "slot"  # the concurrency limit was reached
+    RATE = "rate"  # the rate limit was reached
+    ORDER = "order"  # an older delivery of an ordered subscription had to finish first
     PAUSED = "paused"  # the subscription or its tenant was paused
 
 
@@ -40,8 +40,8 @@ class IntervalPart(StrEnum):
     """A part of the time between two trail rows."""
 
     WHOLE = "whole"
-    UNTIL_DUE = "until_due"  # absent if the delivery was already due
-    SINCE_DUE = "since_due"  # absent if the next row came before the due time
+    UNTIL_DUE = "until_due"  # from the first row to the due time; none if it was already due
+    SINCE_DUE = "since_due"  # from the due time to the next row; none if that row came earlier
 
 
 class SegmentRule(NamedTuple):
@@ -63,14 +63,14 @@ SEGMENT_RULES: Final = (
     SegmentRule(State.DELIVERED, IntervalPart.WHOLE, SegmentKind.PARKED),
     SegmentRule(State.DLQ, IntervalPart.WHOLE, SegmentKind.PARKED),
 )
-"""In time order. ``split_into_spans`` applies them to one trail, and the rollups do so in SQL.
+"""The kinds of segment that follow each state, in time order. The SQL rollups use these rules too.
 
 Facts have no rule: a fact ends a segment, and the row written with it starts the next.
 """
 
 
 class Span(NamedTuple):
-    """A segment's kind and its two ends."""
+    """A segment's kind, start time and end time."""
 
     kind: SegmentKind
     begin: datetime
@@ -114,14 +114,16 @@ class Segment:
     """
 
     kind: SegmentKind
-    start_ms: int  # since the first trail row
+    start_ms: int  # milliseconds since the first trail row
     duration_ms: int  # never negative; an open segment lasts until now
-    worker_id: str | None = None  # the lease holder, or the node for ``ingest``
+    worker_id: str | None = (
+        None  # the lease holder or, in an ``ingest`` segment, the producer's host
+    )
     fencing_token: int | None = None
-    attempt: int | None = None  # None for ``ingest`` and ``parked``
+    attempt: int | None = None  # the attempt's number; None in ``ingest`` and ``parked`` segments
     outcome: str | None = None
     waited_for: str | None = None  # a ``WaitReason`` value, once the wait is over
-    seq: int | None = None  # of the row that started it
+    seq: int | None = None  # the sequence number of the trail row that started the segment
     is_open: bool = False
     is_tenant_wait: bool = False  # the wait was for a pause or limit of the tenant
 
@@ -141,8 +143,8 @@ class Timeline:
     origin: datetime | None  # time of the first trail row; None if the trail is empty
     rows: tuple[TrailRow, ...]
     segments: tuple[Segment, ...]
-    fenced: tuple[FencedWrite, ...]  # in order of arrival
-    total_ms: int  # excludes fenced segments
+    fenced: tuple[FencedWrite, ...]  # the writes that fencing refused, oldest first
+    total_ms: int  # the combined duration of all segments except the fenced ones
 
     def offset_ms(self, moment: datetime) -> int:
         """Return the milliseconds since the first trail row."""
@@ -160,7 +162,7 @@ class TrailPagePosition:
     """The position of one page of rows within a long trail."""
 
     origin: datetime  # time of the first row of the whole trail
-    attempts: int  # made before this page
+    attempts: int  # the number of attempts in the trail rows before this page
     is_last: bool  # the page includes the newest row
 
 
@@ -195,16 +197,18 @@ def build(
     chain = _SegmentList(at.origin, begins=rows[0].created_at)
     attempts = at.attempts
     for row, ending in zip_longest(rows, rows[1:]):
-        attempts += row.state == State.ATTEMPTED
+        if row.state == State.ATTEMPTED:
+            attempts += 1
         if row.state in _FACT_ROW_STATES:
             continue  # a fact ends a segment; the following row starts the next one
         if ending is None and (row.state == State.DELIVERED or not at.is_last):
-            break  # either delivered, or the segment belongs to the next page
+            break  # the last row starts no segment if it is DELIVERED or another page follows
         waited_for = _read_wait_reason(ending, is_paused=is_paused or is_tenant_paused)
+        end = now if ending is None else ending.created_at
         *before, last = split_into_spans(
             State(row.state),
             begin=row.created_at,
-            end=now if ending is None else ending.created_at,
+            end=end,
             due=_due_at(row, delivery),
             waited_for=waited_for,
         )
@@ -249,7 +253,8 @@ class _SegmentList:
 
     def __init__(self, origin: datetime, *, begins: datetime) -> None:
         self._origin = origin
-        self._begins_ms = self.end_ms = self.milliseconds(begins)
+        self._begins_ms = self.milliseconds(begins)
+        self.end_ms = self._begins_ms
         self.segments: list[Segment] = []
 
     @property

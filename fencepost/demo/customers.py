@@ -24,7 +24,7 @@ EVENT_TYPES: Final[Mapping[str, tuple[str, Mapping[str, str | int]]]] = {
     "invoice.sent": ("An invoice was sent.", {"amount": 12900, "due_in_days": 30}),
 }
 RETRY_SCHEDULE: Final = {"max_attempts": 5, "backoff_base_seconds": 2, "backoff_cap_seconds": 8}
-"""The retry schedule, short enough to watch."""
+"""The retry schedule of the demo's subscriptions, short enough for the user to watch it run out."""
 
 _SURE_SUCCESS_ATTEMPT: Final = 3  # the attempt on which even a flaky endpoint succeeds
 _GOLDEN_RATIO_FRACTION: Final = 0.618034
@@ -41,7 +41,7 @@ class SimulatedResponse:
 
 @dataclass(frozen=True, slots=True)
 class Outage:
-    """A period in which an endpoint returns only ``answer``. Times count back from the start."""
+    """A period in which an endpoint always fails. The times count back from the demo's start."""
 
     answer: SimulatedResponse
     began: timedelta
@@ -68,15 +68,15 @@ class Endpoint:
 
     @property
     def path(self) -> str:
-        """The path of its URL, by which the demo also recognises its subscription."""
+        """The endpoint's URL path, by which the demo also recognises its subscription."""
         return f"/demo/{self.tenant}/{self.name}"
 
     def wants(self, event_type: str) -> bool:
-        """Return whether it subscribes to an event type."""
+        """Return whether the endpoint subscribes to an event type."""
         return fnmatch(event_type, self.event_types)
 
     def answer(self, roll: float, attempt: int) -> SimulatedResponse:
-        """Return the response outside an outage. ``roll`` is the event's number, from 0 to 1."""
+        """Return the response outside an outage. ``roll``, from 0 to 1, acts as a random number."""
         if roll < self.flaky / attempt**3 and attempt < _SURE_SUCCESS_ATTEMPT:
             return SimulatedResponse(503, b"the upstream is restarting\n")
         return SimulatedResponse(
@@ -173,13 +173,12 @@ class Event:
     @property
     def payload(self) -> dict[str, Any]:
         """The event's payload."""
-        return {"type": self.type, "customer": self.tenant, **self.refs} | dict(
-            EVENT_TYPES[self.type][1]
-        )
+        _, fields = EVENT_TYPES[self.type]
+        return {"type": self.type, "customer": self.tenant, **self.refs, **fields}
 
 
 def weighted_tenant_sequence() -> Iterator[str]:
-    """Yield the tenant of each event, each in proportion to its size and at an even pace."""
+    """Yield the tenant for each new event, evenly spread and in proportion to its weight."""
     names = list(_EVENT_WEIGHT_BY_TENANT)
     bounds = list(itertools.accumulate(_EVENT_WEIGHT_BY_TENANT.values()))
     for roll in evenly_spread_fractions():

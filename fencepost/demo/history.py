@@ -100,7 +100,7 @@ def _batches(rows: list[tuple[Any, ...]]) -> Iterator[list[tuple[Any, ...]]]:
 
 
 def _event_times(since: datetime, now: datetime, random: Random) -> Iterator[datetime]:
-    """Yield the events' times. Traffic is highest now, and the live events go on at that pace."""
+    """Yield the times of past events. Their rate rises until it matches that of the live demo."""
     at = since
     while True:
         at += EVENT_INTERVAL * (random.uniform(0.4, 1.6) / _relative_traffic((now - at) / _HOUR))
@@ -162,7 +162,7 @@ class _HistoryRows:
     def _send(
         self, life: _SimulatedDelivery, endpoint: Endpoint, roll: float, random: Random
     ) -> None:
-        """Make attempts until the delivery is finished, or the next would end in the future."""
+        """Simulate attempts until the delivery finishes or an attempt would end in the future."""
         life.due = life.at
         while life.due:
             leased_at = life.due + _MILLISECOND * random.lognormvariate(1.2, 0.7)
@@ -189,7 +189,9 @@ class _HistoryRows:
     def _outage_response(self, endpoint: Endpoint, at: datetime) -> SimulatedResponse | None:
         outage = endpoint.outage
         age = self._now - at
-        if outage is None or age > outage.began or (outage.ended and age < outage.ended):
+        if outage is None or age > outage.began:
+            return None
+        if outage.ended and age < outage.ended:
             return None
         if outage.ended is None and not self._of.is_down:
             return None
@@ -205,7 +207,8 @@ class _SimulatedDelivery:
     def __init__(self, id_: UUID, trail: list[tuple[Any, ...]]) -> None:
         self.id = id_
         self._trail = trail
-        self._seq = self.attempts = 0
+        self._seq = 0
+        self.attempts = 0
         self.due: datetime | None = None
         self.first_attempt_at: datetime | None = None
         self.error: str | None = None

@@ -49,18 +49,20 @@ class Receivers(ThreadingHTTPServer):
         port = 0
         self.is_down = True
         with suppress(OSError, ValueError, TypeError):
-            port, self.is_down = json.loads(memory.read_bytes()) if memory else (0, True)
+            if memory:
+                port, self.is_down = json.loads(memory.read_bytes())
         try:
             super().__init__(("127.0.0.1", port), _Handler)
         except OSError:
             super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"http://127.0.0.1:{self.server_port}"
-        self.back_url = "/"  # the incident of the broken endpoint
+        self.back_url = "/"  # the repair page's link back to the broken endpoint's incident
         self.stopping = threading.Event()
         self._lock = threading.Lock()
         self._rolls = {endpoint: evenly_spread_fractions() for endpoint in ENDPOINTS}
         self._rolled: dict[tuple[Endpoint, str], float] = {}
-        self._customers: dict[tuple[str, str], str] = {}  # by the endpoint's tenant and event id
+        # The "customer" field of each received payload, by the endpoint's tenant and the event id.
+        self._customers: dict[tuple[str, str], str] = {}
 
     def remember(self) -> None:
         """Save the port and ``is_down`` for the next run."""
@@ -73,7 +75,7 @@ class Receivers(ThreadingHTTPServer):
     ) -> SimulatedResponse:
         """Record a request, and return its response."""
         with self._lock:
-            # An event that the user published may have no "customer".
+            # The payload of an event that the user published may have no "customer" field.
             with suppress(ValueError, LookupError, TypeError):
                 self._customers[endpoint.tenant, event_id] = str(json.loads(body)["customer"])
             if (endpoint, event_id) not in self._rolled:
@@ -134,7 +136,8 @@ class _Handler(BaseHTTPRequestHandler):
             location = "/" if self.server.is_down else self.server.back_url
             self._send(HTTPStatus.SEE_OTHER, b"done\n", {"Location": location})
             return
-        answer = SimulatedResponse(HTTPStatus.OK, b"")  # for endpoints that the user adds
+        # An endpoint that the user added always succeeds.
+        answer = SimulatedResponse(HTTPStatus.OK, b"")
         if endpoint := _ENDPOINT_BY_PATH.get(self.path):
             attempt = int(self.headers.get("Fencepost-Attempt") or 1)
             answer = self.server.answer(endpoint, self.headers.get("webhook-id", ""), attempt, body)
@@ -142,7 +145,7 @@ class _Handler(BaseHTTPRequestHandler):
         self._send(answer.status, answer.body, {})
 
     def _send(self, status: int, body: bytes, headers: dict[str, str]) -> None:
-        with suppress(ConnectionError):  # the worker gave up
+        with suppress(ConnectionError):  # the worker has already closed the connection
             self.send_response(status)
             for name, value in (headers | {"Content-Length": str(len(body))}).items():
                 self.send_header(name, value)

@@ -34,7 +34,7 @@ _OLD_SUBSCRIPTION_NAMES: Final = frozenset(
 
 
 def build_subscription_specs(rules: EndpointRules, url: str) -> dict[Endpoint, SubscriptionSpec]:
-    """Validate the subscriptions. Call it outside a transaction: it starts the CEL evaluator."""
+    """Build the demo's subscriptions. Call outside a transaction: this starts the CEL evaluator."""
     specs = {}
     for endpoint in ENDPOINTS:
         fields = {
@@ -98,7 +98,7 @@ def _endpoint_of(subscription: Subscription) -> Endpoint | None:
 
 
 def seed_event_catalogue(conn: Connection[Any], *, actor: str) -> None:
-    """Fill an empty catalogue."""
+    """Add the demo's event types to the catalogue, unless it already has some."""
     if list_event_types(conn):
         return
     types = {}

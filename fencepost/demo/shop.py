@@ -19,7 +19,7 @@ _API_TOKEN_NAME: Final = "demo-shop"  # noqa: S105 - a name
 
 
 def make_token(conn: Connection[Any], *, actor: str) -> str:
-    """Create the application's token, and revoke that of the last run."""
+    """Create the example shop's API token, and revoke the token of the previous run."""
     for old in list_tokens(conn, max_bound=0):
         if old.name == _API_TOKEN_NAME and old.revoked_at is None:
             revoke_token(conn, old.id, actor=actor)
@@ -30,7 +30,7 @@ def make_token(conn: Connection[Any], *, actor: str) -> str:
 
 
 def build_shop_program(environ: Mapping[str, str], port: int, log: Path | None) -> Program:
-    """Return the application, to be served on loopback."""
+    """Return the program that serves the example shop on a loopback port."""
     app = resource_path("examples/portal") / "shop.py"
     argv = [sys.executable, "-m", "flask", "--app", str(app), "run", "--port", str(port)]
     return Program("shop", argv, environ, log)

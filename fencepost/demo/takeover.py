@@ -17,7 +17,9 @@ from fencepost.deliveries.states import State
 from fencepost.models import Delivery
 from fencepost.store.history.deliveries import list_of_event, read_fenced_writes
 
-_MAX_FREEZE_SECONDS: Final = 60.0  # seconds, in case the user pauses or breaks the slow endpoint
+# The frozen worker is woken after this long even if the delivery has not succeeded, as happens if
+# the user pauses or breaks the slow endpoint.
+_MAX_FREEZE_SECONDS: Final = 60.0
 
 
 def run_takeover_scenario(
@@ -27,7 +29,7 @@ def run_takeover_scenario(
     pid_of: Callable[[str], int],
     tell: Callable[[str], None],
 ) -> Generator[None, None, Delivery | None]:
-    """Play the scene once, yielding whenever it waits. Closing it wakes the worker.
+    """Run one takeover, yielding whenever it waits. Closing the generator wakes the frozen worker.
 
     ``publish`` publishes an event for one slow endpoint, and ``pid_of`` finds a worker's process.
     Returns the delivery, or None if the request ended before the worker was frozen.
@@ -35,9 +37,11 @@ def run_takeover_scenario(
     event_id = publish()
 
     def wait_for(is_done: Callable[[Delivery], object]) -> Generator[None, None, Delivery]:
-        while not ((rows := list_of_event(conn(), event_id)) and is_done(rows[0])):
+        while True:
+            rows = list_of_event(conn(), event_id)
+            if rows and is_done(rows[0]):
+                return rows[0]
             yield
-        return rows[0]
 
     held = yield from wait_for(lambda delivery: delivery.attempt_count)
     if held.worker_id is None:

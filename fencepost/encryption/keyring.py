@@ -32,8 +32,8 @@ For 32 random bytes, the odds of that are 1 in 10^37.
 _DUPLICATE_ID_SUFFIX: Final = " (another)"
 _T = TypeVar("_T")
 
-# Precomputed parts of the associated data: the prefixes before an event's id, and the cached
-# encoding of the types after it.
+# The constant parts of a payload's associated data (AAD) are computed only once: the prefixes
+# before the event id, and the encoded content type and event type after it.
 _EVENT_BINDING_PREFIX: Final = sealing.join_length_prefixed("fencepost.event.v1", bytes(16))[:-16]
 _PAYLOAD_AAD_PREFIX: Final = sealing.join_length_prefixed("fencepost.payload.v1", bytes(16))[:-16]
 _bind_types: Final = lru_cache(maxsize=1024)(sealing.join_length_prefixed)
@@ -90,9 +90,10 @@ class Keyring:
         """All loaded key ids, sealing key first. A repeated id is listed as "id (another)"."""
         wrapped = () if self.wrapped is None else self.wrapped.ids
         firsts = dict(reversed(self._keys))
-        ours = dict.fromkeys(
+        labels = (
             id_ if firsts[id_] == key else id_ + _DUPLICATE_ID_SUFFIX for id_, key in self._keys
         )
+        ours = dict.fromkeys(labels)
         return (*ours, *wrapped) if self._first else (*wrapped, *ours)
 
     @property
@@ -111,7 +112,8 @@ class Keyring:
         each worker's check values, or None if unknown. Raise KeyUnavailableError if no key matches.
         """
         if self._first is None or not rows or any(checks is None for (checks,) in rows):
-            return self  # workers load KMS-wrapped keys from the database
+            # Nothing to compare: the workers' keys are unknown, or come from the database (KMS).
+            return self
         known = {check for (checks,) in rows for check in checks}
         for first in self._keys:
             if _key_check_string(purpose, *first) in known:
@@ -119,11 +121,11 @@ class Keyring:
                 return type(self)([first, *others], self.wrapped, setting=self._setting)
         ours = self._first[0]
         theirs = sorted({check.split(":")[1] for check in known if check.startswith(purpose)})
-        problem = (
-            f"the workers have another key that is also called {ours}"
-            if ours in theirs
-            else f"the workers do not have key {ours}, but {', '.join(theirs) or 'none like it'}"
-        )
+        if ours in theirs:
+            problem = f"the workers have another key that is also called {ours}"
+        else:
+            worker_ids = ", ".join(theirs) or "none like it"
+            problem = f"the workers do not have key {ours}, but {worker_ids}"
         fix = "give both sides the same keys, and keep any that may have encrypted something"
         raise KeyUnavailableError(f"{SETTING_NAME_BY_PURPOSE[purpose]}: {problem}: {fix}")
 
@@ -148,7 +150,8 @@ class Keyring:
     def prefetch(self, key_ids: Sequence[str]) -> None:
         """Load the sealing key and these keys from AWS KMS, so that using them never waits."""
         if self.wrapped is not None:
-            self.wrapped.prefetch([None, *key_ids] if self.is_kms_first else key_ids)
+            wanted: Sequence[str | None] = [None, *key_ids] if self.is_kms_first else key_ids
+            self.wrapped.prefetch(wanted)
 
     def __repr__(self) -> str:
         return f"Keyring({', '.join(self.key_ids)})"
@@ -194,7 +197,7 @@ class Keyring:
         return self._try(blob, lambda key: sealing.unseal(blob, key=key, place=place, aad=place))
 
     def rewrap(self, blob: bytes, *, context: tuple[str, ...]) -> bytes:
-        """Like ``rewrap_payload``, for the result of ``seal``."""
+        """Rewrap the data key of a blob from ``seal`` with the current sealing key."""
         return self._rewrap(blob, sealing.join_length_prefixed("fencepost.secret.v1", *context))
 
     def mac(self, *parts: str | bytes) -> bytes:

@@ -21,10 +21,10 @@ from fencepost.errors import DatabaseUnavailableError, KeyUnavailableError, Sett
 log = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
-Client = Any  # boto3 is untyped
+Client = Any  # a boto3 KMS client; boto3 has no type hints
 
 Purpose = Literal["payloads", "endpoints"]
-"""Producers get the payload keys, never the endpoint keys."""
+"""What a keyring encrypts. Producers get the payload keys, but never the endpoint keys."""
 
 SETTING_NAME_BY_PURPOSE: Final[Mapping[Purpose, str]] = MappingProxyType(
     {"payloads": "FENCEPOST_KEYS", "endpoints": "FENCEPOST_ENDPOINT_KEYS"}
@@ -35,7 +35,7 @@ _READ_TIMEOUT_SECONDS: Final = 3
 _MAX_CALL_ATTEMPTS: Final = 2
 _CALL_TIMEOUT_SECONDS: Final = 10  # includes fetching credentials from AWS STS or another program
 _REFRESH_SECONDS: Final = 300.0  # how often to check for a rotated key
-# No retry for this long after a failure, so that not every page and batch waits for KMS.
+# After a failure, KMS is not called for this long, so that not every page and batch waits for it.
 _FAILURE_BACKOFF_SECONDS: Final = 5.0
 _RETRY_WAIT_SECONDS: Final = 1.0  # how long ``prefetch`` waits when it retries a failed key
 
@@ -50,7 +50,7 @@ _KEY_ERROR_HINTS: Final = MappingProxyType(
         "NotFoundException": "there is no such key in this account and region",
     }
 )
-"""Advice for errors about a key. Any other error counts as KMS being unavailable."""
+"""Advice for each KMS error code about a key. Any other error counts as KMS being unavailable."""
 
 _CLIENT_ERROR_HINTS: Final = MappingProxyType(
     {
@@ -124,8 +124,8 @@ class Kms:
         return DataKey(response["Plaintext"], response["CiphertextBlob"], response["KeyId"])
 
     def unwrap(self, kms_key: str, wrapped: bytes, context: Mapping[str, str]) -> bytes:
-        """Unwrap a key that ``make`` generated. Requires kms:Decrypt."""
-        # Without an explicit key, KMS would accept a blob wrapped by anyone's key.
+        """Decrypt a wrapped key. Requires kms:Decrypt."""
+        # Name the KMS key explicitly, or KMS would accept a blob wrapped by anyone's key.
         response = self._call("Decrypt", kms_key, context, CiphertextBlob=wrapped)
         return bytes(response["Plaintext"])
 
@@ -164,7 +164,8 @@ class Kms:
                 f"AWS KMS refuses {action} with {kms_key} ({code}): {hint}"
             ) from error
         except exceptions.BotoCoreError as error:
-            if type(error) is exceptions.HTTPClientError:  # its text may include credentials
+            if type(error) is exceptions.HTTPClientError:
+                # Leave out this error's message, because it may include credentials.
                 hint = "the request could not be made: look for newlines in the AWS credentials"
                 raise _unavailable_error("HTTPClientError", hint) from None
             raise _unavailable_error(type(error).__name__, " ".join(str(error).split())) from error
@@ -198,7 +199,7 @@ def _make_client(region: str | None) -> Client:
         retries={"mode": "standard", "total_max_attempts": _MAX_CALL_ATTEMPTS},
     )
     session = botocore.session.get_session()
-    session.set_default_client_config(config)  # also covers credential requests to AWS STS
+    session.set_default_client_config(config)  # the timeouts then also apply to AWS STS calls
     return boto3.session.Session(botocore_session=session).client("kms", region_name=region)
 
 
@@ -236,14 +237,14 @@ class WrappedKeys:
         self._clock = clock
         self._lock = threading.RLock()
         self._opened: dict[str, bytes] = {}
-        self._primary: set[str] = set()  # ids of opened keys that the first KMS key wraps
-        self._newest: WrappedKey | None = None  # the newest key in _primary, used for sealing
+        self._primary: set[str] = set()  # ids of unwrapped keys that the first KMS key wraps
+        self._newest: WrappedKey | None = None  # the sealing key: the first KMS key's newest
         self._refresh_at = clock()
         self._prefetching: Future[None] | None = None
         self._is_prefetched = False
-        self._missed: set[str] = set()  # ids that ``find`` could not return
+        self._missed: set[str] = set()  # ids of keys that a caller needed but could not get
         self._failures: dict[str | None, tuple[float, str]] = {}
-        """The retry time and error by key id. The entry for None is an outage or no sealing key."""
+        """When to retry, and the error, by key id. None stands for an outage or no sealing key."""
 
     @property
     def purpose(self) -> Purpose:
@@ -278,8 +279,8 @@ class WrappedKeys:
         key.
         """
         self._is_prefetched = True
-        # Keys wrapped by a retired KMS key fail forever, so retry only the failed keys that
-        # ``find`` was asked for.
+        # Keys wrapped by a retired KMS key fail forever, so retry a failed key only if a caller
+        # has actually tried to use it.
         needless = set(self._failures) - self._missed - {None}
         due = [each for each in wanted if each not in needless and self._should_refresh(each)]
         store = self._store
@@ -294,7 +295,8 @@ class WrappedKeys:
         running = self._prefetching
         if running is None or running.done():
             running = self._prefetching = _run_in_daemon_thread(fetch)
-        if wait([running], _RETRY_WAIT_SECONDS if is_retry else None).done:
+        timeout = _RETRY_WAIT_SECONDS if is_retry else None
+        if wait([running], timeout).done:
             running.result()
 
     def sealing_id(self) -> str:
@@ -338,7 +340,8 @@ class WrappedKeys:
     def _should_refresh(self, missing: str | None) -> bool:
         """Return whether a key is missing or the cache is stale, and no retry pause is active."""
         now = self._clock()
-        if now < self._refresh_at if missing is None else missing in self._opened:
+        is_current = now < self._refresh_at if missing is None else missing in self._opened
+        if is_current:
             return False
         return all(now >= self._failures.get(what, (now,))[0] for what in (None, missing))
 
@@ -347,7 +350,7 @@ class WrappedKeys:
     ) -> None:
         with self._lock:
             if not self._should_refresh(missing):
-                return  # another thread just refreshed
+                return  # another thread refreshed the keys while this one waited for the lock
             try:
                 self._unwrap(self._restore_sealing_key(read(self._purpose)), missing)
             except (KmsUnavailableError, DatabaseUnavailableError) as error:
@@ -428,7 +431,7 @@ class WrappedKeys:
         stored: Sequence[WrappedKey],
         refused: Mapping[str, KmsRefusedError],
     ) -> None:
-        """Create a key under the first KMS key, unless that refused to unwrap a stored key."""
+        """Create a key under the first KMS key. Raise if KMS has refused to decrypt with that."""
         key_id = f"kms-{secrets.token_hex(4)}"
         try:
             data_key = self._kms.make(self._kms_keys[0], self._encryption_context(key_id))
@@ -441,7 +444,7 @@ class WrappedKeys:
             self._opened[key_id] = data_key.key
             self._primary.add(key_id)
             self._newest = entry
-        else:  # another process won the race
+        else:  # another process stored a new key first, so use that key
             self._unwrap(key_store.read(self._purpose), None)
 
     def _encryption_context(self, key_id: str) -> Mapping[str, str]:

@@ -101,7 +101,7 @@ def key_check_value(key: bytes) -> bytes:
 
 
 def seal(data: bytes, *, key: bytes, key_id: str, place: bytes, aad: bytes) -> bytes:
-    """Encrypt with a new data key. ``place`` binds the wrapped key, and ``aad`` binds the data."""
+    """Encrypt with a new data key. ``place`` is the AAD of that key, ``aad`` that of the data."""
     random = os.urandom(KEY_BYTES + _NONCE_BYTES)
     data_key = random[:KEY_BYTES]
     nonce = random[KEY_BYTES:]

@@ -44,7 +44,8 @@ class Recipient:
             if text.startswith(_PUBLIC_KEY_PREFIX):
                 key_id, raw = _split_key_id_and_data(text.removeprefix(_PUBLIC_KEY_PREFIX))
                 key = X25519PublicKey.from_public_bytes(raw)
-                X25519PrivateKey.generate().exchange(key)  # refuses points of small order
+                # A trial key exchange raises ValueError for an insecure (small-order) public key.
+                X25519PrivateKey.generate().exchange(key)
                 return cls(key_id, key)
         raise InvalidInputError(
             "key", "this is not a public key; run `fencepost keys public` on the other installation"

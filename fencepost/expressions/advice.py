@@ -66,9 +66,9 @@ def syntax_error(text: str, error: ValueError) -> ExpressionError:
         for n, word in enumerate(words)
         if word in _OTHER_LANGUAGES_SYNTAX and words[n - 1] != "."
     ]
-    return ExpressionError(
-        f"{message}; {_OTHER_LANGUAGES_SYNTAX[habits[0]]}" if habits else message
-    )
+    if habits:
+        message += f"; {_OTHER_LANGUAGES_SYNTAX[habits[0]]}"
+    return ExpressionError(message)
 
 
 def _reword_parser_error(complaint: str) -> str:
@@ -89,7 +89,9 @@ def _reword_parser_error(complaint: str) -> str:
 def unknown_name_error(node: Node, what: str, known: Collection[str]) -> ExpressionError:
     """Return the error for a name that does not exist."""
     close = difflib.get_close_matches(node.name, known, n=1)
-    if meant := _SUGGESTED_NAMES.get(node.name.lower()) or (close and close[0]):
+    closest = close[0] if close else None
+    meant = _SUGGESTED_NAMES.get(node.name.lower()) or closest
+    if meant:
         fix = f"did you mean {meant}?"
     elif what == "variable":
         fix = f"a field of the payload is payload.{node.name}, and text needs quotes"
@@ -99,10 +101,11 @@ def unknown_name_error(node: Node, what: str, known: Collection[str]) -> Express
 
 
 def describe_types(types: Types) -> str:
-    """Return types in words."""
+    """Describe a set of CEL types for an error message, such as ``int or string``."""
     if types >= JSON_TYPES:
         return "a JSON value"
-    return " or ".join(sorted({"int" if one == "large" else one for one in types}))
+    names = {"int" if name == "large" else name for name in types}
+    return " or ".join(sorted(names))
 
 
 def not_a_condition_error(part: Node, types: Types) -> ExpressionError:
@@ -114,7 +117,7 @@ def not_a_condition_error(part: Node, types: Types) -> ExpressionError:
 
 
 def operand_type_error(node: Node, types: Sequence[Types]) -> ExpressionError:
-    """Return the error for operands of these types, which a node cannot take."""
+    """Return the error for an operator or function whose operands have the wrong types."""
     return ExpressionError(_operand_type_message(node, types), node.at)
 
 
@@ -156,7 +159,7 @@ def _conversion_advice(node: Node, types: Sequence[Types]) -> str:
 
 
 def operand_value_error(node: Node) -> ExpressionError:
-    """Return the error for operands of the right types, but with values that a node cannot take."""
+    """Return the error for operands that have the right types but invalid values."""
     if node.kind == "call":
         message = f"{node.name}() {_ARGUMENT_ADVICE.get(node.name, 'cannot take these arguments')}"
     elif node.kind == "map":
@@ -168,6 +171,7 @@ def operand_value_error(node: Node) -> ExpressionError:
 
 def _types_with_article(types: Types) -> str:
     words = describe_types(types)
-    return (
-        words if words.startswith(("a ", "null")) else f"{'an' if words[0] == 'i' else 'a'} {words}"
-    )
+    if words.startswith(("a ", "null")):
+        return words
+    article = "an" if words[0] == "i" else "a"
+    return f"{article} {words}"

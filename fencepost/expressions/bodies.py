@@ -17,7 +17,7 @@ _FORM_CONTENT_TYPE: Final = "application/x-www-form-urlencoded"
 
 
 def to_body(value: object, content_type: str | None) -> tuple[str, bytes]:
-    """Return a content type and a body. A string is sent as it is, whatever type is named."""
+    """Encode a transformation's result as a content type and a body. A string is sent unchanged."""
     if isinstance(value, str):
         return content_type or "text/plain; charset=utf-8", value.encode()
     if not isinstance(value, dict | list):
@@ -39,11 +39,13 @@ def _flatten_form_fields(name: str, value: object) -> Iterator[tuple[str, str]]:
     """
     if isinstance(value, dict):
         for key, item in value.items():
-            yield from _flatten_form_fields(f"{name}[{key}]" if name else key, item)
+            item_name = f"{name}[{key}]" if name else key
+            yield from _flatten_form_fields(item_name, item)
     elif isinstance(value, list):
         is_nested = any(isinstance(item, dict | list) for item in value)
         for index, item in enumerate(value):
-            yield from _flatten_form_fields(f"{name}[{index}]" if is_nested else name, item)
+            item_name = f"{name}[{index}]" if is_nested else name
+            yield from _flatten_form_fields(item_name, item)
     elif isinstance(value, str | None):
         yield name, value or ""
     else:

@@ -36,9 +36,8 @@ _EVENT_FIELD_TYPES: Final = {
     "time": Types({"timestamp"}),
     "type": _STRING_TYPE,
 }
-_EVENT_VARIABLE_TYPE: Final = Types(
-    {"map"}
-)  # compared with `is`, to distinguish the event from other maps
+# The type of the variable `event`. It is compared with `is`, to tell the event from other maps.
+_EVENT_VARIABLE_TYPE: Final = Types({"map"})
 _VARIABLE_TYPES: Final = {"event": _EVENT_VARIABLE_TYPE, "payload": JSON_TYPES | {"bytes"}}
 _TYPE_NAMES: Final = "bool bytes double int list map null_type string type uint".split()  # noqa: SIM905
 _FUNCTION_NAMES: Final = {name for name in SIGNATURES if name[0].isalpha()} - {"in"} | {
@@ -49,7 +48,7 @@ _SAMPLE_VALUE_BY_METHOD: Final[dict[str, object]] = {
     "matches": "",
     **dict.fromkeys(DATE_PART_METHODS.split(), datetime(2000, 1, 1, tzinfo=UTC)),
 }
-"""Sample values to call these methods on, to validate a constant pattern or time zone."""
+"""For each method, a value to call it on in order to validate a constant regex or time zone."""
 _ROUNDING_FUNCTIONS: Final = frozenset({"math.ceil", "math.floor", "math.round", "math.trunc"})
 
 
@@ -77,7 +76,7 @@ def _infer_types(node: Node, variables: Mapping[str, Types]) -> Types:
         raise advice.unknown_name_error(node, "function", _FUNCTION_NAMES)
     deciding = {"&&": "false", "||": "true"}.get(node.name)
     if any(part.text == deciding for part in node.parts) and _is_constant(node):
-        return _BOOL_TYPE  # short-circuits, so the other operands are not checked
+        return _BOOL_TYPE  # a constant && or || short-circuits, so skip its other operands
     keys = uint_keys(node)
     types = tuple(Types({"int"}) if p in keys else _infer_types(p, variables) for p in node.parts)
     return _infer_from_parts(node, types, variables)
@@ -114,9 +113,9 @@ def _infer_field_types(node: Node, whole: Types) -> Types:
         raise advice.unknown_name_error(node, "field of event named", _EVENT_FIELD_TYPES)
     if node.kind == "has":
         return _BOOL_TYPE
-    return (
-        _EVENT_FIELD_TYPES[node.name] if whole is _EVENT_VARIABLE_TYPE else _infer_item_types(whole)
-    )
+    if whole is _EVENT_VARIABLE_TYPE:
+        return _EVENT_FIELD_TYPES[node.name]
+    return _infer_item_types(whole)
 
 
 def _infer_item_types(whole: Types) -> Types:
@@ -126,9 +125,11 @@ def _infer_item_types(whole: Types) -> Types:
 
 def _infer_loop_types(node: Node, variables: Mapping[str, Types]) -> Types:
     whole, variable, *bodies = node.parts
-    if not (types := _infer_types(whole, variables)) & {"list", "map"}:
+    types = _infer_types(whole, variables)
+    if not types & {"list", "map"}:
         raise advice.operand_type_error(node, [types])
-    if len(bodies) > (2 if node.name == "map" else 1):
+    max_bodies = 2 if node.name == "map" else 1
+    if len(bodies) > max_bodies:
         raise ExpressionError(f"{node.name}() takes one variable and one expression", node.at)
     inside = {**variables, variable.name: _infer_item_types(types)}
     if node.name == "map":
@@ -141,11 +142,12 @@ def _infer_loop_types(node: Node, variables: Mapping[str, Types]) -> Types:
 def _infer_map_types(node: Node, types: tuple[Types, ...]) -> Types:
     seen = set()
     for key, one in zip(node.parts[::2], types[::2], strict=True):
-        # No uint keys: the CEL library treats 1u and 1 as different keys.
+        # Refuse uint keys in a map, because the CEL library treats 1u and 1 as different keys.
         if not one & {"string", "int", "bool"}:
             raise advice.operand_value_error(node._replace(at=key.start))
         if key.kind == "literal":
-            if (value := repr(evaluate(key, {}))) in seen:
+            value = repr(evaluate(key, {}))
+            if value in seen:
                 raise ExpressionError(f"the key {key.quote} is repeated", key.start)
             seen.add(value)
     return Types({"map"})
@@ -154,7 +156,8 @@ def _infer_map_types(node: Node, types: tuple[Types, ...]) -> Types:
 def _infer_call_types(node: Node, types: tuple[Types, ...]) -> Types:
     if node.name in {"&&", "||", "!", "?"}:
         return _infer_logical_op_types(node, types)
-    if not (result := result_types_of(node.name, types)):
+    result = result_types_of(node.name, types)
+    if not result:
         raise advice.operand_type_error(node, types)
     if node.name in {"==", "!="} and not _may_be_equal(*types):
         raise advice.operand_type_error(node, types)
@@ -198,12 +201,13 @@ def _require_condition(node: Node, types: Types) -> None:
 
 
 def _check_body(node: Node) -> None:
-    """Refuse the keys and constants that JSON cannot hold."""
+    """Refuse map keys and constants in a transformation's result that JSON cannot represent."""
     node = strip_parentheses(node)
     if _is_constant(node):
         to_json(evaluate(node, {}))
     elif node.kind in {"list", "map"}:
-        for key in node.parts[::2] if node.kind == "map" else ():
+        keys = node.parts[::2] if node.kind == "map" else ()
+        for key in keys:
             if "string" not in _infer_types(key, _VARIABLE_TYPES):
                 raise ExpressionError("the keys of a map must be strings", key.start)
         for part in node.parts:
@@ -234,5 +238,6 @@ def _is_constant(node: Node, bound: frozenset[str] = frozenset()) -> bool:
         inside = bound | {variable.name}
         return _is_constant(whole, bound) and all(_is_constant(body, inside) for body in bodies)
     if node.kind == "name":
-        return node.name in bound  # even a type's name may be shadowed by an outer loop's variable
+        # A type name such as `int` is not constant either: an outer loop's variable may shadow it.
+        return node.name in bound
     return all(_is_constant(part, bound) for part in node.parts)

@@ -49,9 +49,10 @@ def evaluate_simple_filter(job: Job) -> Matched | Rejected | None:
     """Return a simple filter's result, or None if the evaluator process is needed."""
     if job.purpose != "filter" or len(job.text) > _MAX_FILTER_LENGTH:
         return None
-    if len(job.subject.payload) > _MAX_PAYLOAD_BYTES or not (
-        comparisons := _parse_comparisons(job.text)
-    ):
+    if len(job.subject.payload) > _MAX_PAYLOAD_BYTES:
+        return None
+    comparisons = _parse_comparisons(job.text)
+    if not comparisons:
         return None
     source = find_fields_used(job.text)
     variables: dict[str, object] = {"event": build_event_variable(job.subject, source)}
@@ -72,7 +73,8 @@ def evaluate_simple_filter(job: Job) -> Matched | Rejected | None:
 def _parse_comparisons(text: str) -> list[_Comparison] | None:
     try:
         tree = parse(text)
-        return [_node_to_comparison(node) for node in (tree.parts if tree.name == "&&" else [tree])]
+        conditions = tree.parts if tree.name == "&&" else (tree,)
+        return [_node_to_comparison(node) for node in conditions]
     except (ExpressionError, ValueError, LookupError, RecursionError):
         return None
 

@@ -32,15 +32,16 @@ from fencepost.expressions.syntax import ExpressionError, Node
 from fencepost.expressions.values import read_payload
 
 _LARGE_PAYLOAD_BYTES: Final = 16_384
-_UNCOUNTED_COMPILE_SECONDS, _MAX_COMPILE_SECONDS = 0.01, 0.25
-"""Seconds of compile time that are not charged to a job, since it is cached, and the limit."""
+_UNCOUNTED_COMPILE_SECONDS = 0.01
+"""This much compile time is not charged to a job, because later jobs reuse the compiled program."""
+_MAX_COMPILE_SECONDS = 0.25
 _FAILURE_KIND_BY_SIGNAL: Final = {
     -signal.SIGPROF: "slow",
     -signal.SIGABRT: "memory",
     -signal.SIGSEGV: "memory",
 }
 _RESTART_EXIT_STATUS: Final = 75
-"""The exit status with which a process asks to be replaced."""
+"""The exit status with which the forked evaluator asks its parent to replace it."""
 _RSS_UNIT_BYTES: Final = 1 if sys.platform == "darwin" else 1024
 
 
@@ -82,11 +83,13 @@ class Evaluator:
         seconds, spare = limits
         began = time.thread_time()
         try:
-            _set_cpu_time_limit(spare if purpose == "schema" else _MAX_COMPILE_SECONDS)
+            compile_limit = spare if purpose == "schema" else _MAX_COMPILE_SECONDS
+            _set_cpu_time_limit(compile_limit)
             work = self._compile(purpose, text, content_type, spare)
             began = min(began + _UNCOUNTED_COMPILE_SECONDS, time.thread_time())
             is_large = len(payload) > _LARGE_PAYLOAD_BYTES
-            _set_cpu_time_limit(spare if is_large else seconds)
+            load_limit = spare if is_large else seconds
+            _set_cpu_time_limit(load_limit)
             if purpose in {"filter", "transform"}:
                 self._load_variables(event, payload, fields)
             if is_large:
@@ -130,10 +133,13 @@ class Evaluator:
     def _load_variables(
         self, event: dict[str, Any], payload: bytes, fields: list[str] | None
     ) -> None:
-        """Set the variables, unless the last job had the same. Converting values is costly."""
+        """Set ``event`` and ``payload``, skipping the costly conversion if they are unchanged."""
         if event != self._variables.get("event"):
             self._set_variable("event", event)
-        if fields != [] and (payload is not self._payload or self._fields not in (None, fields)):
+        if fields == []:
+            return
+        is_loaded = payload is self._payload and self._fields in (None, fields)
+        if not is_loaded:
             self._payload = None
             value, self._has_large = read_payload(payload, fields)
             self._set_variable("payload", value)
@@ -164,7 +170,7 @@ class Evaluator:
         return None
 
     def _evaluate_transform(self, text: str, named: str | None, spare: float) -> tuple[str, bytes]:
-        """Return a content type and a body."""
+        """Run a transformation, and return the content type and body of the request."""
         ((node, transformation),) = _compile_programs("transform", text, has_large=self._has_large)
         try:
             value = transformation.execute(self._context)
@@ -213,14 +219,15 @@ def main(memory_bytes: int, result_bytes: int, niceness: int) -> None:
 
     The CEL library cannot be interrupted, but a new fork is ready within a millisecond or two.
     """
-    for number in (signal.SIGINT, signal.SIGTERM):  # a draining worker still needs results
+    for number in (signal.SIGINT, signal.SIGTERM):  # ignored: a stopping worker needs results
         signal.signal(number, signal.SIG_IGN)
     for limit, maximum in ((resource.RLIMIT_CORE, 0), (resource.RLIMIT_DATA, memory_bytes)):
-        with suppress(ValueError, OSError):  # the limit is lower already
+        with suppress(ValueError, OSError):  # fails if the existing limit is already lower
             resource.setrlimit(limit, (maximum, maximum))
-    sys.setrecursionlimit(5000)  # a sum of 1,000 terms is a tree of that depth
+    sys.setrecursionlimit(5000)  # a sum of 1,000 terms parses into a tree 1,000 levels deep
     evaluator = Evaluator(result_bytes)
-    evaluator.run(("filter", "payload.a.size() > 0", None, {}, None), b"{}", (0, 0))  # warms up
+    # Run a dummy filter before forking, so that every fork starts with the CEL library warmed up.
+    evaluator.run(("filter", "payload.a.size() > 0", None, {}, None), b"{}", (0, 0))
     if niceness:
         with suppress(OSError):
             os.nice(niceness)

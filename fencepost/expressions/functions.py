@@ -92,9 +92,9 @@ def _is_duration_text(value: str | timedelta) -> bool:
 
     The CEL library would ignore what it cannot parse, and clamp a duration that is too long.
     """
-    return not isinstance(value, timedelta) and _fail_unless(
-        _duration_nanoseconds(value) in _INT64_RANGE
-    )
+    if isinstance(value, timedelta):
+        return False
+    return _fail_unless(_duration_nanoseconds(value) in _INT64_RANGE)
 
 
 def _fix_string_conversion(value: object, text: str) -> str:
@@ -103,9 +103,10 @@ def _fix_string_conversion(value: object, text: str) -> str:
         return str(unwrap_large_ints(value)) if is_wrapped_large_int(value) else value.decode()
     if isinstance(value, timedelta):
         _fail_unless(abs(value) <= MAX_DURATION)
-        # The library wraps negative durations around at 2**64.
+        # The CEL library wraps a negative duration's length around at 2**64 ns; undo that.
         length = min(_duration_nanoseconds(text), 2**64 - _duration_nanoseconds(text))
-        return f"{'-' * text.startswith('-')}{Decimal(length).scaleb(-9).normalize():f}s"
+        sign = "-" if text.startswith("-") else ""
+        return f"{sign}{Decimal(length).scaleb(-9).normalize():f}s"
     return _timestamp_text(value, text) if isinstance(value, datetime) else text
 
 
@@ -113,7 +114,9 @@ def _get_date_part_in_zone(read: Callable[[datetime], int], at: datetime, name: 
     zone: tzinfo
     if found := _UTC_OFFSET_PATTERN.fullmatch(name):
         offset = timedelta(hours=int(found[2]), minutes=int(found[3]))
-        zone = timezone(-offset if found[1] == "-" else offset)
+        if found[1] == "-":
+            offset = -offset
+        zone = timezone(offset)
     else:
         zone = ZoneInfo(name)
     return read(at.astimezone(zone))
@@ -146,14 +149,21 @@ def _call_if_comparable(function: Callable[[list[Any]], object], *arguments: Any
 
 
 def _compare(one: object, other: object) -> float:
-    """Return a number with the sign of ``one - other``, which may be wrapped integers."""
+    """Return -1, 0 or 1 by the order of two values, or NaN. Handles integers beyond 64 bits."""
     _fail_unless(result_types_of("<", (Types({type_name(one)}), Types({type_name(other)}))))
-    left, right = unwrap_large_ints(one), unwrap_large_ints(other)
+    left = unwrap_large_ints(one)
+    right = unwrap_large_ints(other)
     if left == right:
         return 0.0
     if left > right:
         return 1.0
     return -1.0 if left < right else float("nan")
+
+
+def _truncate(text: str, max_length: int) -> str:
+    if len(text) <= max_length:
+        return text
+    return text[: max(0, max_length - 1)] + "…"
 
 
 def _with_type_checks(name: str, function: Callable[..., object]) -> Callable[..., object]:
@@ -188,9 +198,7 @@ _PUBLIC_FUNCTIONS: Final[dict[str, Callable[..., Any]]] = {
     "int": lambda at: (at - _EPOCH) // timedelta(seconds=1),
     "string": lambda truth: str(truth).lower(),
     "toJson": lambda value: msgspec.json.format(to_json(value), indent=2).decode(),
-    "truncate": lambda text, maximum: (
-        text if len(text) <= maximum else text[: max(0, maximum - 1)] + "…"
-    ),
+    "truncate": _truncate,
 }
 
 FUNCTIONS: Final[dict[str, Callable[..., Any]]] = {

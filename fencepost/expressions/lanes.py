@@ -30,10 +30,12 @@ QUICK_JOB_MAX_SECONDS: Final = 0.005
 """The processor time that a job may take in the quick lane."""
 
 TIME_SLICE_SECONDS: Final = 0.002
-"""A lane picks the next owner after this much processor time, or after one longer job."""
+"""A lane picks the next tenant after this much processor time, or after one longer job."""
 
-INLINE_FREE_JOB_SECONDS, INLINE_BUDGET_SECONDS = 0.0005, 0.01
-"""The budget of ``evaluate_quick_jobs``: about a delivery's cost for each job, plus a total."""
+INLINE_FREE_JOB_SECONDS = 0.0005
+"""Processor time per job that ``evaluate_quick_jobs`` does not count: about a delivery's cost."""
+INLINE_BUDGET_SECONDS = 0.01
+"""The total processor time that one call of ``evaluate_quick_jobs`` may count before it stops."""
 
 _MIN_JOB_COST_SECONDS: Final = 0.00002
 _PAYLOAD_BYTES_PER_SECOND: Final = 50_000_000  # the assumed rate of encrypting and storing a body
@@ -43,7 +45,7 @@ _MAX_COST_ENTRIES: Final = 20_000
 
 @dataclass(eq=False, slots=True)
 class QueuedJob:
-    """A job in a lane, and then its result."""
+    """A job that is queued in a lane, with its result once it has run."""
 
     job: Job
     result: Result | None = None
@@ -58,7 +60,8 @@ class CostEstimator:
     """
 
     def __init__(self) -> None:
-        self._known: dict[object, float] = {}  # least recently run first
+        # The estimated seconds for each expression and each owner, least recently run first.
+        self._known: dict[object, float] = {}
 
     def of(self, job: Job) -> float:
         """Return the seconds that a job will probably take."""
@@ -66,9 +69,10 @@ class CostEstimator:
         return self._known.get(job.owner, _MIN_JOB_COST_SECONDS) if known is None else known
 
     def note(self, job: Job, seconds: float) -> None:
-        """Record what a job took."""
+        """Update the estimate with the processor time that a job took."""
         own = job.owner, job.purpose, hash(job.text)
-        for key in (own,) if own in self._known else (own, job.owner):
+        keys: tuple[object, ...] = (own,) if own in self._known else (own, job.owner)
+        for key in keys:
             expected = max(
                 seconds, _MIN_JOB_COST_SECONDS, _COST_DECAY_FACTOR * self._known.get(key, 0)
             )
@@ -113,7 +117,7 @@ class _Lane:
 
 
 class Lanes:
-    """A quick and a slow lane, for any thread. A caller of ``submit`` must also call ``step``."""
+    """The quick and the slow lane. Thread-safe. Whoever submits jobs must also run the lanes."""
 
     def __init__(self, make_sandbox: Callable[..., Sandbox] = Sandbox) -> None:
         self._lanes = {slow: _Lane(make_sandbox(is_gentle=slow)) for slow in (False, True)}
@@ -121,24 +125,25 @@ class Lanes:
         self._changed = threading.Condition()
 
     def close(self) -> None:
-        """End the processes."""
+        """End the evaluator process of each lane."""
         for lane in self._lanes.values():
             lane.sandbox.close()
 
     def submit(self, tasks: Iterable[QueuedJob]) -> None:
-        """Put each task into the lane that suits it."""
+        """Queue each task in the quick or the slow lane, according to its estimated cost."""
         with self._changed:
             for task in tasks:
                 task.is_slow |= not self._cost_if_quick(task.job)
                 self._lanes[task.is_slow].queue(task.job.owner).append(task)
 
     def withdraw_waiting_tasks(self, tasks: Iterable[QueuedJob]) -> list[QueuedJob]:
-        """Remove and return those of these tasks that are still waiting."""
+        """Remove the given tasks from their queues if they are still waiting, and return those."""
         withdrawn = []
         with self._changed:
             for task in tasks:
                 queues = self._lanes[task.is_slow].queues
-                if task in (queue := queues.get(task.job.owner, deque())):
+                queue = queues.get(task.job.owner, deque())
+                if task in queue:
                     queue.remove(task)
                     withdrawn.append(task)
                     if not queue:
@@ -150,15 +155,17 @@ class Lanes:
         return bool(self._lanes[is_slow].queues)
 
     def step(self, *, is_slow: bool) -> list[QueuedJob]:
-        """Evaluate one turn of a lane, unless another thread does. Return the finished tasks."""
+        """Run one time slice of a lane, unless another thread is. Return the finished tasks."""
         lane = self._lanes[is_slow]
         with self._changed:
             if lane.is_busy or not lane.queues:
                 return []
-            tasks = lane.take(self._costs.of if is_slow else self._cost_if_quick)
+            estimate_cost = self._costs.of if is_slow else self._cost_if_quick
+            tasks = lane.take(estimate_cost)
             if not is_slow:  # a queued task's expression may have proved slow in the meantime
                 self.submit([task for task in tasks if not self._cost_if_quick(task.job)])
-                if not (tasks := [task for task in tasks if not task.is_slow]):
+                tasks = [task for task in tasks if not task.is_slow]
+                if not tasks:
                     return []
             lane.is_busy = True
         done: Sequence[tuple[Result | None, float]] = ()
@@ -209,7 +216,8 @@ class Lanes:
             total = 0.0
             with self._changed:
                 while order and total < TIME_SLICE_SECONDS:
-                    cost = self._cost_if_quick(jobs[n := order.popleft()])
+                    n = order.popleft()
+                    cost = self._cost_if_quick(jobs[n])
                     if cost > INLINE_FREE_JOB_SECONDS and n not in put_off:
                         put_off.add(n)
                         order.append(n)
@@ -227,7 +235,8 @@ class Lanes:
 
     def _cost_if_quick(self, job: Job) -> float:
         """Return a job's estimated cost, or 0 if the job belongs in the slow lane."""
-        return cost if (cost := self._costs.of(job)) < QUICK_JOB_MAX_SECONDS else 0
+        cost = self._costs.of(job)
+        return cost if cost < QUICK_JOB_MAX_SECONDS else 0
 
     def _run_time_slice(
         self, jobs: Sequence[Job], *, is_slow: bool
@@ -241,8 +250,12 @@ class Lanes:
                 size = len(result.data) if isinstance(result, TransformedBody) else 0
                 cost = seconds + size / _PAYLOAD_BYTES_PER_SECOND
                 is_stopped = not is_slow and result in (TOO_SLOW_RESULT, OUT_OF_MEMORY_RESULT)
-                self._costs.note(job, 2 * cost if is_stopped else cost)
-                done.append((None if is_stopped else result, cost))
+                if is_stopped:
+                    self._costs.note(job, 2 * cost)
+                    done.append((None, cost))
+                else:
+                    self._costs.note(job, cost)
+                    done.append((result, cost))
         return done
 
 

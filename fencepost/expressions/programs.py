@@ -61,11 +61,11 @@ class FailureFinder:
         self._until = time.thread_time() + _CAUSE_SEARCH_SECONDS
 
     def value(self, node: Node) -> Any:  # noqa: ANN401 - any value
-        """Return the value of a part, or raise what the library raises."""
+        """Evaluate a subexpression. The CEL library's exceptions pass through."""
         return compile_program(node, has_large=self._has_large).execute(self._context)
 
     def cause(self, node: Node) -> ExpressionError:
-        """Return the error of the innermost part that fails."""
+        """Return the error of the innermost subexpression that fails."""
         try:
             return self._find_error_in_parts(node)
         except ExpressionError as error:
@@ -75,7 +75,8 @@ class FailureFinder:
         if node.kind == "loop":
             return self._find_error_in_loop(node)
         if node.name == "?":
-            self._evaluate_operand(node.parts[1 if self._evaluate_condition(node.parts[0]) else 2])
+            branch = node.parts[1] if self._evaluate_condition(node.parts[0]) else node.parts[2]
+            self._evaluate_operand(branch)
             return _unknown_cause_error(node)
         if node.name in {"&&", "||", "!"}:
             for part in node.parts:
@@ -85,7 +86,8 @@ class FailureFinder:
 
     def _find_error_in_loop(self, node: Node) -> ExpressionError:
         whole, variable, *bodies = node.parts
-        if not isinstance(items := self._evaluate_operand(whole), list | dict):
+        items = self._evaluate_operand(whole)
+        if not isinstance(items, list | dict):
             return advice.operand_type_error(node, [_types_of_value(items)])
         result = bodies.pop() if node.name == "map" else None
         for item in items:
@@ -95,7 +97,8 @@ class FailureFinder:
         return _unknown_cause_error(node)
 
     def _evaluate_condition(self, node: Node) -> bool:
-        if not isinstance(value := self._evaluate_operand(node), bool):
+        value = self._evaluate_operand(node)
+        if not isinstance(value, bool):
             raise advice.not_a_condition_error(node, _types_of_value(value))
         return value
 
@@ -118,11 +121,9 @@ def _error_for_operands(node: Node, values: list[Any]) -> ExpressionError:
         return ExpressionError(f"{node.name!r} is unknown", node.at)
     if node.name in SIGNATURES and not result_types_of(node.name, types):
         return advice.operand_type_error(node, types)
-    return (
-        _missing_item_error(node, values[0])
-        if node.name == "[]"
-        else advice.operand_value_error(node)
-    )
+    if node.name == "[]":
+        return _missing_item_error(node, values[0])
+    return advice.operand_value_error(node)
 
 
 def _missing_item_error(node: Node, whole: object) -> ExpressionError:

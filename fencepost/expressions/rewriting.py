@@ -11,15 +11,16 @@ _MIN_MAX_FUNCTIONS: Final = frozenset({"min", "max", "math.least", "math.greates
 
 
 def rewrite(node: Node, *, has_large: bool = False) -> str:
-    """Return the text that the library is to evaluate. See ``functions.py`` for what it calls.
+    """Return an expression's text with workarounds for CEL library bugs; see ``functions.py``.
 
     ``has_large`` is for a payload with wrapped integers, which the library cannot compare.
     """
     parts = {part.start: rewrite(part, has_large=has_large) for part in node.parts}
-    for key in uint_keys(node):  # the library treats 1u and 1 as different keys
+    for key in uint_keys(node):  # convert to int: the CEL library treats keys 1u and 1 as different
         parts[key.start] = f"({key.text} <= 9223372036854775807u ? int({key.text}) : {key.text})"
     if has_large and node.kind in {"call", "operator"} and node.name in {"+", "size", "bytes"}:
-        # These operations would treat a wrapped integer as bytes, so force an error with 1 / 0.
+        # An integer beyond 64 bits is passed as bytes, which +, size() and bytes() would accept.
+        # Force an error with 1 / 0 instead.
         parts = {
             part.start: _write_let_binding(
                 part, parts[part.start], lambda v: f"_is_large({v}) ? 1 / 0 : {v}"
@@ -27,9 +28,9 @@ def rewrite(node: Node, *, has_large: bool = False) -> str:
             for part in node.parts
         }
     texts = list(parts.values())
-    better = _rewrite_for_cel_bugs(node, texts) or (
-        has_large and _rewrite_for_large_ints(node, texts)
-    )
+    better = _rewrite_for_cel_bugs(node, texts)
+    if not better and has_large:
+        better = _rewrite_for_large_ints(node, texts)
     return better or rewrite_child_nodes(node, lambda part: parts[part.start])
 
 
@@ -38,7 +39,8 @@ def _rewrite_for_cel_bugs(node: Node, texts: list[str]) -> str | None:  # noqa: 
         return _write_let_binding(node.parts[0], texts[0], write)
 
     match node.kind, node.name, texts:
-        case "call", "size", [_]:  # the library counts bytes, not characters
+        # The CEL library's size() counts a string's bytes, not its characters.
+        case "call", "size", [_]:
             return let(lambda v: f"type({v}) == type('') ? _size({v}) : size({v})")
         case "call", "string", [_]:
             return let(lambda v: f"_string({v}, string({v}))")
@@ -46,23 +48,27 @@ def _rewrite_for_cel_bugs(node: Node, texts: list[str]) -> str | None:  # noqa: 
             return let(lambda v: f"timestamp(_timestamp({v}, string({v})))")
         case "call", "duration", [_]:
             return let(lambda v: f"_is_duration_text({v}) ? duration({v}) : {v}")
-        # The library has matches() only as a method.
+        # The CEL library has matches() only as a method, so turn matches(a, b) into a.matches(b).
         case "call", "matches", [text, pattern] if node.at == node.start:
             return f"({text}).matches({pattern})"
-        case "operator", "-", [_]:  # the library accepts -true, and overflows on the lowest int
+        # The CEL library accepts -true, and overflows when it negates the lowest int.
+        case "operator", "-", [_]:
             return let(lambda v: f"_can_negate({v}) ? -{v} : {v}")
-        case "operator", "!", [operand]:  # the library drops !! without checking the type
+        # The CEL library simplifies !!x to x without checking that x is a bool.
+        case "operator", "!", [operand]:
             return f"!({operand})"
         case "operator", "+", [left, right] if node.parts[0][:2] == ("call", "duration"):
-            return f"({right} + {left})"  # the library only supports timestamp + duration
+            # Swap the operands: the CEL library has timestamp + duration, but not the reverse.
+            return f"({right} + {left})"
         case "operator", "+", [left, right] if _may_be_map(node.parts[1]):
-            # For list + map the library appends the map's keys, so force an error with 1 / 0.
+            # For list + map the CEL library appends the map's keys, so force an error with 1 / 0.
             checked = _write_let_binding(
                 node.parts[1], right, lambda v: f"type({v}) == type({{}}) ? 1 / 0 : {v}"
             )
             return f"{left} + {checked}"
         case "call", name, _ if name in _MIN_MAX_FUNCTIONS and any(map(_is_uint, node.parts)):
-            # Python would return a uint as an int.
+            # min and max run in Python, which would turn a uint into an int. So look up the
+            # result's position, and return the original argument.
             return f"[[{', '.join(texts)}]].map(_v, _v[_position(_v, {name}(_v))])[0]"
         case "map", _, [_, _, _, *_] if any(key.kind != "literal" for key in node.parts[::2]):
             entries = ", ".join(map("{}: {}".format, texts[::2], texts[1::2]))

@@ -31,14 +31,14 @@ from fencepost.expressions.source import FieldsUsed, find_fields_used
 log = logging.getLogger(__name__)
 
 MAX_CPU_SECONDS: Final = 0.1
-"""Processor time for one expression on one event."""
+"""The most processor time that one expression may use on one event."""
 MAX_MEMORY_BYTES: Final = 256 * 1024 * 1024
 MAX_RESULT_BYTES: Final = 1024 * 1024
 
 _MAX_OVERHEAD_SECONDS: Final = 5.0
-"""Loading a large payload and explaining a failure have this limit, not the expression's."""
+"""The separate time limit for loading a large payload, and for finding the cause of a failure."""
 _REPLY_TIMEOUT_SECONDS: Final = 60.0
-_MAX_BATCH_BYTES: Final = 4 * 1024 * 1024  # of payloads per message
+_MAX_BATCH_BYTES: Final = 4 * 1024 * 1024  # payload bytes sent to the evaluator in one batch
 _NICENESS: Final = 10
 
 _EVENT_FIELD_GETTERS: Final[Mapping[str, Callable[[InputEvent], object]]] = {
@@ -79,7 +79,7 @@ class Matched:
 
 @dataclass(frozen=True, slots=True)
 class Rejected:
-    """The filter is false because of this condition, or the payload breaks this rule."""
+    """A filter is false, or a payload breaks its schema. ``condition`` says which part failed."""
 
     condition: str
 
@@ -129,7 +129,9 @@ def build_event_variable(subject: InputEvent, source: FieldsUsed) -> dict[str, o
     event = {
         name: _EVENT_FIELD_GETTERS[name](subject) for name in names if name in _EVENT_FIELD_GETTERS
     }
-    return event | {"refs": dict(subject.refs)} if source.reads_refs else event
+    if source.reads_refs:
+        event["refs"] = dict(subject.refs)
+    return event
 
 
 class _EvaluatorProcess:
@@ -140,7 +142,7 @@ class _EvaluatorProcess:
         self._socket.settimeout(_REPLY_TIMEOUT_SECONDS)
         self._stream = self._socket.makefile("rb")
         arguments = map(str, (MAX_MEMORY_BYTES, MAX_RESULT_BYTES, niceness))
-        # All other variables are withheld, since they may hold keys.
+        # Pass on only environment variables with these prefixes: others may hold encryption keys.
         kept = ("PYTHON", "LD_", "DYLD_", "HOME")
         environ = {name: value for name, value in os.environ.items() if name.startswith(kept)}
         with theirs:
@@ -148,7 +150,7 @@ class _EvaluatorProcess:
                 [sys.executable, "-P", "-m", "fencepost.expressions.evaluator", *arguments],
                 stdin=theirs.fileno(),
                 stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,  # a panic could quote a payload
+                stderr=subprocess.DEVNULL,  # a Rust panic in the CEL library could quote a payload
                 env=environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
                 process_group=0,
             )
@@ -162,10 +164,12 @@ class _EvaluatorProcess:
         size = 0
         for purpose, text, subject, _, content_type in jobs:
             if id(subject.payload) not in payloads:
-                if (size := size + len(subject.payload)) > _MAX_BATCH_BYTES and encoded:
+                size += len(subject.payload)
+                if size > _MAX_BATCH_BYTES and encoded:
                     break
                 payloads[id(subject.payload)] = len(payloads), subject.payload
-            source = find_fields_used("" if purpose == "schema" else text)
+            expression = "" if purpose == "schema" else text
+            source = find_fields_used(expression)
             place, _ = payloads[id(subject.payload)]
             event = build_event_variable(subject, source)
             encoded.append((purpose, text, source.payload_fields, event, content_type, place))
@@ -174,7 +178,10 @@ class _EvaluatorProcess:
         self._socket.sendall(len(data).to_bytes(4) + data)
         for _ in encoded:
             size = int.from_bytes(self._stream.read(4))
-            if not size or len(answer := self._stream.read(size)) < size:
+            if not size:
+                raise ConnectionResetError
+            answer = self._stream.read(size)
+            if len(answer) < size:
                 raise ConnectionResetError
             kind, value, seconds = msgspec.msgpack.decode(answer)
             if kind != "late":
@@ -207,7 +214,7 @@ class Sandbox:
     def __init__(self, *, is_gentle: bool = False) -> None:
         self._niceness = _NICENESS if is_gentle else 0
         self._lock = threading.Lock()
-        self._running: list[_EvaluatorProcess] = []  # at most one
+        self._running: list[_EvaluatorProcess] = []  # the child process; empty if none is running
         weakref.finalize(self, _close_child_processes, self._running)
 
     def close(self) -> None:
@@ -239,21 +246,19 @@ class Sandbox:
             if self._running and not self._running[0].is_running:
                 _close_child_processes(self._running)
             try:
-                self._running[:] = self._running or [_EvaluatorProcess(self._niceness)]
+                if not self._running:
+                    self._running.append(_EvaluatorProcess(self._niceness))
                 for kind, value, seconds in self._running[0].ask(jobs, budget, (limit, spare)):
                     result = _result_from_reply(kind, value)
-                    done.append(
-                        (
-                            result,
-                            limit if result in (TOO_SLOW_RESULT, OUT_OF_MEMORY_RESULT) else seconds,
-                        )
-                    )
+                    hit_limit = result in (TOO_SLOW_RESULT, OUT_OF_MEMORY_RESULT)
+                    charged_seconds = limit if hit_limit else seconds
+                    done.append((result, charged_seconds))
             except OSError as error:
                 status = self._running.pop().close() if self._running else None
                 log.error("evaluator.failed status=%s error=%r", status, error)  # noqa: TRY400
                 done += [(EVALUATOR_DOWN_RESULT, 0.0)] * (len(jobs) - len(done))
             except BaseException:
-                # End the child, or its unread responses would be taken for the next batch's.
+                # End the child process, or the next batch would read this batch's responses.
                 _close_child_processes(self._running)
                 raise
         return done

@@ -29,14 +29,13 @@ def check_expression(purpose: Purpose, text: str) -> None:
         raise InvalidInputError(
             purpose, f"{purpose} must be at most {MAX_EXPRESSION_LENGTH} characters long"
         )
-    # A separate owner per expression, so that checks are scheduled fairly.
+    # Charge each expression's time to its own owner, so that a slow check cannot starve others.
     trial = Job(purpose, text, _SAMPLE_EVENT, owner=str(hash(text)))
     check = trial._replace(purpose="check filter" if purpose == "filter" else "check transform")
     for job in (check, trial):
         (result,) = lanes.shared.run([job])
         if isinstance(result, Postponed):
             raise ConflictError(f"The {purpose} cannot be checked: {result.why}.")
-        if isinstance(result, Failed) and (
-            job is check or result in (TOO_SLOW_RESULT, OUT_OF_MEMORY_RESULT)
-        ):
+        hit_limit = result in (TOO_SLOW_RESULT, OUT_OF_MEMORY_RESULT)
+        if isinstance(result, Failed) and (job is check or hit_limit):
             raise InvalidInputError(purpose, f"{purpose}: {result.message}")

@@ -1,4 +1,4 @@
-"""The types that each function and operator takes and gives."""
+"""The argument and result types of each CEL function and operator."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from functools import lru_cache
 from typing import Final
 
 Types = frozenset[str]
-"""The types that a value may have."""
+"""The names of the CEL types that a value may have."""
 
 JSON_TYPES: Final = Types({"null", "bool", "int", "double", "string", "list", "map", "large"})
 ALL_TYPES: Final = JSON_TYPES | {"uint", "bytes", "timestamp", "duration", "type"}
@@ -19,7 +19,7 @@ DATE_PART_METHODS: Final = (
 )
 _ARITHMETIC_OVERLOADS: Final = "int int: int, uint uint: uint, double double: double"
 
-# Python sees a uint as an int, so most functions that are written in Python take none.
+# Most functions that are written in Python take no uint, because Python cannot tell it from an int.
 _OVERLOADS_BY_NAMES: Final = {
     "!": "bool: bool",
     "?": "bool any any: any",
@@ -89,7 +89,10 @@ def result_types_of(name: str, arguments: tuple[Types, ...]) -> Types:
     result = Types()
     for form in SIGNATURES[name]:
         takes, gives = form.split(": ")
-        wanted = [takes[:-3]] * max(1, len(arguments)) if takes.endswith("...") else takes.split()
+        if takes.endswith("..."):
+            wanted = [takes.removesuffix("...")] * max(1, len(arguments))
+        else:
+            wanted = takes.split()
         if _arguments_match(arguments, wanted):
             result |= _parse_type_names(gives)
     return result

@@ -31,7 +31,7 @@ class FieldsUsed:
 
 @lru_cache(maxsize=4096)
 def find_fields_used(text: str) -> FieldsUsed:
-    """Scan an expression. This never fails: the evaluator checks the syntax."""
+    """Find the fields that an expression reads. Syntax errors are left to the evaluator."""
     words = ["", *(token[0] for token in tokenize(text)), "", "", ""]
     has_refs = ("event", ".", "refs") in zip(words, words[1:], words[2:], strict=False)
     return FieldsUsed(

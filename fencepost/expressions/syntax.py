@@ -30,17 +30,18 @@ _MAX_QUOTE_LENGTH: Final = 60
 LOOP_MACROS: Final = frozenset({"all", "exists", "exists_one", "existsOne", "filter", "map"})
 ORDERING_OPERATORS: Final = frozenset({"<", "<=", ">", ">="})
 RELATIONAL_OPERATORS: Final = ORDERING_OPERATORS | {"==", "!=", "in"}
+# The binary operators grouped by precedence, lowest first.
 _BINARY_OPERATOR_LEVELS: Final = (
     {"||"},
     {"&&"},
     RELATIONAL_OPERATORS,
     {"+", "-"},
     {"*", "/", "%"},
-)  # lowest precedence first
+)
 
 
 class ExpressionError(Exception):
-    """A mistake in an expression, at an index of its text. It quotes nothing of a payload."""
+    """A mistake in an expression, at offset ``at`` of its text. It never quotes a payload."""
 
     def __init__(self, message: str, at: int | None = None) -> None:
         super().__init__(message)
@@ -55,7 +56,7 @@ class ExpressionError(Exception):
 
 
 class Node(NamedTuple):
-    """A part of an expression.
+    """A node of an expression's syntax tree.
 
     Attributes:
         kind: ``literal``, ``name``, ``group``, ``list``, ``map``, ``field``, ``has``, ``loop``,
@@ -76,12 +77,12 @@ class Node(NamedTuple):
 
     @property
     def text(self) -> str:
-        """The node as it was written."""
+        """The node's source text."""
         return self.source[self.start : self.end]
 
     @property
     def quote(self) -> str:
-        """The node on one short line, for messages."""
+        """The node's source text, shortened to one line for error messages."""
         line = " ".join(self.text.split())
         return line if len(line) <= _MAX_QUOTE_LENGTH else f"{line[: _MAX_QUOTE_LENGTH - 1]}…"
 
@@ -92,7 +93,7 @@ def tokenize(text: str) -> list[re.Match[str]]:
 
 
 def parse(text: str) -> Node:
-    """Return the tree of an expression that the library has accepted."""
+    """Return the syntax tree of an expression that the CEL library has accepted."""
     parser = _Parser(text)
     tree = parser.expression()
     parser.expect("")
@@ -126,7 +127,8 @@ class _Parser:
         while self._peek_text in _BINARY_OPERATOR_LEVELS[level]:
             operator, at = self._consume_token()
             is_chain = operator in {"&&", "||"} and left.name == operator
-            parts = [*(left.parts if is_chain else [left]), self._parse_binary(level + 1)]
+            left_operands = left.parts if is_chain else (left,)
+            parts = [*left_operands, self._parse_binary(level + 1)]
             left = self._node("operator", operator, parts, at)
         return left
 
@@ -153,9 +155,8 @@ class _Parser:
         arguments = self._parse_items(")")
         if name in LOOP_MACROS and len(arguments) > 1 and arguments[0].kind == "name":
             return self._node("loop", name, [receiver, *arguments], at)
-        if receiver.text in _FUNCTION_NAMESPACES and self._is_namespaced_function(
-            receiver.text, name
-        ):
+        is_namespace = receiver.text in _FUNCTION_NAMESPACES
+        if is_namespace and self._is_namespaced_function(receiver.text, name):
             return self._node("call", f"{receiver.text}.{name}", arguments, receiver.start)
         return self._node("call", name, [receiver, *arguments], at)
 
@@ -170,16 +171,15 @@ class _Parser:
         at = self._ahead[-1][1]
         if self._is_negative_number:
             self._consume_token()
-        if type_ := next(
-            (t for t, form in _LITERAL_PATTERNS.items() if form.fullmatch(self._peek_text)), None
-        ):
+        for type_, pattern in _LITERAL_PATTERNS.items():
+            if pattern.fullmatch(self._peek_text):
+                self._consume_token()
+                return self._node("literal", type_, [], at)
+        brackets = {"(": ("group", ")"), "[": ("list", "]"), "{": ("map", "}")}
+        if self._peek_text in brackets:
+            kind, closing = brackets[self._peek_text]
             self._consume_token()
-            return self._node("literal", type_, [], at)
-        if brackets := {"(": ("group", ")"), "[": ("list", "]"), "{": ("map", "}")}.get(
-            self._peek_text
-        ):
-            self._consume_token()
-            return self._node(brackets[0], "", self._parse_items(brackets[1]), at)
+            return self._node(kind, "", self._parse_items(closing), at)
         if not self._peek_text.isidentifier():
             raise self._unsupported_token_error()
         name, _ = self._consume_token()

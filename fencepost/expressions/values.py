@@ -1,4 +1,4 @@
-"""Payloads as values of expressions, and values as JSON."""
+"""Converts payloads to CEL values, and CEL values to JSON."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _split_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 def type_name(value: object) -> str:
-    """Return the name of a value's type. That of a wrapped integer is ``large``."""
+    """Return the CEL name of a value's type, or ``large`` for an integer beyond 64 bits."""
     return "large" if is_wrapped_large_int(value) else _TYPE_NAMES[type(value)]
 
 
@@ -84,7 +84,7 @@ def _wrap_large_ints(value: object, wrapped: list[int]) -> object:
 
 
 def unwrap_large_ints(value: Any) -> Any:  # noqa: ANN401 - any value of an expression
-    """Return a value with integers in the place of wrapped ones."""
+    """Turn the bytes that stand for integers beyond 64 bits back into integers, at any depth."""
     if isinstance(value, dict):
         return {key: unwrap_large_ints(item) for key, item in value.items()}
     if isinstance(value, list):
@@ -93,7 +93,7 @@ def unwrap_large_ints(value: Any) -> Any:  # noqa: ANN401 - any value of an expr
 
 
 def are_equal(one: object, other: object) -> bool:
-    """Compare as CEL does. For Python, ``true`` would equal 1."""
+    """Test two values for equality as CEL does: unlike in Python, ``true`` does not equal 1."""
     if isinstance(one, list) and isinstance(other, list):
         return len(one) == len(other) and all(map(are_equal, one, other))
     if isinstance(one, dict) and isinstance(other, dict):
@@ -119,5 +119,6 @@ def to_json(value: object) -> bytes:
 
 def _is_finite(value: object) -> bool:
     if isinstance(value, dict | list):
-        return all(map(_is_finite, value.values() if isinstance(value, dict) else value))
+        items = value.values() if isinstance(value, dict) else value
+        return all(map(_is_finite, items))
     return not isinstance(value, float) or math.isfinite(value)

@@ -79,7 +79,7 @@ _IMMEDIATELY: Final = timedelta()
 _1_MIN: Final = timedelta(minutes=1)
 _5_MIN: Final = timedelta(minutes=5)
 _10_MIN: Final = timedelta(minutes=10)
-"""Longer than ``RATE_WINDOW``, so a single burst of failures opens no alert."""
+"""This delay exceeds the window for rates, so that a single burst of failures opens no alert."""
 
 RULES: Final[Mapping[AlertKind, Rule]] = MappingProxyType(
     {
@@ -93,7 +93,7 @@ RULES: Final[Mapping[AlertKind, Rule]] = MappingProxyType(
             0.5, _10_MIN, _5_MIN, "{share} of all attempts are retries", among=100
         ),
         AlertKind.QUEUE_OLD: Rule(60, _5_MIN, _5_MIN, "A delivery has been due for {time}"),
-        # This alert opens and closes with the same delays as the incident.
+        # This alert opens when an incident's notice is due, and closes when the incident does.
         AlertKind.SUBSCRIPTION_FAILING: Rule(
             0,
             NOTIFY_AFTER,
@@ -118,7 +118,7 @@ RULES: Final[Mapping[AlertKind, Rule]] = MappingProxyType(
         AlertKind.SOURCE_FAILING: Rule(0, _1_MIN, _1_MIN, "Source {note}"),
         AlertKind.SOURCE_BEHIND: Rule(LAG_WARNING_SECONDS, _1_MIN, _1_MIN, "Source {note}"),
         AlertKind.SOURCE_REFUSED: Rule(1, _IMMEDIATELY, _IMMEDIATELY, "Source {note}"),
-        # The thresholds of node alerts are in store/fleet/nodes.py. Their note is the node's name.
+        # The thresholds of node alerts are in store/fleet/nodes.py. {note} is the node's name.
         AlertKind.NODE_AWAY: Rule(0, _1_MIN, _5_MIN, "Node {note} cannot be reached"),
         AlertKind.NODE_SLOT_LOST: Rule(
             0, _1_MIN, _5_MIN, "Node {note} has lost its replication slot and gets no changes"
@@ -135,7 +135,7 @@ RULES: Final[Mapping[AlertKind, Rule]] = MappingProxyType(
 )
 
 RATE_WINDOW: Final = timedelta(minutes=5)
-"""The window over which rates are computed."""
+"""The period over which alert rules compute rates, such as the share of retries."""
 DLQ_GROWTH_WINDOW: Final = timedelta(hours=1)
 MAX_DEAD_LETTERS_COUNTED: Final = 1_000
 """Dead letters are counted up to this number, which then means "or more"."""
@@ -145,7 +145,7 @@ MAX_DEAD_LETTERS_COUNTED: Final = 1_000
 class Measurement:
     """A measurement (seconds, bytes, a count or a fraction) that has reached its threshold.
 
-    In a reading about a node, a source or a reason, ``subscription_id`` holds its id instead.
+    If it is about a node, a source or a reason, ``subscription_id`` holds the id of that instead.
     ``since`` is when the problem began, if that is known.
     """
 
@@ -157,7 +157,7 @@ class Measurement:
 
 
 def measure_blocking_reasons(survey: UnhealthySubscriptions) -> Sequence[Measurement]:
-    """Return one reading per reason that blocks deliveries, counting the subscriptions affected."""
+    """For each reason that blocks deliveries, measure how many subscriptions it affects."""
     readings = []
     for reason, hit in survey.problems_by_reason().items():
         if reason.alert == AlertKind.DELIVERIES_BLOCKED:
@@ -170,7 +170,7 @@ def measure_blocking_reasons(survey: UnhealthySubscriptions) -> Sequence[Measure
 
 
 def measure_source_problems(source: Source) -> Iterator[Measurement]:
-    """Yield what is wrong with a source."""
+    """Yield a measurement for each problem of a source: failing, lagging, or refused rows."""
     note = f"{source.name}: {source.summary}"
     if source.state is SourceState.FAILING:
         yield Measurement(AlertKind.SOURCE_FAILING, source.id, source.lag_seconds, note)

@@ -40,7 +40,7 @@ class Problem:
 
     @property
     def detail(self) -> str:
-        """What is wrong, without a capital or a full stop."""
+        """A description of the problem, in lower case and without a final period."""
         return f"{self.reason.detail}: {self.message}" if self.message else self.reason.detail
 
 
@@ -90,7 +90,7 @@ class SubscriptionFacts(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Diagnosis:
-    """A health and the problems behind it, the most serious first.
+    """A subscription's or tenant's health, and the problems behind it, most serious first.
 
     Attributes:
         failed: the number of recent failures. ``delivered`` and ``dead`` cover the same period.
@@ -132,14 +132,13 @@ class Diagnosis:
 
     def for_customer(self) -> Diagnosis:
         """Return the diagnosis without workers' messages or details of problems on our side."""
-        shown = (
-            Problem(GENERIC_SENDER_REASON, each.since)
-            if each.reason.whose is ResponsibleParty.SENDER
-            else each
-            for each in self.problems
-        )
-        problems = _unique_by_reason(replace(each, message=None) for each in shown)
-        return replace(self, problems=problems)
+        problems = []
+        for problem in self.problems:
+            if problem.reason.whose is ResponsibleParty.SENDER:
+                problems.append(Problem(GENERIC_SENDER_REASON, problem.since))
+            else:
+                problems.append(replace(problem, message=None))
+        return replace(self, problems=_unique_by_reason(problems))
 
 
 def name_with_tenant(tenant: str | None, name: str) -> str:
@@ -158,9 +157,11 @@ def diagnose(signs: SubscriptionFacts) -> Diagnosis:
     health = _health_of_waits(waits, signs)
     if trouble is None or trouble.health == Health.HEALTHY:
         return Diagnosis(health, _rank_problems(waits), signs.name, signs.tenant)
+    worst_health = min(health, Health(trouble.health), key=_RANK_BY_HEALTH.__getitem__)
+    all_problems = _rank_problems([*waits, trouble.problem]) if waits else (trouble.problem,)
     return Diagnosis(
-        min(health, Health(trouble.health), key=_RANK_BY_HEALTH.__getitem__),
-        _rank_problems([*waits, trouble.problem]) if waits else (trouble.problem,),
+        worst_health,
+        all_problems,
         signs.name,
         signs.tenant,
         trouble.failed,
@@ -216,7 +217,8 @@ def diagnose_tenants(
 
 
 def _diagnose_tenant(tenant: Tenant, parts: Sequence[Diagnosis]) -> Diagnosis:
-    # A tenant is paused only if nothing is sent to it. One paused endpoint of two degrades it.
+    # A tenant counts as paused only if nothing is sent to it. If only some of its subscriptions
+    # are paused, those count as degraded.
     if tenant.paused_reason:
         return Diagnosis(Health.PAUSED, (Problem(REASONS["tenant_paused"]),))
     if any(part.health is not Health.PAUSED for part in parts):

@@ -19,7 +19,7 @@ from fencepost.deliveries.customer_wording import EXPRESSION_ERRORS
 FAILURE_RATE_WINDOW: Final = timedelta(minutes=5)
 """The window for failure rates. Its start is rounded down to a whole minute."""
 FAILURES_TO_OPEN: Final = 10
-"""This many failures open an incident, if they are in a row or most of the recent attempts."""
+"""This many failures open an incident, if consecutive or at least half of the recent attempts."""
 FAILING_TIME_TO_OPEN: Final = timedelta(minutes=1)
 """Fewer than ``FAILURES_TO_OPEN`` failures in a row open an incident if they span this long."""
 FAILING_FAILURE_RATE: Final = 0.5
@@ -80,7 +80,7 @@ class PauseCause(StrEnum):
 
 
 class StepKind(StrEnum):
-    """What can happen to an incident between its first failure and its settling."""
+    """The kinds of entry in an incident's history."""
 
     OPENED = "opened"
     TOLD = "told"
@@ -93,7 +93,7 @@ class StepKind(StrEnum):
 
 
 class HistoryStep(NamedTuple):
-    """A line of an incident's history.
+    """An entry in an incident's history.
 
     Attributes:
         note: the cause of an opening, relapse or pause, or the number of endpoints notified.
@@ -106,7 +106,7 @@ class HistoryStep(NamedTuple):
 
 
 class AttemptOutcome(NamedTuple):
-    """A failure, or all successes within a second.
+    """One failed attempt, or all of a subscription's successful attempts within one second.
 
     Attributes:
         cause: the error class, or None for successes.
@@ -140,7 +140,7 @@ class Endpoint(NamedTuple):
 
 
 class MinuteCounts(NamedTuple):
-    """The outcomes of a minute, which begins at ``at`` seconds of Unix time."""
+    """Counts of attempt outcomes in the minute that begins at Unix time ``at``."""
 
     at: int
     failed: int
@@ -209,7 +209,7 @@ class Incident:
 
     @property
     def stage(self) -> Stage:
-        """The furthest stage that holds now."""
+        """The incident's current stage. If several apply, the most advanced one wins."""
         if self.settled_at:
             return Stage.SETTLED
         if self.recovered_at:
@@ -225,15 +225,15 @@ class Incident:
 
     @property
     def pause_reason(self) -> str | None:
-        """The reason with which to pause the subscription now, if that is due."""
+        """The reason text for pausing the subscription automatically, or None if it is not due."""
         if not (self.pauses_at and self.failing_since and self.last_failure_at >= self.pauses_at):
             return None
         return f"{_FAILING_REASON_PREFIX}{self.failing_since.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
 
-    # Outcomes
+    # Counting the outcomes of attempts
 
     def add(self, outcome: AttemptOutcome) -> None:
-        """Count a failure, or a second's successes."""
+        """Count one failed attempt, or all successful attempts of one second."""
         if outcome.cause and outcome.delivery_id:
             self._add_failure(outcome, outcome.delivery_id)
         else:
@@ -255,7 +255,7 @@ class Incident:
             self.success_streak = 0
             self.failing_since = self.failing_since or failure.at
             self.succeeding_since = None
-        if failure.cause in EXPRESSION_ERRORS:  # no retry will help
+        if failure.cause in EXPRESSION_ERRORS:  # open at once: retries cannot fix an expression
             self._open(failure.at)
 
     def _add_successes(self, successes: AttemptOutcome) -> None:
@@ -296,7 +296,7 @@ class Incident:
         self.dead += dead
 
     def set_minute_counts(self, minutes: Iterable[MinuteCounts]) -> None:
-        """Replace the recent minutes."""
+        """Replace the per-minute counts of outcomes, and recompute their totals."""
         self.minutes = list(minutes)
         self.failed = sum(minute.failed for minute in self.minutes)
         self.delivered = sum(minute.delivered for minute in self.minutes)
@@ -335,9 +335,8 @@ class Incident:
         """Return whether this record's failures are too few or old to be related to ``failure``."""
         if self.opened_at or self.streak:
             return False
-        return failure.at - self.began_at > FAILURE_RATE_WINDOW or not (
-            self.dead or self._often_fails
-        )
+        is_old = failure.at - self.began_at > FAILURE_RATE_WINDOW
+        return is_old or not (self.dead or self._often_fails)
 
     def _open(self, at: datetime) -> None:
         if self.opened_at is None:
@@ -354,7 +353,7 @@ class Incident:
         if self.opened_at:
             self.steps.append(HistoryStep(self.id, at, kind, note))
 
-    # The subscription
+    # Reacting to a pause, resume or removal of the subscription
 
     def record_resume(self, endpoint: Endpoint) -> None:
         """Note that the subscription or its tenant was resumed."""
@@ -376,7 +375,8 @@ class Incident:
         """Record that the subscription was paused. An automatic pause always opens the incident."""
         if self.paused_at or not (endpoint.paused_reason and endpoint.paused_at):
             return
-        if endpoint.paused_at > now:  # outcomes from before the pause are not yet processed
+        # Do not record the pause until the outcomes from before it have been processed.
+        if endpoint.paused_at > now:
             return
         self.paused_at = endpoint.paused_at
         self.pause_cause = PauseCause.of(endpoint.paused_reason)
@@ -391,10 +391,10 @@ class Incident:
         self.closed_at = self.closed_at or at
         self.settled_at = self.settled_at or at
 
-    # Time
+    # Changes that the passing of time causes
 
     def advance_to_time(self, now: datetime) -> None:
-        """Forget old minutes, and recover or close if that is due."""
+        """Drop expired per-minute counts, and mark the incident recovered or closed if due."""
         oldest = _start_of_minute(now - FAILURE_RATE_WINDOW)
         if self.minutes and self.minutes[0].at < oldest:
             self.set_minute_counts(minute for minute in self.minutes if minute.at >= oldest)
@@ -418,12 +418,12 @@ class Incident:
             self._step(at, StepKind.RECOVERED)
 
     def settle(self, now: datetime) -> None:
-        """Note that no event is missing."""
+        """Mark the incident as settled: every missing event was delivered or discarded."""
         self.settled_at = now
         self.health = self._health
 
     def sum_up(self, now: datetime) -> None:
-        """Derive the columns that queries read."""
+        """Recompute the derived columns ``health``, ``pauses_at`` and ``review_at``."""
         self.health = self._health
         self.pauses_at = None
         if self.is_open and self.opened_at and self.failing_since and not self.paused_at:
@@ -439,7 +439,8 @@ class Incident:
         if self.is_open:
             is_stopped = self._is_down or self._mostly_fails or (is_broken and self.streak > 0)
             return Health.FAILING if is_stopped else Health.DEGRADED
-        if is_broken and self.opened_at:  # until its dead letters are replayed or discarded
+        # After an expression fails, stay degraded until the dead letters are replayed or discarded.
+        if is_broken and self.opened_at:
             return Health.DEGRADED
         return self._health_while_not_open()
 
@@ -465,7 +466,7 @@ class Incident:
             yield self.last_failure_at + QUIET_TIME_TO_RECOVER
         if self.recovered_at:
             yield self.recovered_at + RELAPSE_WINDOW
-        if self.pause_reason:  # review again at once, in case a row lock delays the pause
+        if self.pause_reason:  # a pause is due: review again at once, in case a row lock delays it
             yield now
 
 
@@ -533,7 +534,7 @@ def _begin_incident(
     noise: Incident | None,
     earlier: Sequence[MinuteCounts],
 ) -> Incident:
-    """Start a record at a failure. It replaces the record ``noise``, and inherits its counts."""
+    """Start a record at a failure. Close any earlier, unrelated record and inherit its counts."""
     delivery_id = cast("UUID", failure.delivery_id)
     record = Incident(
         id=id_,
@@ -550,7 +551,9 @@ def _begin_incident(
         last_failure_at=failure.at,
         oldest_delivery_id=delivery_id,
     )
-    record.set_minute_counts(noise.minutes if noise else earlier)
     if noise:
+        record.set_minute_counts(noise.minutes)
         noise.closed_at = failure.at
+    else:
+        record.set_minute_counts(earlier)
     return record

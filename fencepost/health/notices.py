@@ -14,7 +14,7 @@ from fencepost.subscriptions.conventions import Conventions
 MAX_RECIPIENTS: Final = 20
 """The limit on a notice's recipients. Without it, n failing endpoints would cause n * n events."""
 CERTIFICATE_NOTICE_DAYS: Final = (CERTIFICATE_WARNING_PERIOD.days, 7, 0)
-"""Days before a client certificate expires at which it is announced."""
+"""How many days before a client certificate expires each notice about it is sent."""
 
 NOTICES_SENT_AS_EVENTS: Final = {
     ("certificate_expiring", "expiring"): "has a client certificate that expires soon",
@@ -25,7 +25,7 @@ NOTICES_SENT_AS_EVENTS: Final = {
     ("paused", "manual"): "was paused by our team",
     ("paused", "off"): "was turned off",
 }
-"""The kinds and reasons that are also published as events. The others are only mailed."""
+"""The summary of each notice that is also published as an event. Other notices are only mailed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +51,7 @@ class Notice:
     origin: str = ""
     incident_id: UUID | None = None
     recipients: Sequence[UUID] = ()
-    subject: str | None = None  # of the certificate
+    subject: str | None = None  # the subject name of the expiring client certificate
     due_at: datetime | None = None
     missing: int = 0
 

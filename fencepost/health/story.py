@@ -21,9 +21,12 @@ from fencepost.health.messages import MailStatus
 from fencepost.models import AuditEntry, Replay, Subscription
 
 MAX_DELIVERIES_COUNTED: Final = 100_000
-"""The cap on each count of affected deliveries. One above it means "more than this"."""
+"""The cap on each count of affected deliveries. A higher count means "more than this"."""
 EDIT_LOOKBACK: Final = timedelta(hours=25)
-"""How far before an incident edits are shown: enough for a rotation whose overlap just ended."""
+"""An incident's timeline shows edits from this long before it began.
+
+That includes a secret rotation whose overlap period has just ended.
+"""
 
 _SAME_COMMIT_TOLERANCE: Final = timedelta(milliseconds=100)
 _AUDIT_TIME_TOLERANCE: Final = timedelta(seconds=5)
@@ -68,12 +71,12 @@ class AffectedDeliveryCounts(NamedTuple):
 
     @property
     def is_capped(self) -> bool:
-        """Whether there are more than were counted."""
+        """Whether a count reached the cap, so that the real number is higher."""
         return max(self) > MAX_DELIVERIES_COUNTED
 
 
 def affected_delivery_filters(incident_id: UUID) -> dict[str, DeliveryFilter]:
-    """Return the filter that selects each part of an incident's account."""
+    """Return a list filter for each field of ``AffectedDeliveryCounts``."""
     return {
         "arrived": DeliveryFilter(incident=incident_id, state=(State.DELIVERED,)),
         "waiting": DeliveryFilter(incident=incident_id, state=UNFINISHED),
@@ -95,7 +98,7 @@ class Failure(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IncidentReport:
-    """All that one caller may know of an incident.
+    """An incident and its related records, limited to what the caller may see.
 
     Attributes:
         actions: the audit log's entries about the subscription.
@@ -130,7 +133,7 @@ class IncidentReport:
 
 
 class TimelineEntryKind(StrEnum):
-    """What a line of the timeline is about, besides each ``StepKind``."""
+    """The kinds of entry that an incident's timeline has in addition to those of ``StepKind``."""
 
     EDITED = "edited"
     FIRST_FAILURE = "first_failure"
@@ -159,16 +162,16 @@ class TimelineEntry:
 
 def headline(story: IncidentReport, *, for_customer: bool) -> str:
     """Say in one line where the incident stands."""
-    incident, account = story.incident, story.account
+    incident = story.incident
+    account = story.account
     name = story.subscription.name
     if not for_customer:
         name = name_with_tenant(incident.tenant, name)
     if incident.is_open and story.is_paused:
         return f"{name} is paused"
     if story.is_endpoint_answering:
-        return f"{name} is answering again" + (
-            "" if account.missing else ", and nothing is missing"
-        )
+        suffix = "" if account.missing else ", and nothing is missing"
+        return f"{name} is answering again{suffix}"
     if incident.is_open:
         return f"{name} is failing"
     if not incident.recovered_at:
@@ -186,7 +189,7 @@ def format_missing_count(account: AffectedDeliveryCounts) -> str:
 
 
 def timeline(story: IncidentReport, *, for_customer: bool) -> list[TimelineEntry]:
-    """Return what has happened, oldest first."""
+    """Return the entries of an incident's timeline, oldest first."""
     teller = _TimelineBuilder(story, for_customer=for_customer)
     entries = [*teller.edits(), *teller.failures(), *teller.steps()]
     entries += [*teller.mail(), *teller.replays(), *teller.end()]
@@ -203,7 +206,8 @@ class _TimelineBuilder:
 
     def edits(self) -> Iterator[TimelineEntry]:
         for action in self._story.actions:
-            if (what := _EDIT_DESCRIPTIONS.get(action.action)) is None:
+            what = _EDIT_DESCRIPTIONS.get(action.action)
+            if what is None:
                 continue
             if action.action == "subscription.add" and action.created_at > self._incident.began_at:
                 continue
@@ -224,7 +228,8 @@ class _TimelineBuilder:
         return _ACTOR_TEMPLATES[kind].format(name) if name and kind in _ACTOR_TEMPLATES else actor
 
     def failures(self) -> Iterator[TimelineEntry]:
-        first, last = self._story.first_failure, self._story.last_failure
+        first = self._story.first_failure
+        last = self._story.last_failure
         if first is None:
             yield TimelineEntry(
                 self._incident.began_at, TimelineEntryKind.FIRST_FAILURE, "First failure"
@@ -251,7 +256,7 @@ class _TimelineBuilder:
                 yield TimelineEntry(self._time_of_step(step), step.kind, summary)
 
     def _time_of_step(self, step: HistoryStep) -> datetime:
-        """Return a step's time, moving a pause by 410 after the failure that caused it."""
+        """Return a step's time. A pause for 410 Gone never appears before the 410 itself."""
         if step.kind != StepKind.PAUSED or step.note != PauseCause.GONE:
             return step.at
         failures = [self._incident.began_at, self._incident.last_failure_at]
@@ -307,7 +312,7 @@ class _TimelineBuilder:
             yield TimelineEntry(step.at, step.kind, "An alert was published")
         elif endpoints:
             yield TimelineEntry(step.at, step.kind, f"A notice went to {tenant}'s {others}")
-        elif is_mailed or step.note is None:  # 0.4.0 kept no record of whom it told
+        elif is_mailed or step.note is None:  # release 0.4.0 did not record the recipients
             yield TimelineEntry(step.at, step.kind, f"A notice for {tenant} was published")
         else:
             why = "No other endpoint got a notice, and e-mail needs contacts and a mail server."
@@ -320,24 +325,19 @@ class _TimelineBuilder:
         alike: defaultdict[tuple[object, ...], list[MailStatus]] = defaultdict(list)
         for message in self._story.mail:
             minute = message.created_at.replace(second=0, microsecond=0)
-            alike[
-                minute, self._quote_mail_titles(message), message.state, message.last_error
-            ].append(message)
+            key = (minute, self._quote_mail_titles(message), message.state, message.last_error)
+            alike[key].append(message)
         for messages in alike.values():
             first = messages[0]
             summary = _MAIL_STATE_TEMPLATES[first.state].format(
                 to=", ".join(one.recipient for one in messages)
             )
+            sentences = (self._quote_mail_titles(first), _format_as_sentence(first.last_error))
             yield TimelineEntry(
                 first.sent_at or first.created_at,
                 TimelineEntryKind.MAIL,
                 summary,
-                " ".join(
-                    filter(
-                        None,
-                        (self._quote_mail_titles(first), _format_as_sentence(first.last_error)),
-                    )
-                ),
+                " ".join(filter(None, sentences)),
                 is_bad=first.state in {"failed", "retrying"},
             )
 

@@ -15,18 +15,19 @@ default of 700 costs a busy worker 5% of its time."""
 
 
 def reduce_garbage_collection() -> None:
-    """Collect rarely during the imports, and not at exit, to speed up short commands."""
+    """Collect garbage rarely during imports, and not at all at exit, to speed up short commands."""
     gc.set_threshold(_GC_THRESHOLD)
     atexit.register(gc.freeze)
 
 
 def tune_malloc_and_gc() -> None:
     """Tune a long-running process, after its imports and before its first thread starts."""
-    gc.freeze()  # imported modules are never garbage
+    gc.freeze()  # exempt the imported modules from garbage collection, since they never go away
     gc.set_threshold(_GC_THRESHOLD)
     libc = ctypes.CDLL(None)
     if hasattr(libc, "gnu_get_libc_version"):
-        # Use one malloc arena: each keeps its own free memory, and under the GIL more gain little.
+        # Use a single malloc arena to save memory: each arena keeps its own free blocks, and
+        # under the GIL extra arenas gain little speed.
         if "MALLOC_ARENA_MAX" not in os.environ:
             libc.mallopt(_M_ARENA_MAX, 1)
         libc.malloc_trim(0)

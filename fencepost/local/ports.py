@@ -28,7 +28,7 @@ class PortFile:
         return self.bind(_check_port_is_free, *preferred)
 
     def bind(self, listen: Callable[[int], T], *preferred: int) -> T:
-        """Like ``choose``, but try each port with ``listen``, and return its first success."""
+        """Call ``listen`` with each port until it succeeds. Save the port; return the result."""
         former: list[int] = []
         with suppress(OSError, ValueError):
             former.append(int(self.path.read_text("ascii")))

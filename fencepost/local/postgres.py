@@ -40,7 +40,7 @@ from fencepost.settings.secrets import POSTGRES_DATA_FOLDER, read_or_create
 
 DATABASE_NAME: Final = "fencepost"
 OWNER_ROLE_NAME: Final = "fencepost"
-"""Owns the database. It has CREATEROLE for migrations and CREATEDB for tests, but not SUPERUSER."""
+"""The role that owns the database: no superuser, but with CREATEROLE (migrations) and CREATEDB."""
 SUPERUSER: Final = "postgres"
 
 _log = logging.getLogger("fencepost.embedded")
@@ -59,7 +59,7 @@ local all all trust
 host all {OWNER_ROLE_NAME} {LOOPBACK_HOST}/32 scram-sha-256
 """
 _PORT_TAKEN_LOG_TEXT: Final = "TCP/IP sockets"
-# Crash recovery after heavy load is slow and must not be cut short.
+# How long to wait for the server to start or stop. Crash recovery after heavy load is slow.
 _START_STOP_WAIT_SECONDS: Final = 300
 _ORPHAN_EXIT_WAIT_SECONDS: Final = 30  # how long a killed server's children may take to exit
 _ORPHANS_LOG_TEXT: Final = "is still in use"
@@ -67,9 +67,8 @@ _POLL_SECONDS: Final = 0.1
 _BUILTIN_LOCALE_MIN_VERSION: Final = 17
 _IMPOSSIBLE_PID: Final = 2**31 - 1
 _SOCKET_FILE_NAME: Final = ".s.PGSQL.5432"
-_MAX_SOCKET_FOLDER_LENGTH: Final = 100 - len(
-    _SOCKET_FILE_NAME
-)  # the limit is 107 bytes, or 103 on macOS
+# The path of a Unix socket may have at most 107 bytes, or 103 on macOS.
+_MAX_SOCKET_FOLDER_LENGTH: Final = 100 - len(_SOCKET_FILE_NAME)
 _USERS_INSTEAD_OF_ROOT: Final = ("postgres", "nobody")
 """PostgreSQL refuses to run as root, so root uses the first of these users that exists."""
 
@@ -257,7 +256,8 @@ def _make_private_folder(home: Path) -> None:
         )
     try:
         # Under root, the server runs as another user, who must be able to traverse the folder.
-        home.mkdir(mode=0o700 if os.geteuid() else 0o711, parents=True)
+        mode = 0o711 if os.geteuid() == 0 else 0o700
+        home.mkdir(mode=mode, parents=True)
     except FileExistsError:
         if not home.is_dir():
             raise SettingsError(f"FENCEPOST_HOME: {home} is not a folder") from None
@@ -270,15 +270,16 @@ def _make_private_folder(home: Path) -> None:
 
 
 def _make_database(url: str) -> None:
-    """Create the login and the database. An interrupted start may have created only one."""
+    """Create the login and the database, each if it is missing: a start may have been cut short."""
     with psycopg.connect(url, autocommit=True, connect_timeout=30, client_encoding="utf8") as conn:
         query = "SELECT rolcreatedb FROM pg_roles WHERE rolname = %s"
         known = conn.execute(query, [OWNER_ROLE_NAME]).fetchone()
         if known is None:
             conn.execute(f"CREATE ROLE {OWNER_ROLE_NAME} LOGIN CREATEROLE CREATEDB NOSUPERUSER")
-        elif known == (False,):  # made by an earlier release
+        elif known == (False,):  # an earlier release created the role without CREATEDB
             conn.execute(f"ALTER ROLE {OWNER_ROLE_NAME} CREATEDB")
-        # A migration grants this to other roles: see fencepost/store/installation/rights.py.
+        # ADMIN OPTION lets a migration grant pg_read_all_stats to other roles: see
+        # fencepost/store/installation/rights.py.
         conn.execute(f"GRANT pg_read_all_stats TO {OWNER_ROLE_NAME} WITH ADMIN OPTION")
         known = conn.execute(
             "SELECT 1 FROM pg_database WHERE datname = %s", [DATABASE_NAME]
@@ -303,7 +304,7 @@ _SERVER_SETTINGS: Final = {
     "listen_addresses": "",
     "unix_socket_permissions": "0700",
     "shared_buffers": shared_buffers(),
-    # Each checkpoint causes full-page writes, so keep them rare under load.
+    # A large WAL keeps checkpoints rare under load, since each one causes full-page writes.
     "max_wal_size": "4GB",
     "max_connections": "120",
     "timezone": "UTC",
@@ -373,9 +374,8 @@ class Cluster:
             return True
         deadline = time.monotonic() + _ORPHAN_EXIT_WAIT_SECONDS
         while (failure := self._try_to_start()) is not None:
-            is_passing = _ORPHANS_LOG_TEXT in failure or (
-                self.port and _PORT_TAKEN_LOG_TEXT in failure
-            )
+            is_port_taken = self.port and _PORT_TAKEN_LOG_TEXT in failure
+            is_passing = _ORPHANS_LOG_TEXT in failure or is_port_taken
             if not is_passing or time.monotonic() > deadline:
                 raise DatabaseUnavailableError(f"the embedded PostgreSQL did not start: {failure}")
             threading.Event().wait(_POLL_SECONDS)
@@ -388,7 +388,7 @@ class Cluster:
         port = self.port.choose() if self.port else None
         self._write_configuration(port)
         self.socket.clear()
-        # PostgreSQL names the socket after the port, but Fencepost's URLs use the default name.
+        # PostgreSQL names its socket after the port. Link the default name, which our URLs use.
         if port:
             (self.socket.path / _SOCKET_FILE_NAME).symlink_to(f".s.PGSQL.{port}")
         sizes = {path: path.stat().st_size for path in self._log_files()}
@@ -473,7 +473,7 @@ class Cluster:
         except OSError:
             if not Path("/proc/self").exists():
                 return True
-            # Probably a zombie: a killed server stays one if no init process reaps it.
+            # The process is probably a zombie: a killed server that no init process has reaped.
         path.write_text("".join([f"{_IMPOSSIBLE_PID}\n", *rest]), encoding="utf-8")
         return False
 
@@ -512,7 +512,7 @@ class SocketFolder:
     """The private folder for the server's socket. The server trusts anyone who can enter it."""
 
     place: Path
-    """Inside ``FENCEPOST_HOME``. A symlink to a temporary folder if the path is too long."""
+    """The folder's path in ``FENCEPOST_HOME``. If that is too long, it links to a temporary one."""
     user: ServerUser
 
     @property
@@ -521,7 +521,7 @@ class SocketFolder:
         return self.place.readlink() if self.place.is_symlink() else self.place
 
     def ensure(self) -> bool:
-        """Create the folder if needed. Return True if so, as any running server lost its socket."""
+        """Create the folder if needed. True means it is new, so a running server has no socket."""
         if self.place.is_dir() and self._is_private():
             return False
         if self.place.is_symlink():

@@ -18,9 +18,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-# Shared by all clients, so an exclusive lock means that none are left.
+# Each client holds a shared lock on this file, so an exclusive lock means that no client is left.
 IN_USE_LOCK_FILE = "in-use.lock"
-START_LOCK_FILE = "start.lock"  # held exclusively during every start and stop
+START_LOCK_FILE = "start.lock"  # locked exclusively while the server starts or stops
 CLEAN_STOP_MESSAGE = b"stopped"  # sent by a client to its watcher after a clean stop
 
 _MAX_STOP_TRIES = 20
@@ -71,7 +71,9 @@ def _run_and_get_error(command: Sequence[str], uid: int, gid: int) -> str | None
         done = run_as_user(command, uid, gid)
     except OSError as error:
         return f"{command[0]}: {error.strerror}"
-    return (" / ".join(done.stdout.split("\n")).strip(" /") or "?") if done.returncode else None
+    if done.returncode == 0:
+        return None
+    return " / ".join(done.stdout.split("\n")).strip(" /") or "?"
 
 
 def _stop_server_by_signal(data: Path, failure: str, say: Callable[[str], object]) -> None:
@@ -131,7 +133,7 @@ def main() -> None:
         return
     pause = threading.Event()
     for _ in range(_MAX_STOP_TRIES):
-        # There is no client left to report to.
+        # Warnings are discarded, because no client is left to show them.
         if stop_unless_used(Path(home), command, int(uid), int(gid), say=lambda _: None):
             return
         pause.wait(_POLL_SECONDS)

@@ -25,7 +25,7 @@ _READ_CHUNK_BYTES: Final = 65_536
 
 
 def receiver_url(port: int) -> str:
-    """Return the URL to subscribe."""
+    """Return the practice receiver's URL, for use in a subscription."""
     return f"http://{LOOPBACK_HOST}:{port}/practice"
 
 
@@ -87,8 +87,10 @@ class _RequestHandler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         self._skip_body()
         status = self.server.status
-        is_ok = status == HTTPStatus.OK
-        self._send(status, "Received.\n" if is_ok else "The practice receiver was told to fail.\n")
+        if status == HTTPStatus.OK:
+            self._send(status, "Received.\n")
+        else:
+            self._send(status, "The practice receiver was told to fail.\n")
 
     def do_GET(self) -> None:
         self._send(HTTPStatus.OK, f"{self.server.status}\n")
@@ -106,7 +108,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
             left -= len(chunk)
 
     def _send(self, status: int, text: str) -> None:
-        with suppress(ConnectionError):  # the worker gave up
+        with suppress(ConnectionError):  # the worker has already closed the connection
             self.send_response(status)
             self.send_header("Content-Type", "text/plain")
             self.send_header("Content-Length", str(len(text)))

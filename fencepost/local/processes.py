@@ -18,7 +18,7 @@ from typing import Final, Self
 from fencepost.local import tether
 from fencepost.local.signals import on_hang_up
 
-MAX_RESTART_DELAY_SECONDS: Final = 30.0  # seconds between restarts of a program that keeps crashing
+MAX_RESTART_DELAY_SECONDS: Final = 30.0  # the longest wait before restarting a crashed program
 _STABLE_UPTIME_SECONDS: Final = 60.0  # uptime after which the restart backoff resets
 _URGENT_STOP_SECONDS: Final = 5.0  # grace period after a second stop signal
 
@@ -64,7 +64,10 @@ class StopSignal:
         self._exit.close()
 
     def _on_signal(self, _number: int, _frame: FrameType | None) -> None:
-        (self._second if self.is_set else self._first).set()
+        if self.is_set:
+            self._second.set()
+        else:
+            self._first.set()
 
     @property
     def is_set(self) -> bool:
@@ -108,7 +111,7 @@ class _SupervisedProcess:
     def kill(self) -> None:
         """Kill the program and its children."""
         if self.process is not None:
-            with suppress(ProcessLookupError):  # the group is already empty
+            with suppress(ProcessLookupError):  # every process in the group has already exited
                 os.killpg(self.process.pid, signal.SIGKILL)
             self.process.wait()
 
@@ -132,7 +135,8 @@ class Supervisor:
 
     def add(self, program: Program) -> None:
         """Start one more program."""
-        self._running.append(running := _SupervisedProcess(program))
+        running = _SupervisedProcess(program)
+        self._running.append(running)
         self._launch(running)
 
     def pid(self, name: str) -> int:

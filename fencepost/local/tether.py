@@ -22,7 +22,8 @@ def _fork_parent_watcher(parent: int) -> None:
     if os.fork():
         return
     try:
-        os.closerange(0, 3)  # whoever reads the program's output must not wait for us
+        # Close stdin, stdout and stderr, so that readers of the program's output see it end.
+        os.closerange(0, 3)
         while os.getppid() == program:
             os.kill(parent, 0)
             threading.Event().wait(_POLL_SECONDS)
@@ -38,7 +39,7 @@ def main(parent: int, argv: list[str]) -> NoReturn:
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
     else:
         _fork_parent_watcher(parent)
-    if os.getppid() != parent:  # the parent died before prctl
+    if os.getppid() != parent:  # the parent died before we began to watch it
         sys.exit(1)
     os.execv(argv[0], argv)  # noqa: S606 - deliberately without a shell
 

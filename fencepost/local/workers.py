@@ -19,7 +19,8 @@ def main(
     logs.install_stderr_logging(logging.WARNING)
     logs.set_format(log_format)
     service = ServiceNotifier()
-    os.environ.pop("NOTIFY_SOCKET", None)  # systemd listens only to this process
+    # Hide systemd's notification socket from the workers: systemd listens only to the supervisor.
+    os.environ.pop("NOTIFY_SOCKET", None)
     programs = [
         Program(f"worker {number}", argv, os.environ | own)
         for number, own in enumerate(overrides, 1)

@@ -21,7 +21,8 @@ from fencepost.operations.context import Context
 from fencepost.store.fleet import Node
 from fencepost.store.history.audit import list_actions
 
-_MAX_ID: Final = 2**63 - 1  # a node that is missing from the cursor is read from its newest entry
+# The position of a node that the cursor does not list, so that it is read from its newest entry.
+_MAX_ID: Final = 2**63 - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +42,8 @@ def list_audit_entries(
     before: KeysetPosition | None = None,
 ) -> Page[NodeAuditEntry]:
     """Return a page of entries, newest first. Raises InvalidInputError."""
-    nodes = ctx.fleet.nodes  # even for one tenant, because its edits are logged on the owner node
+    # Read all nodes even for a single tenant, because its edits are logged on the owner node.
+    nodes = ctx.fleet.nodes
     cursor = before or after
     if cursor is not None and isinstance(cursor.id, str) != bool(nodes):
         field = "before" if before else "after"
@@ -88,24 +90,27 @@ def _merge_node_pages(
     )
     taken = list(islice(merged, limit))
     cuts = _parse_cursor(cursor)
-    if cursor is None:  # entries logged from now on sort before the first page
-        cuts = {
-            _short_node_id(node): page.rows[0].id + 1 if page.rows else 0
-            for node, page in pages.items()
-        }
-    cuts |= {_short_node_id(node): row.id + is_backwards for row, node in taken}
-    has_more = sum(map(len, streams)) > limit or any(
-        page.prev if is_backwards else page.next for page in pages.values()
-    )
-    onwards = (
-        KeysetPosition(" ".join(f"{tag}:{cut}" for tag, cut in cuts.items())) if has_more else None
-    )
+    if cursor is None:
+        # Start just above each node's newest entry, so that entries logged later stay off the
+        # following pages.
+        for node, page in pages.items():
+            cuts[_short_node_id(node)] = page.rows[0].id + 1 if page.rows else 0
+    for row, node in taken:
+        cuts[_short_node_id(node)] = row.id + 1 if is_backwards else row.id
+    node_cursors = (page.prev if is_backwards else page.next for page in pages.values())
+    has_more = sum(map(len, streams)) > limit or any(node_cursors)
+    onwards = None
+    if has_more:
+        onwards = KeysetPosition(" ".join(f"{tag}:{cut}" for tag, cut in cuts.items()))
     rows = [_entry_for_caller(ctx, row, node.name) for row, node in taken]
-    return Page(rows[::step], *(onwards, cursor if taken else None)[::step])
+    return_cursor = cursor if taken else None
+    if is_backwards:
+        return Page(rows[::-1], next=return_cursor, prev=onwards)
+    return Page(rows, next=onwards, prev=return_cursor)
 
 
 def _parse_cursor(cursor: KeysetPosition | None) -> dict[str, int]:
-    """Parse a fleet's cursor into the lowest id on its newer side, for each node."""
+    """Parse a fleet's cursor: for each node, the lowest entry id that is newer than the cursor."""
     pairs = (each.split(":") for each in str(cursor.id).split()) if cursor else ()
     return {tag: int(cut) for tag, cut in pairs}
 

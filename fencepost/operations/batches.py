@@ -15,7 +15,7 @@ from fencepost.publish import NewEvent, Published, publish_sealed_many
 from fencepost.store.fleet import Node
 
 STATEMENT_TIMEOUT: Final = "15s"
-"""Statement timeout. A batch may wait for earlier ones that use the same idempotency keys."""
+"""The timeout for publishing a batch, which may wait for others with the same idempotency keys."""
 
 _EVENT_NUMBER_PATTERN: Final = re.compile(r"event (\d+): ")
 """The prefix with which ``publish_sealed_many`` identifies an invalid event in a batch."""
@@ -26,14 +26,17 @@ class RefusedLineError(FencepostError):
 
     def __init__(self, entries: Sequence[EventLine], error: Exception) -> None:
         prefix = _EVENT_NUMBER_PATTERN.match(str(error))
-        self.line = entries[int(prefix[1]) - 1 if prefix else 0].line
+        index = int(prefix[1]) - 1 if prefix else 0
+        self.line = entries[index].line
         self.error = error
         super().__init__(self.message_with_line_number(str(error)))
 
     def message_with_line_number(self, message: str) -> str:
         """Replace a message's "event N" prefix with the line number, which counts blank lines."""
         prefix = _EVENT_NUMBER_PATTERN.match(message)
-        return f"Line {self.line}: {message[prefix.end() if prefix else 0 :]}"
+        if prefix:
+            message = message[prefix.end() :]
+        return f"Line {self.line}: {message}"
 
 
 class PartlyPublishedError(FencepostError):
@@ -85,6 +88,12 @@ def _event_from_line(ctx: Context, entry: EventLine, batch: EventEnvelope) -> Ne
         raise LineError(entry.line, error.field, str(error)) from None
 
 
+def _owner_first_sort_key(node: Node | None) -> tuple[bool, str] | tuple[()]:
+    if node is None:
+        return ()
+    return not node.is_owner, node.name
+
+
 def _publish_across_nodes(
     ctx: Context,
     entries: Sequence[EventLine],
@@ -111,7 +120,7 @@ def _publish_across_nodes(
     try:
         # Take connections in the same order as dashboard pages do, because a deadlock between
         # connection pools would go undetected.
-        write(sorted(set(homes.values()), key=lambda n: (not n.is_owner, n.name) if n else ()))
+        write(sorted(set(homes.values()), key=_owner_first_sort_key))
     except Exception as error:
         if not committed:
             raise

@@ -38,7 +38,8 @@ from fencepost.store.sending import bulk
 B = TypeVar("B", bound=BulkAction)
 T = TypeVar("T")
 DRAFT_TIMEOUT: Final = "5 s"
-# For drafts that count everything since a given time; below the dialog's 15 s timeout.
+# The statement timeout for drafts that count everything since a given time. It is shorter than
+# the 15 s that the dashboard's dialog waits.
 COUNT_TIMEOUT: Final = "12 s"
 _PAST_TENSE_BY_VERB: Final = {
     "start": "started",
@@ -131,7 +132,8 @@ def awaits_worker(ctx: Context, replay: Replay) -> bool:
             return None
         return bool(portion.requeued) or is_worker_alive(conn)
 
-    return set(run_on_action_nodes(ctx, replay, is_served)) - {None} == {False}
+    served_of_unfinished = set(run_on_action_nodes(ctx, replay, is_served)) - {None}
+    return served_of_unfinished == {False}
 
 
 def run_on_action_nodes(
@@ -142,16 +144,15 @@ def run_on_action_nodes(
 
 
 def _merge_with_other_portions(ctx: Context, kind: type[B], rows: Sequence[B]) -> Sequence[B]:
-    return (
-        _read_merged_actions(ctx, kind, [row.id for row in rows]) if rows and ctx.nodes() else rows
-    )
+    if rows and ctx.nodes():
+        return _read_merged_actions(ctx, kind, [row.id for row in rows])
+    return rows
 
 
 def _read_merged_actions(ctx: Context, kind: type[B], ids: Sequence[UUID]) -> list[B]:
     found: dict[UUID, dict[str, B]] = {id_: {} for id_ in ids}
-    for name, portions in _collect_by_node(
-        ctx, lambda conn: bulk.get_actions(conn, kind, ids)
-    ).items():
+    portions_by_node = _collect_by_node(ctx, lambda conn: bulk.get_actions(conn, kind, ids))
+    for name, portions in portions_by_node.items():
         for portion in portions:
             found[portion.id][name] = portion
     names = {node.name for node in ctx.fleet}
@@ -253,7 +254,8 @@ def _draft_action(
     counted = _collect_by_node(ctx, count)
     absent = [node.name for node in ctx.nodes() if node.name not in counted]
     matched = sum(portion.matched for portion, _ in filter(None, counted.values()))
-    is_complete = not absent or 0 < len(set(scope.id)) == matched
+    has_all_named_ids = 0 < len(set(scope.id)) == matched
+    is_complete = not absent or has_all_named_ids
     left_out = [] if is_complete else sorted(_node_names_for_scope(ctx, scope).intersection(absent))
     if left_out and (ctx.caller.tenant is not None or not may_leave_out):
         raise ctx.node_away(*left_out)
@@ -329,9 +331,13 @@ def _draft_on_this_node(
 
 def _node_names_for_scope(ctx: Context, scope: DeliveryFilter) -> set[str]:
     """Return the names of the nodes that may have deliveries in a scope."""
-    tenants = scope.tenant or (
-        bulk.distinct_tenants_of(ctx.conn, scope.sub) if scope.sub else [None]
-    )
+    tenants: Iterable[str | None]
+    if scope.tenant:
+        tenants = scope.tenant
+    elif scope.sub:
+        tenants = bulk.distinct_tenants_of(ctx.conn, scope.sub)
+    else:
+        tenants = [None]
     return {node.name for tenant in tenants for node in ctx.nodes(tenant)}
 
 
@@ -422,7 +428,8 @@ def change_action_state(
     action = find_action(ctx, kind, id_)
     from_states, values = bulk.TRANSITIONS[verb]
     is_restart = verb == "resume" and action.started_at is not None
-    names = _nodes_with_action_state(action, [*from_states, "DRAFT"] if is_restart else from_states)
+    changeable_states: Collection[str] = [*from_states, "DRAFT"] if is_restart else from_states
+    names = _nodes_with_action_state(action, changeable_states)
     with (
         _switch_to_node(ctx, next(name for name, portion in action.portions.items() if portion)),
         act(),
@@ -447,9 +454,8 @@ def _nodes_with_action_state(action: BulkAction, states: Collection[str]) -> lis
 
 def _check_not_cancelled(action: BulkAction) -> None:
     if "CANCELLED" in action.states:
-        rest = (
-            "draft a new one" if action.state == "CANCELLED" else "cancel it again to finish that"
-        )
+        is_fully_cancelled = action.state == "CANCELLED"
+        rest = "draft a new one" if is_fully_cancelled else "cancel it again to finish that"
         raise ConflictError(f"This {action.thing} was cancelled; {rest}.")
 
 
@@ -477,7 +483,8 @@ def _change_action_on_nodes(
                     bulk.audit_action(
                         conn, action, logged_as, actor=actor, affected=affected, nodes=rest
                     )
-            logged_as = None if is_changed else logged_as
+            if is_changed:
+                logged_as = None
         except DatabaseUnavailableError:
             missed.append(name)
     if not missed:
@@ -501,7 +508,8 @@ def run_discard_batch(ctx: Context, discard: Discard) -> Discard:
 
     def run(_: Connection[Any]) -> None:
         with ctx.transaction() as conn:
-            if (portion := bulk.lock_action(conn, Discard, discard.id)).state == "RUNNING":
+            portion = bulk.lock_action(conn, Discard, discard.id)
+            if portion.state == "RUNNING":
                 bulk.discard_batch(conn, portion)
 
     run_on_action_nodes(ctx, discard, run)
