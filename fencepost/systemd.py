@@ -18,7 +18,7 @@ class ServiceNotifier:
 
     def __init__(self, environ: Mapping[str, str] = os.environ) -> None:
         self._address = environ.get("NOTIFY_SOCKET", "")
-        if self._address.startswith("@"):  # the abstract namespace
+        if self._address.startswith("@"):  # "@" marks a socket in Linux's abstract namespace
             self._address = "\0" + self._address[1:]
         is_ours = environ.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
         microseconds = environ.get("WATCHDOG_USEC", "") if is_ours else ""
@@ -42,12 +42,12 @@ class ServiceNotifier:
                 log.warning("service.unheard error=%s", error)
 
     def show(self, status: str, *before: str) -> None:
-        """Update the line in ``systemctl status``, and send the ``before`` lines with it."""
+        """Update the line in ``systemctl status``, and send other lines such as ``READY=1`` too."""
         if before or status != self._status:
             self._status = status
             self.notify(*before, f"STATUS={' '.join(status.split())[:500]}")
 
     def fail(self, message: str) -> None:
-        """Report why the program ends, on stderr and in its status."""
+        """Report a fatal error on stderr and in the line that ``systemctl status`` shows."""
         sys.stderr.write(logs.with_syslog_priority(message, logging.ERROR) + "\n")
         self.show(message)

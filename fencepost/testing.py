@@ -147,7 +147,8 @@ def _decrypt_event_row(row: Sequence[Any], keyring: Keyring) -> PublishedEvent:
         payload = keyring.open_payload(
             bytes(sealed), event_id=event_id, content_type=content_type, event_type=event_type
         )
-    event = PublishedEvent(event_type, json.loads(payload) if is_json(content_type) else payload)
+    decoded = json.loads(payload) if is_json(content_type) else payload
+    event = PublishedEvent(event_type, decoded)
     event.tenant = tenant
     event.subscription = None if subscription is None else UUID(subscription)
     if sealed_refs is None:
@@ -173,9 +174,8 @@ def _decrypt_outbox_row(columns: Sequence[Any], keyring: Keyring) -> PublishedEv
     )
     row = decrypt(stored, keyring)
     body = row.body or b""
-    event = PublishedEvent(
-        event_type, json.loads(body) if is_json(content_type or JSON_CONTENT_TYPE) else body
-    )
+    decoded = json.loads(body) if is_json(content_type or JSON_CONTENT_TYPE) else body
+    event = PublishedEvent(event_type, decoded)
     event.tenant = tenant
     event.subscription = None if subscription is None else UUID(subscription)
     event.refs = check_refs(json.loads(row.refs or "{}") or {})

@@ -26,7 +26,7 @@ _SHORT_ESCAPES: Final = {"\t": r"\t", "\n": r"\n", "\r": r"\r"}
 _BIDI_CONTROLS: Final = frozenset("\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2068\u2069")
 """Unicode's bidirectional controls, which can make text display misleadingly."""
 _URL_PARTS_PATTERN: Final = re.compile(r"([^:/?#]+:)?(?://([^/?#]*))?([^?#]*)(.*)", re.DOTALL)
-"""Scheme, authority, path and the rest: RFC 3986 appendix B."""
+"""Splits any text into a URL's scheme, authority, path and the rest (RFC 3986, appendix B)."""
 
 
 def escape_to_one_line(text: str) -> str:
@@ -58,7 +58,9 @@ def mask_url(text: str) -> str:
     parts: tuple[str, str, str, str] = _URL_PARTS_PATTERN.findall(text)[0]
     scheme, authority, path, more = parts
     host = authority.rpartition("@")[2]
-    return scheme + ("//" + host if host else "") + mask_path(path) + ("?***" if more else "")
+    masked_authority = "//" + host if host else ""
+    masked_query = "?***" if more else ""
+    return scheme + masked_authority + mask_path(path) + masked_query
 
 
 def _looks_like_secret(segment: str) -> bool:
@@ -79,7 +81,7 @@ def check_line(value: object, *, field: str, longest: int) -> str:
     if not isinstance(value, str):
         raise InvalidInputError(field, f"{field} must be text")
     line = " ".join(value.split())
-    # Cc: control, Cs: half of a surrogate pair, which PostgreSQL cannot store.
+    # Unicode category Cc is control characters. Cs is surrogates, which PostgreSQL cannot store.
     if _BIDI_CONTROLS & set(line) or {"Cc", "Cs"} & set(map(unicodedata.category, line)):
         raise InvalidInputError(field, f"{field} must not contain control characters")
     if not line:
@@ -101,12 +103,15 @@ def tenant_path_segment(tenant: str) -> str:
     Browsers and proxies rewrite slashes and dots even when quoted, so such ids go as ``*/HEX``.
     """
     raw = tenant.encode(errors="surrogatepass")
-    return f"*/{raw.hex()}" if "/" in tenant or not tenant.strip(".") else quote(raw, safe="")
+    if "/" in tenant or not tenant.strip("."):
+        return f"*/{raw.hex()}"
+    return quote(raw, safe="")
 
 
 def check_email_address(value: object, *, field: str) -> str:
     """Validate a bare e-mail address, and return it with its domain in lower-case ASCII."""
-    local, _, domain = value.strip(" ").rpartition("@") if isinstance(value, str) else ("", "", "")
+    text = value.strip(" ") if isinstance(value, str) else ""
+    local, _, domain = text.rpartition("@")
     with suppress(UnicodeError):
         address = f"{local}@{domain.encode('idna').decode().lower()}"
         if (

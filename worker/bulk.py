@@ -25,7 +25,7 @@ from fencepost.worker.loop import RECONNECT_ERRORS, StepConnection
 log = logging.getLogger(__name__)
 
 IDLE_POLL_SECONDS: Final = 1.0
-"""Polling interval for newly started actions. A pause or cancel takes effect at the next batch."""
+"""How often to poll for new bulk actions. A pause or cancel takes effect at the next batch."""
 
 STATEMENT_TIMEOUT: Final = timedelta(minutes=2)
 """A long statement timeout, because a list filter that matches few rows can force a full scan."""
@@ -44,8 +44,8 @@ def run_next_batch(conn: Connection[Any], before: B, make: Callable[[Connection[
     try:
         with conn.transaction():
             return make(conn, before)
-    except (psycopg.OperationalError, *RECONNECT_ERRORS):  # transient: retried on the next turn
-        raise
+    except (psycopg.OperationalError, *RECONNECT_ERRORS):
+        raise  # a transient error does not fail the bulk action: the batch is retried later
     except (FencepostError, psycopg.Error) as error:
         failure = " ".join(str(error).split())[:300]
         log.exception("%s.failed id=%s", before.thing, before.id)
@@ -54,7 +54,7 @@ def run_next_batch(conn: Connection[Any], before: B, make: Callable[[Connection[
 
 
 class ReplayStep:
-    """Requeues the running replays in turn, and calls ``on_new`` when there is work to claim."""
+    """Runs bulk replays, a batch at a time, and calls ``on_new`` when deliveries can be claimed."""
 
     def __init__(
         self,
@@ -100,11 +100,9 @@ class ReplayStep:
             log.info(
                 "replay.done id=%s requeued=%d skipped=%d", after.id, after.requeued, after.skipped
             )
-        return (
-            PAUSE_TO_BATCH_TIME_RATIO * (self._clock() - began)
-            if after.rate_per_second is None
-            else 0.0
-        )
+        if after.rate_per_second is None:
+            return PAUSE_TO_BATCH_TIME_RATIO * (self._clock() - began)
+        return 0.0
 
     def _count_outcomes(self, conn: Connection[Any]) -> None:
         """Count outcomes, and pause replays whose receivers are still failing."""
@@ -117,7 +115,7 @@ class ReplayStep:
 
 
 class DiscardStep:
-    """Works through the running discards."""
+    """Runs bulk discards, a batch at a time."""
 
     def __init__(self, db: StepConnection) -> None:
         self._db = db

@@ -34,15 +34,16 @@ from fencepost.worker.in_flight import InFlight
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.start import DeliveryStarter
 
-IDLE_SECONDS_PER_CLAIM, MAX_IDLE_SECONDS = 0.4, 2.0
-"""The wait after a pass that found nothing grows with each claim in it, up to the maximum.
+IDLE_SECONDS_PER_CLAIM = 0.4
+MAX_IDLE_SECONDS = 2.0
+"""After a scan of all subscriptions finds nothing, the wait grows with the scan's number of claims.
 
 Thousands of idle subscriptions thus put little load on the database. A fan-out in this worker or an
 upcoming due time ends the wait early.
 """
 
 NO_FREE_SLOT_WAIT_SECONDS = 0.5
-"""Wait when no slot is free. A freed slot ends it early."""
+"""The wait before the next claim when no request slot is free. A freed slot ends the wait early."""
 
 MIN_WAIT_SECONDS = 0.02
 """Minimum wait for a due time or a rate-limit token, so that deliveries are claimed in batches."""
@@ -52,20 +53,24 @@ MAX_BATCH_SIZE = 400
 FAN_OUT_LOCK_WAIT_SECONDS = 0.1
 """How long the fan-out waits for a claim to end before it goes on without leasing."""
 
-MIN_SUBSCRIPTIONS_PER_CLAIM, SUBSCRIPTIONS_PER_CLAIM, SUBSCRIPTIONS_PER_IDLE_CLAIM = 16, 200, 1000
-"""Subscriptions visited per statement: more when idle, fewer when the first few fill all slots."""
+MIN_SUBSCRIPTIONS_PER_CLAIM = 16
+SUBSCRIPTIONS_PER_CLAIM = 200
+SUBSCRIPTIONS_PER_IDLE_CLAIM = 1000
+"""Subscriptions that one claim visits: more when idle, fewer when the first few fill all slots."""
 
-BACKLOG_SEARCH_SECONDS, BACKLOGS_PER_SEARCH = 0.25, 100
-"""How often backlogs are searched for live deliveries, and how many of them each time."""
+BACKLOG_SEARCH_SECONDS = 0.25
+"""How often subscriptions' backlogs are searched for the first live (newly published) delivery."""
+
+BACKLOGS_PER_SEARCH = 100
 
 BACKLOG_AFTER_GAP_SECONDS = 10.0
 """A worker that could not claim for this long treats what has piled up as a backlog."""
 
 THROTTLED_REPLAYS_PER_CLAIM: Final = 50
 THROTTLED_INTERVAL_SECONDS: Final = 1.0
-"""While replays are throttled, at most this many of them are claimed in each such interval.
+"""While replays are throttled, only one small claim in each interval may take replayed deliveries.
 
-That shows whether receivers have recovered, and hardly delays live deliveries.
+That sample shows whether receivers have recovered, and hardly delays live deliveries.
 """
 
 THROTTLE_DURATION_SECONDS: Final = 5.0
@@ -75,12 +80,10 @@ _NO_CAPACITY: Final = FreeCapacity(slots=0, share=0)
 
 
 def next_subscription_limit(claims: ClaimResult) -> int:
-    """Return how many subscriptions the next claim visits: twice as many as this one needed."""
-    return (
-        SUBSCRIPTIONS_PER_CLAIM
-        if claims.needed is None
-        else min(SUBSCRIPTIONS_PER_CLAIM, max(MIN_SUBSCRIPTIONS_PER_CLAIM, 2 * claims.needed))
-    )
+    """Return how many subscriptions the next claim visits: twice what filled the slots just now."""
+    if claims.needed is None:
+        return SUBSCRIPTIONS_PER_CLAIM
+    return min(SUBSCRIPTIONS_PER_CLAIM, max(MIN_SUBSCRIPTIONS_PER_CLAIM, 2 * claims.needed))
 
 
 def _has_reached_limit(room: FreeCapacity) -> bool:
@@ -100,7 +103,8 @@ class Backlogs:
         self._starts: dict[UUID, BacklogEnd] = {}
         self._live: dict[UUID, BacklogEnd] = {}
         self._since: datetime | None = None
-        self._present_at = self._search_at = -math.inf
+        self._present_at = -math.inf
+        self._search_at = -math.inf
 
     def note_able_to_claim(self) -> None:
         """Record that the worker is able to claim, even if it has no free slot right now."""
@@ -120,7 +124,7 @@ class Backlogs:
     def live(self, conn: Connection[Any]) -> Mapping[UUID, BacklogEnd]:
         """Return where each backlogged subscription's live deliveries start, searching if due."""
         if self._starts and self._since and self._clock() >= self._search_at:
-            # Subscriptions that are still behind move to the end, so that all get searched.
+            # Search the first subscriptions and move them to the end, so that each gets its turn.
             ids = list(islice(self._starts, BACKLOGS_PER_SEARCH))
             starts = {id_: self._starts.pop(id_) for id_ in ids}
             self._starts |= find_backlog_ends(conn, starts, since=self._since)
@@ -132,8 +136,8 @@ class Backlogs:
 class ClaimStep:
     """Leases a batch of due deliveries and starts it.
 
-    The fan-out's thread also leases deliveries, through ``direct``. A lock lets only one of the two
-    threads lease at a time, so that no slot is given out twice. Starting runs outside that lock.
+    The fan-out's thread also leases deliveries through this class. A lock lets only one thread
+    lease at a time, so that no slot is given out twice. Deliveries are started outside that lock.
 
     Args:
         may_claim: returns False while leases might not be renewed or outcomes not be written.
@@ -169,19 +173,21 @@ class ClaimStep:
         self._has_tenants = False
         self._pass_is_idle = True
         self._looks = 0
-        # The key is True while the cursor is among the tenants.
+        # How many tenants (key True) or subscriptions without a tenant (key False) a claim visits.
         self._visits = {False: SUBSCRIPTIONS_PER_CLAIM, True: SUBSCRIPTIONS_PER_CLAIM}
         self._due_at = math.inf
         self._turn = threading.Lock()
         self._next_turn = threading.Lock()
         self._claiming = threading.Lock()
         self._directing = threading.Lock()
-        self._is_satisfied = self._pass_is_tight = self._is_rate_limited = False
+        self._is_satisfied = False
+        self._pass_is_tight = False
+        self._is_rate_limited = False
         self._eager_until = -math.inf
         self.is_finished = threading.Event()
 
     def __call__(self) -> float:
-        """Start one batch and return the seconds until the next."""
+        """Claim and start one batch of deliveries, and return the seconds until the next claim."""
         with self._claiming:
             self._is_satisfied = False
             self._starter.resume(self._db)
@@ -205,8 +211,8 @@ class ClaimStep:
                 made = fan_out(LeaseAllowance(room, self._lease, self._environment))
                 if not made.claimed:
                     return made
-                # No wait reasons are recorded here: if deliveries were left unleased, the next
-                # claim records why.
+                # Register the fan-out's leases as if a claim had taken them. If a limit left other
+                # deliveries unleased, the next real claim records which limit it was.
                 claims = ClaimResult(tuple(made.claimed), made.now, 0, START_CURSOR, {}, None, None)
                 taken = self._in_flight.hold(claims, until=self._starter.until)
             self._starter.start(conn, taken, made)
@@ -214,8 +220,8 @@ class ClaimStep:
 
     @contextmanager
     def _hold_claim_lock(self, within: float = -1) -> Iterator[bool]:
-        # Python's locks are not fair. Without this second lock, a busy thread could retake _turn
-        # forever and starve the other thread.
+        # Queue on a second lock first, because Python's locks are not fair: a busy thread could
+        # otherwise retake the claim lock forever and starve the other thread.
         with self._next_turn:
             has_turn = self._turn.acquire(timeout=within)
         try:
@@ -234,15 +240,15 @@ class ClaimStep:
         room = self._free_capacity(MAX_BATCH_SIZE)
         # Leave half of the slots to the claim step if older deliveries may be waiting for them.
         slots = room.slots if self._is_satisfied else room.slots // 2
-        # Cap the total, because the fan-out's SQL limits neither all tenants together nor the
-        # subscriptions without a tenant.
+        # Cap the slots that the fan-out may fill, because its SQL limits neither all tenants
+        # together nor the subscriptions without a tenant.
         if self._has_tenants:
             slots = min(slots, self._in_flight.free_slots_without_tenant)
         return replace(room, slots=slots)
 
     @property
     def expects_work(self) -> bool:
-        """Whether the last pass found work, or a delivery becomes due within the idle wait."""
+        """Whether the last scan of all subscriptions found work, or a delivery is due soon."""
         is_due_soon = self._due_at - self._clock() <= MAX_IDLE_SECONDS
         return is_due_soon or self._is_rate_limited or not self._pass_is_idle
 
@@ -262,8 +268,8 @@ class ClaimStep:
         if room.slots == 0:
             self._backlogs.note_able_to_claim()
             return (), NO_FREE_SLOT_WAIT_SECONDS
-        # While subscriptions without a tenant have no room, the claim skips them and the cursor
-        # keeps its position among them.
+        # While the subscriptions without a tenant may start no more requests, the claim skips them,
+        # and its cursor keeps its position among them.
         is_stuck = self._has_tenants and room.common_room == 0
         if self._is_new_pass:
             self._begin_subscription_scan(is_stuck=is_stuck)
@@ -283,15 +289,16 @@ class ClaimStep:
             environment=self._environment,
         )
         self._backlogs.note_claim(claims)
-        self._cursor, self._has_tenants = claims.cursor, claims.has_tenants
+        self._cursor = claims.cursor
+        self._has_tenants = claims.has_tenants
         self._is_new_pass = claims.cursor == START_CURSOR or (
             is_stuck and isinstance(claims.cursor, UUID)
         )
         self._looks += 1
         self._is_rate_limited |= claims.ready_in is not None
         if claims.kept_back or (claims.claimed and self._in_flight.was_limited_lately):
-            # For a while, claim again after every outcome. A claim does not report a limit whose
-            # flow row another worker has locked, and could wrongly look idle.
+            # For a while, claim again after every finished request. A claim could wrongly look
+            # idle: it does not report a shared limit whose row another worker has locked.
             self._eager_until = self._clock() + IDLE_SECONDS_PER_CLAIM
         self._visits[is_among_tenants] = next_subscription_limit(claims)
         if claims.due_in is not None:
@@ -299,7 +306,8 @@ class ClaimStep:
         if not claims.claimed:
             return (), self._wait_after_empty_claim(claims, room)
         self._pass_is_idle = False
-        return self._in_flight.take(claims, until=self._starter.until), self._next_wait(claims, 0)
+        taken = self._in_flight.take(claims, until=self._starter.until)
+        return taken, self._next_wait(claims, 0)
 
     def _begin_subscription_scan(self, *, is_stuck: bool) -> None:
         """Reset the state that describes one pass over all subscriptions and tenants."""
@@ -310,13 +318,14 @@ class ClaimStep:
         self._pass_is_idle = self._cursor == START_CURSOR or is_stuck
 
     def _wait_after_empty_claim(self, claims: ClaimResult, room: FreeCapacity) -> float:
-        """Return the seconds until the next claim. Only a whole empty pass lets the worker idle."""
+        """Return the seconds until the next claim. Idle only if no subscription had work."""
         is_over = self._is_new_pass and self._pass_is_idle
         self._pass_is_tight |= bool(claims.kept_back) or _has_reached_limit(room)
         self._is_satisfied = is_over and not self._pass_is_tight
         self._in_flight.take(claims, until=0)
         idle = min(MAX_IDLE_SECONDS, self._looks * IDLE_SECONDS_PER_CLAIM)
-        return self._next_wait(claims, idle if is_over else 0)
+        default_wait = idle if is_over else 0
+        return self._next_wait(claims, default_wait)
 
     def _free_capacity(self, at_most: int, *, takes_replays: bool = True) -> FreeCapacity:
         """Return the free capacity. A subscription whose payloads wait for memory has none."""
@@ -326,7 +335,7 @@ class ClaimStep:
         return room
 
     def _next_wait(self, claims: ClaimResult, otherwise: float) -> float:
-        """Return the wait until the next rate-limit token or due time, or else ``otherwise``."""
+        """Return the seconds until the next rate-limit token or due time, or else the default."""
         wait = otherwise
         if claims.ready_in is not None and self._is_new_pass:
             wait = min(MAX_IDLE_SECONDS, max(MIN_WAIT_SECONDS, claims.ready_in))
@@ -348,7 +357,7 @@ class ClaimStep:
 
 
 class ReplayThrottle:
-    """Holds most replays back while this process requeues at full speed.
+    """Limits the sending of replayed deliveries while a bulk replay is requeued at full speed.
 
     Requeueing and sending compete for the CPU, and live deliveries would wait for both. So a replay
     without a rate is requeued first, with only a sample sent in the meantime.
@@ -356,7 +365,8 @@ class ReplayThrottle:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._until = self._next_at = float("-inf")
+        self._until = float("-inf")
+        self._next_at = float("-inf")
 
     def begin(self) -> None:
         """Throttle replays, because another full-speed batch is about to follow."""

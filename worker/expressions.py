@@ -42,10 +42,13 @@ CHECK_EDITS_AFTER_SECONDS: Final = 0.1
 """After waiting this long for expressions, a delivery is released if its subscription changed."""
 
 SLOW_DOWN_AFTER_SECONDS: Final = 1.0
-"""A wait this long halves the subscription's share, so that waiting deliveries use few slots."""
+"""If a delivery waits this long for its expressions, its subscription's concurrency is halved."""
 
 MAX_QUEUE_WAIT_SECONDS: Final = 30.0
-"""After a wait this long a delivery is released. Its lease is renewed for four times as long."""
+"""A delivery whose expression stays queued this long is released.
+
+Its lease is renewed for four times as long.
+"""
 
 LOCKED_ROW_RETRY_SECONDS: Final = 0.02
 LOCKED_ROW_TIMEOUT_SECONDS: Final = 0.5
@@ -69,8 +72,8 @@ class ExpressionQueue:
     """Holds deliveries until their filters and transformations have been evaluated.
 
     Args:
-        wake: called with ``is_slow`` when that lane has work for its ``step``.
-        on_done: called when ``admit`` has something to return.
+        wake: called when a lane has expressions to evaluate, with True for the slow lane.
+        on_done: called when a delivery's evaluation has finished.
     """
 
     def __init__(
@@ -89,21 +92,22 @@ class ExpressionQueue:
         self._wake = wake
         self._on_done = on_done
         self._clock = clock
-        # The thread that removes an entry becomes responsible for its delivery.
+        # The deliveries that wait for an expression. The thread that removes a delivery from here
+        # becomes responsible for it.
         self._held: dict[QueuedJob, _WaitingDelivery] = {}
-        # Tasks whose body must be stored again because the row was locked, by is_slow.
+        # For each lane (True: slow), the transformed bodies that a row lock kept from being stored.
         self._locked: dict[bool, list[QueuedJob]] = {False: [], True: []}
         self._done: list[PreparedDelivery | LeaseOutcome] = []
         self._lock = threading.Lock()
 
     @property
     def has_results(self) -> bool:
-        """Whether ``admit`` has something to return."""
+        """Whether a delivery's evaluation has finished, and the result waits to be collected."""
         return bool(self._done)
 
     @property
     def is_empty(self) -> bool:
-        """Whether no delivery is held."""
+        """Whether no delivery is waiting to be evaluated or collected."""
         with self._lock:
             return not (self._held or self._done)
 
@@ -132,18 +136,19 @@ class ExpressionQueue:
         return ready, [one for one in done if isinstance(one, LeaseOutcome)]
 
     def give_up(self) -> list[LeaseOutcome]:
-        """Release the deliveries that are held, because the worker is stopping."""
+        """Release all queued deliveries, because the worker is stopping."""
         with self._lock:
             self._lanes.withdraw_waiting_tasks(self._held)
             left = [*self._done, *(held.prepared for held in self._held.values())]
             self._held = {}
             self._done = []
-        return [
-            release_settlement(one.claimed, "draining")
-            if isinstance(one, PreparedDelivery)
-            else one
-            for one in left
-        ]
+        settlements: list[LeaseOutcome] = []
+        for entry in left:
+            if isinstance(entry, PreparedDelivery):
+                settlements.append(release_settlement(entry.claimed, "draining"))
+            else:
+                settlements.append(entry)
+        return settlements
 
     def step(self, db: StepConnection, *, is_slow: bool) -> float:
         """Evaluate a lane's next batch of expressions, and return the seconds until the next."""
@@ -260,7 +265,7 @@ class ExpressionQueue:
             elif error := errors.get(claimed.lease.delivery_id):
                 outcomes[task] = _release_after_store_error(held.prepared, error)
             elif self._clock() - held.since > LOCKED_ROW_TIMEOUT_SECONDS:
-                # No delay is needed: the release can only be written once the row is unlocked.
+                # Release the delivery with no delay: writing the release waits for the lock anyway.
                 outcomes[task] = release_settlement(claimed, "locked", delay=timedelta())
         return outcomes
 
@@ -277,7 +282,7 @@ def _release_after_store_error(one: PreparedDelivery, error: Exception) -> Lease
 
 
 def _settlement_if_not_sent(task: QueuedJob, held: _WaitingDelivery) -> LeaseOutcome | None:
-    """Return the settlement for a result after which the delivery is not sent."""
+    """Return a settlement if the expression rejected the delivery, failed or was postponed."""
     claimed = held.prepared.claimed
     match task.result:
         case Rejected(condition):

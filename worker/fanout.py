@@ -39,26 +39,33 @@ MAX_DELIVERIES_PER_BATCH = 20_000
 BUSY_POLL_SECONDS = 0.02
 """Polling interval while busy, so that events are fanned out in batches."""
 
-BUSY_EVENTS_PER_SECOND, BUSY_BURST_EVENTS = 250, 30
-"""Above this many events a second, after a burst of BURST more, polling replaces notifications."""
+BUSY_EVENTS_PER_SECOND = 250
+"""Above this event rate, the fan-out polls the outbox instead of waiting for notifications."""
+
+BUSY_BURST_EVENTS = 30
+"""How many events may arrive beyond ``BUSY_EVENTS_PER_SECOND`` before the fan-out polls."""
 
 IGNORE_NOTIFY_SECONDS = 2.0
-"""How long a worker ignores notifications after another worker won the fan-out."""
+"""How long a worker ignores notifications after another worker took the fan-out lock first."""
 
 MISSING_KEY_POLL_SECONDS = 0.5
 """Polling interval while waiting for AWS KMS. Workers that have the key fan out in the meantime."""
 
-NO_NOTIFY_POLL_SECONDS, FALLBACK_POLL_SECONDS = 0.12, 1.0
-"""Polling intervals while idle: when notifications do not work, and as a fallback when they do."""
+NO_NOTIFY_POLL_SECONDS = 0.12
+"""How often an empty outbox is polled while notifications do not work."""
+
+FALLBACK_POLL_SECONDS = 1.0
+"""How often an empty outbox is polled while notifications work, in case a notification is lost."""
 
 LONG_IDLE_POLL_SECONDS: Final = 2.0
-"""The fallback polling interval while the worker is quiet (see ``idle.IdleDetector``)."""
+"""How often the outbox is polled once the whole worker has had no work for a while."""
 
 NOTIFY_REQUEST_TTL_SECONDS: Final = 30
-"""Lifetime of the sleep mark (see ``IdleWait``), so that producers stop notifying a dead worker."""
+"""How long a request for NOTIFY lasts unless renewed, so producers stop notifying a dead worker."""
 
 MIN_POLL_SECONDS: Final = 0.001
-_STOP_CHECK_SECONDS: Final = 0.2  # how soon a listener notices that the worker stops
+# While it waits for a NOTIFY, the listener checks this often whether the worker is stopping.
+_STOP_CHECK_SECONDS: Final = 0.2
 NOTIFY_SELF_TEST_SECONDS = 30.0
 """How often the listener sends itself a test notification."""
 
@@ -104,7 +111,8 @@ class FanOut:
         self._on_unchecked = on_unchecked
         self._seen: OutboxPoll | None = None
         self._hash_key: RefHashKey | None = None
-        self._is_heavy = False  # the last batch had too many deliveries to lease any
+        # True if the last batch made too many deliveries for the fan-out to lease any itself.
+        self._is_heavy = False
         self._opened = 0
         self._last_tenant = ""
 
@@ -112,11 +120,12 @@ class FanOut:
         """Fan out one batch and return the seconds until the next."""
         with self._db.use() as conn:
             if self._db.opened != self._opened:
-                self._idle_wait.reset()  # a server crash loses the sleep mark
+                # After a reconnect, ask producers for NOTIFY again: a crash loses that request.
+                self._idle_wait.reset()
                 self._opened = self._db.opened
                 self._seen = None
-            # After a notification, skip the poll and reuse its last result. A stale result can only
-            # delay the next sleep.
+            # After a notification, reuse the last poll of the outbox instead of polling again. A
+            # stale poll can only delay the next sleep.
             seen = self._seen if self._idle_wait.consume_notification() else None
             if seen is None:
                 seen = self._seen = fanout.poll_outbox(conn)
@@ -130,9 +139,8 @@ class FanOut:
             except psycopg.Error as error:
                 # Wake the claim step, which resumes any deliveries that were already leased.
                 self._on_new()
-                if refused_rows.is_server_or_network_error(conn, error) or isinstance(
-                    error, RECONNECT_ERRORS
-                ):
+                is_server_error = refused_rows.is_server_or_network_error(conn, error)
+                if is_server_error or isinstance(error, RECONNECT_ERRORS):
                     raise
                 log.warning("outbox.batch_failed error=%r", refused_rows.first_line_of_error(error))
             return self._fan_out_in_parts(conn)
@@ -165,12 +173,13 @@ class FanOut:
         """Fan out a batch in a transaction, skipping locked events and those that fail."""
 
         def write(part: Sequence[OutboxRow]) -> list[FanOutResult]:
-            # Reread the hash key: the cached one may have caused the failure, or been rolled back
-            # with a failed part.
+            # Forget the cached key for hashing references: it may have caused the failure, or been
+            # rolled back with a failed part of the batch.
             self._hash_key = None
             retried = [row.event_id for row in part if row.was_refused]
             refused_rows.clear_written_rows(conn, "fan-out", retried)
-            return [self._prepare_batch_writer(conn, part)(fanout.NO_LEASE_ALLOWANCE)]
+            writer = self._prepare_batch_writer(conn, part)
+            return [writer(fanout.NO_LEASE_ALLOWANCE)]
 
         # Poll again, in case a producer has skipped its NOTIFY since the last poll.
         seen = self._seen = fanout.poll_outbox(conn)
@@ -215,7 +224,8 @@ class FanOut:
                 conn,
                 fanout.rows_within_delivery_limit(conn, found, maximum=MAX_DELIVERIES_PER_BATCH),
             )
-        return rows, len(rows) == len(found) < MAX_BATCH_SIZE
+        empties_outbox = len(rows) == len(found) < MAX_BATCH_SIZE
+        return rows, empties_outbox
 
     def _prepare_batch_writer(
         self, conn: Connection[Any], rows: Sequence[OutboxRow]
@@ -243,7 +253,8 @@ class FanOut:
         return write
 
     def _index_refs(self, conn: Connection[Any], rows: Sequence[OutboxRow]) -> RefsIndex | None:
-        if not (stored := [refs for row in rows if (refs := row.refs)]):
+        stored = [refs for row in rows if (refs := row.refs)]
+        if not stored:
             return None
         self._hash_key = self._hash_key or get_hash_key(conn, self._keyring)
         return RefsIndex.of(stored, self._keyring, self._hash_key)
@@ -311,8 +322,9 @@ class FanOut:
 class IdleWait:
     """Sleeps until a producer notifies, without missing an event.
 
-    Producers notify only while a worker has set the sleep mark. They check the mark on insert but
-    may commit much later, so setting it and polling once more would miss events. Instead:
+    Producers send NOTIFY only while a worker requests it by setting a flag, the "sleep mark". They
+    check the mark on insert but may commit much later, so setting it and polling once more would
+    miss events. Instead:
 
     1. Set the mark, then take a transaction id.
     2. Poll, doubling the interval, until no transaction with a lower id is running. Then sleep.
@@ -328,8 +340,8 @@ class IdleWait:
 
     The mark stays while events are few. Above ``BUSY_EVENTS_PER_SECOND`` the worker that fans out
     clears it and polls, and repeats both steps before it sleeps again. A worker that loses the
-    fan-out lock stops listening for a while, so that an event wakes only one. If that one dies, or
-    notifications silently fail, others find the event in ``FALLBACK_POLL_SECONDS``.
+    fan-out lock stops listening for a while, so that an event wakes only one worker. If that worker
+    dies, or notifications silently fail, other workers find the event in ``FALLBACK_POLL_SECONDS``.
     """
 
     def __init__(
@@ -351,7 +363,8 @@ class IdleWait:
         self._was_rung = False
         self._newest: int | None = None
         self._standby_until = -math.inf
-        # A leaky bucket: when the events so far would have drained at BUSY_EVENTS_PER_SECOND.
+        # A leaky bucket measures the event rate. Store the time at which the bucket will be empty,
+        # if it drains at BUSY_EVENTS_PER_SECOND.
         self._empty_at = self._counted_at = clock()
 
     @property
@@ -375,7 +388,7 @@ class IdleWait:
         return was_rung
 
     def defer_to_lock_holder(self) -> float:
-        """Leave notifications to the holder of the fan-out lock, and return the wait."""
+        """Stop listening for a while, as another worker is fanning out. Return the poll delay."""
         self._on_work()
         self._standby_until = self._clock() + IGNORE_NOTIFY_SECONDS
         return NO_NOTIFY_POLL_SECONDS
@@ -386,9 +399,10 @@ class IdleWait:
         """Return the wait after fanning out all that was waiting, up to outbox id ``newest``."""
         self._on_work()
         self._standby_until = -math.inf
-        if newest is None:  # the events are locked, or an earlier batch took them
+        # The batch was empty: the waiting events are locked, or an earlier batch took them.
+        if newest is None:
             return BUSY_POLL_SECONDS
-        # Outbox ids also count the events that other workers took.
+        # Count published events by the growth of the outbox id, to include other workers' batches.
         published = max(events, newest - (self._newest or newest))
         self._newest = newest
         now = self._clock()
@@ -411,7 +425,7 @@ class IdleWait:
             return NO_NOTIFY_POLL_SECONDS
         now = self._clock()
         if not seen.is_marked and now - self._marked_at >= FALLBACK_POLL_SECONDS:
-            self._on_work()  # a busy worker has cleared the mark
+            self._on_work()  # a busy worker cancelled the request for NOTIFY, so there is work
             self.reset()
         if self._fell_asleep is None or seen.last_silent != self._last_silent:
             self._last_silent = seen.last_silent
@@ -430,13 +444,13 @@ class IdleWait:
         return self._pause
 
     def wake(self, conn: Connection[Any], seen: OutboxPoll) -> None:
-        """Clear the sleep mark, so that producers stop notifying."""
+        """Cancel the request for NOTIFY (the sleep mark), so that producers stop notifying."""
         self.reset()
         if seen.is_marked:
             fanout.cancel_notification_request(conn)
 
     def reset(self) -> None:
-        """Make the next wait set the sleep mark again (step 1 in the class docstring)."""
+        """Make the next wait ask producers for NOTIFY again (step 1 in the class docstring)."""
         self._fell_asleep = None
 
 
@@ -463,7 +477,9 @@ class NotifyListener:
         self._on_notify = on_notify
         self._clock = clock
         self._begun = 0
-        self._may_listen = self._listens = self._has_news = False
+        self._may_listen = False
+        self._listens = False
+        self._has_news = False
         self._tested_at = self._heard_at = -math.inf
 
     @property
@@ -480,10 +496,15 @@ class NotifyListener:
             with self._db.use() as conn:
                 if self._db.opened != self._begun:
                     self._begin(conn)
-                if self._listens != (is_wanted and self._may_listen):
-                    (fanout.unlisten if self._listens else fanout.listen_for_notifications)(conn)
-                    # Events committed before LISTEN need a poll.
-                    self._has_news = self._listens = not self._listens
+                should_listen = is_wanted and self._may_listen
+                if self._listens != should_listen:
+                    if self._listens:
+                        fanout.unlisten(conn)
+                    else:
+                        fanout.listen_for_notifications(conn)
+                    self._listens = not self._listens
+                    # After LISTEN, poll at once: earlier commits sent this connection no NOTIFY.
+                    self._has_news = self._listens
                 if not self._listens:
                     return seconds
                 self._send_test_notify_if_due()
@@ -499,7 +520,8 @@ class NotifyListener:
         self._may_listen = not is_through_pooler(conn)
         self._listens = False
         if self._begun:
-            # The outage that broke this connection may have broken the notifier's too.
+            # After a reconnect, also reopen the connection that sends test notifications: the same
+            # outage may have broken it.
             self._notifier.close()
         self._begun = self._db.opened
         if not self._may_listen:
@@ -508,7 +530,7 @@ class NotifyListener:
         conn.add_notify_handler(lambda notice: self._on_notification(is_test=bool(notice.payload)))
 
     def _receive(self, conn: Connection[Any], seconds: float) -> None:
-        # Libpq may have buffered notifications, which polling the socket would miss.
+        # First read the notifications that libpq has buffered: polling the socket would miss them.
         self._read(conn)
         poll = select.poll()
         poll.register(conn.fileno(), select.POLLIN)
@@ -533,8 +555,8 @@ class NotifyListener:
     def _send_test_notify_if_due(self) -> None:
         now = self._clock()
         if now - self._tested_at >= NOTIFY_SELF_TEST_SECONDS:
-            # Set before the test, so that a failing test is not repeated at once and does not keep
-            # the fan-out in backoff.
+            # Record the time before sending the test NOTIFY, so that a failing test is not repeated
+            # at once and does not keep the fan-out in backoff.
             self._tested_at = now
             with self._notifier.use() as other:
                 fanout.send_test_notification(other)

@@ -22,7 +22,7 @@ REPORT_INTERVAL_SECONDS: Final = 2.0
 MEMBERSHIP_CHECK_SECONDS: Final = 15.0
 """How often a database that is not in a fleet checks whether it has joined one."""
 TENANT_MOVE_CHECK_SECONDS: Final = 5.0
-"""How often to check for interrupted moves."""
+"""How often to check for tenant moves that were interrupted."""
 
 
 class ReportToOwnerStep:
@@ -60,7 +60,7 @@ class ReportToOwnerStep:
                     connect(url, role="worker", schema=self._schema, name=name) as owner,
                 ):
                     sent = fleet.report_changes_to_owner(conn, owner)
-                    # The owner is upgraded last, so it may not have the table yet.
+                    # The owner node is upgraded last, so it may lack a table that this check reads.
                     with suppress(UndefinedTable):
                         edits.hold_work_for_missing_edits(conn, owner)
             except DatabaseUnavailableError as error:
@@ -91,7 +91,7 @@ class RecoverTenantMovesStep:
         self._last_error = ""
 
     def __call__(self) -> float:
-        """Look for interrupted moves if this node knows of any move."""
+        """Start a thread that resolves interrupted tenant moves, if any move is unfinished."""
         with self._db.use() as conn:
             if not fleet.read_fleet(conn):
                 return MEMBERSHIP_CHECK_SECONDS
@@ -114,7 +114,7 @@ class RecoverTenantMovesStep:
             self._note(error)
 
     def _end_all(self, mover: moves.TenantMover) -> None:
-        """End the moves that were already interrupted at the previous check.
+        """Finish or undo the tenant moves that were already interrupted at the previous check.
 
         The delay gives an operator time to resume a move.
         """
@@ -130,6 +130,7 @@ class RecoverTenantMovesStep:
                 log.warning("move.ended tenant=%r", tenant)
 
     def _note(self, error: Exception) -> None:
-        if (reason := " ".join(str(error).split())) != self._last_error:
+        reason = " ".join(str(error).split())
+        if reason != self._last_error:
             self._last_error = reason
             log.warning("move.cannot_end error=%r", reason)

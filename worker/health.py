@@ -48,13 +48,16 @@ class TrackIncidentsStep:
         self._worker_id = worker_id
 
     def __call__(self) -> float:
-        """Apply one batch, unless another worker is doing so."""
+        """Update the incidents from one batch of trail rows, unless another worker is doing so."""
         with self._db.use() as conn:
             is_behind = self.track(conn) is False
         return 0 if is_behind else INCIDENT_POLL_SECONDS
 
     def track(self, conn: Connection[Any]) -> bool | None:
-        """Apply one batch. Return whether incidents are current, or None if the lock is taken."""
+        """Update the incidents from one batch of trail rows.
+
+        Return whether the incidents are now current, or None if another worker holds their lock.
+        """
         with conn.transaction():
             set_short_lock_timeout(conn)
             if not tracking.try_lock_incidents(conn):
@@ -92,7 +95,7 @@ class UpdateAlertsStep:
         with self._db.use() as conn:
             if self._producer.keyring.can_seal and alerts.is_evaluation_due(conn):
                 self._incidents.track(conn)
-                # Reading other nodes can take seconds, so do it before locking.
+                # Query the other nodes before taking the alerts' lock, because it can take seconds.
                 of_nodes = self._read_node_problems(conn)
                 with conn.transaction():
                     set_short_lock_timeout(conn)
@@ -125,7 +128,7 @@ class UpdateAlertsStep:
 
 
 class SendNoticesStep:
-    """Sends notices: of incidents and pauses to customers, and of expiring certificates to all.
+    """Notifies customers of incidents and pauses, and also operators of expiring certificates.
 
     Args:
         operators: the addresses that get alerts. None if this worker has no mail server.
@@ -190,7 +193,10 @@ class SendNoticesStep:
         Only the fleet's owner knows who paused a subscription, so other nodes ask it.
         """
         manual = [one for one in due if one.reason == PauseCause.MANUAL]
-        if not manual or not (fleet := read_fleet(conn)) or fleet.here.is_owner:
+        if not manual:
+            return due
+        fleet = read_fleet(conn)
+        if not fleet or fleet.here.is_owner:
             return due
         ids = [one.subscription_id for one in manual]
         try:

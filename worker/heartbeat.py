@@ -28,11 +28,11 @@ MAX_BATCH_SIZE = 200
 SLOWDOWN_REPORT_SECONDS = 2.0
 
 _LATE_HEARTBEAT_MARKER = -1
-"""Stored in ``ExpiredLeaseReaper._seen`` after late heartbeats, to force a new grace period."""
+"""The reaper's connection count after late heartbeats. Like a reconnect, it delays reaping."""
 
 
 class Heartbeat:
-    """Registers the worker as alive, renews its leases, and calls ``abort`` for each lost one.
+    """Registers the worker as alive, renews its leases, and calls ``abort`` for each lost lease.
 
     It needs a dedicated connection whose statement timeout is at most a third of the lease.
     """
@@ -84,7 +84,8 @@ class Heartbeat:
                     self._abort(lease)
         self._beaten_at = began
         hooks.reach("beat", None)
-        # Two beats may fail before a lease expires or the worker counts as gone.
+        # Wait a third of the timeout, so that two heartbeats may fail before a lease expires or the
+        # worker counts as gone.
         return min(self._lease, WORKER_HEARTBEAT_TIMEOUT).total_seconds() / 3
 
     def _renew_leases(self, conn: Connection[Any], leases: Sequence[Lease]) -> list[Lease]:
@@ -123,9 +124,10 @@ class ReportThrottlingStep:
         """Write the slowdowns that changed since the last call, and return the wait."""
         current = self._in_flight.slowdowns()
         if current != self._written:
-            # None means unknown until the write succeeds, because a write that raises may still
-            # have committed.
-            written, self._written = self._written or {}, None
+            written = self._written or {}
+            # Treat the stored slowdowns as unknown until the write succeeds, because a write that
+            # raises may still have committed.
+            self._written = None
             changed = dict(current.items() - written.items())
             with self._db.use() as conn:
                 write_slowdowns(

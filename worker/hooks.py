@@ -15,13 +15,13 @@ _listeners: dict[str, Listener] = {}
 
 
 def listen(moment: str, listener: Listener) -> None:
-    """Call ``listener`` whenever the worker reaches ``moment``, in the thread that reaches it."""
+    """Call ``listener`` whenever the worker reaches a hook point, in the thread that reaches it."""
     if moment not in HOOK_POINTS:
         raise ValueError(f"unknown moment {moment!r}")
     _listeners[moment] = listener
 
 
 def reach(moment: str, what: object) -> None:
-    """Call the listener for ``moment``, if there is one."""
+    """Call the listener that a test has registered for a hook point, if there is one."""
     if _listeners and (listener := _listeners.get(moment)):
         listener(what)

@@ -10,10 +10,10 @@ from fencepost.store.sending.workers import has_work
 from fencepost.worker.loop import Step, StepConnection
 
 IDLE_AFTER_SECONDS: Final = 5.0
-"""Time without work before a worker becomes quiet."""
+"""After this long without work, a worker polls the database much less often."""
 
 IDLE_WORK_POLL_SECONDS: Final = 10.0
-"""How often a quiet worker looks for work that no notification announces."""
+"""How often an idle worker looks for work that no notification announces."""
 
 IDLE_STEP_INTERVAL_SECONDS: Final = 300.0
 _TICK_SECONDS: Final = 1.0
@@ -23,15 +23,15 @@ class IdleDetector:
     """A step that decides whether the worker is quiet, that is, has had no work for a while.
 
     New work starts with an event or an edit, which both send a notification, or at a due time that
-    the claim step knows. Each of these calls ``end``. Quiet steps are still called at their usual
-    interval and only skip their work, so they resume without extra delay.
+    the claim step knows. All three end the quiet period. While the worker is quiet, steps are still
+    called at their usual interval and only skip their work, so they resume without extra delay.
     """
 
     def __init__(
         self, db: StepConnection, *, while_quiet: Callable[[], None], clock: Callable[[], float]
     ) -> None:
         self.is_notified: Callable[[], bool] = lambda: False
-        """Whether notifications arrive. Without them, a worker is never quiet."""
+        """Whether LISTEN/NOTIFY works. If it does not, the worker never slows its polling."""
         self._db = db
         self._while_quiet = while_quiet
         self._clock = clock
@@ -40,11 +40,11 @@ class IdleDetector:
 
     @property
     def holds(self) -> bool:
-        """Whether the worker is quiet."""
+        """Whether the worker has had no work for a while, and a NOTIFY would wake it."""
         return self._found_idle_at > self._active_at and self.is_notified()
 
     def end(self) -> None:
-        """End the quiet period, because there is or may be work."""
+        """Return to polling at the usual rate, because there is or may be work."""
         self._active_at = self._clock()
 
     def __call__(self) -> float:

@@ -27,13 +27,13 @@ LIMIT_HIT_RETENTION = timedelta(minutes=10)
 """How long to remember that a subscription hit a limit. Every claim sends these records to SQL."""
 
 BUSY_OPEN_REQUESTS = 32
-"""With this many open requests, a batch of outcomes fills quickly, so failures wait for it too."""
+"""From this many open requests on, failures are also written in batches, which now fill quickly."""
 
 MAX_DEFERRED_OUTCOMES = 10_000
-"""How many outcomes may wait on locked or refused rows before they count as a backlog."""
+"""Up to this many outcomes may wait on locked or refused rows without holding up new claims."""
 
 RECENTLY_LIMITED_SECONDS = 60.0
-"""How long to remember that a limit or ordering made deliveries wait for an outcome."""
+"""How long to remember that a concurrency limit or ordering made deliveries wait for others."""
 
 CRASH_SUSPECT_GAP_SECONDS = 0.5
 """How long after claiming suspects (deliveries that may crash workers) no more are claimed.
@@ -42,33 +42,39 @@ Their outcomes end the wait early. A suspect that must run alone blocks other su
 outcome, because one more crash may send it to the DLQ.
 """
 
-TENANT_CLAIM_LIMIT, REDUCED_CLAIM_LIMIT, REDUCED_CLAIM_LIMIT_SECONDS = 400, 16, 2.0
-"""How many deliveries a tenant may start in one claim.
+TENANT_CLAIM_LIMIT = 400
+"""How many deliveries a tenant may start in one claim."""
 
-Long turns are cheaper but delay other tenants, so turns are short for
-``REDUCED_CLAIM_LIMIT_SECONDS`` after another tenant was served.
+REDUCED_CLAIM_LIMIT = 16
+REDUCED_CLAIM_LIMIT_SECONDS = 2.0
+"""For this long after another tenant was served, a tenant gets the reduced limit in each claim.
+
+Large claims are cheaper, but delay other tenants.
 """
 
 TENANT_PRIORITY_SECONDS = 60.0
-"""For this long after any tenant's delivery, subscriptions without a tenant get short turns."""
+"""For this long after any tenant's delivery, subscriptions without a tenant get smaller claims."""
 
-INITIAL_CONCURRENCY, USUAL_CONCURRENCY, MAX_BOOSTED_CONCURRENCY = 2, 32, 400
-"""Open requests per subscription: initially, after enough successes, and at most with a boost."""
+INITIAL_CONCURRENCY = 2
+USUAL_CONCURRENCY = 32
+MAX_BOOSTED_CONCURRENCY = 400
+"""Open requests per subscription: at first, after enough successes, and for a fast receiver."""
 
-QUEUEING_LATENCY_FACTOR, LATENCY_SLACK_MS = 1.25, 50
-"""A response slower than the best latency times SLOWER, plus the slack, shows a queue."""
+QUEUEING_LATENCY_FACTOR = 1.25
+LATENCY_SLACK_MS = 50
+"""A receiver is queueing requests if its latency exceeds its best times the factor, plus slack."""
 
 BOOST_IDLE_EXPIRY_SECONDS = 10.0
-"""A boost ends after this long without a claim, since the receiver may have scaled down."""
+"""Boosted concurrency ends after this long without a claim: the receiver may have scaled down."""
 
 MAX_TRACKED_SUBSCRIPTIONS = 2000
-"""How many subscriptions are tracked. The least recently used one is evicted."""
+"""How many subscriptions' limits are remembered. The least recently used is evicted first."""
 
 MAX_IDLE_RAISED_LIMITS = 256
 """How many recently used subscriptions keep an increased share while they have no open request."""
 
 SLOWDOWN_EXPIRY_SECONDS = 300.0
-"""A slowdown ends this long after its last failure, even if the share has not recovered."""
+"""A subscription counts as slowed down for at most this long after its last failed request."""
 
 THROUGHPUT_WINDOW_SECONDS: Final = 300.0
 _THROUGHPUT_SLICE_SECONDS: Final = 10.0
@@ -110,20 +116,22 @@ class InFlight:
         self, *, concurrency: int, share: int | None, backlog: int, clock: Callable[[], float]
     ) -> None:
         self._concurrency = concurrency
-        # A hanging receiver must leave room for others, however few slots there are.
+        # One subscription gets at most 3/4 of the slots, so a hanging receiver cannot block all.
         maximum = min(share or USUAL_CONCURRENCY, concurrency - concurrency // 4)
         self._shares = AdaptiveLimits(maximum=maximum, concurrency=concurrency)
         self._boosts = ConcurrencyBoosts(slots=0 if share else concurrency // 2, clock=clock)
         self._backlog = backlog
         self._clock = clock
         self._held: dict[Lease, HeldLease] = {}
-        # The value is the time until which no other suspect is claimed.
+        # For each leased suspect, the time until which no other suspect is claimed.
         self._suspects: dict[Lease, float] = {}
         self._running: Counter[UUID] = Counter()  # open requests by subscription
         self._tenants: Counter[str] = Counter()  # open requests by tenant
         self._last_tenant: str | None = None
         self._last_common: UUID | None = None
-        self._served_at = self._tenant_served_at = self._short_turns_until = -math.inf
+        self._served_at = -math.inf
+        self._tenant_served_at = -math.inf
+        self._short_turns_until = -math.inf
         self._in_flight = 0
         self._pressed: dict[Party, float] = {}
         self._waited: dict[Party, tuple[str, datetime]] = {}
@@ -168,7 +176,7 @@ class InFlight:
             )
 
     def note_subscriptions_at_limit(self, *, is_new_pass: bool) -> None:
-        """Record the subscriptions that are at their limit. A new claim pass resets the record."""
+        """Record the subscriptions at their concurrency limit. Each full scan starts afresh."""
         with self._lock:
             if is_new_pass:
                 self._full = set()
@@ -177,18 +185,19 @@ class InFlight:
 
     @property
     def was_limited_lately(self) -> bool:
-        """Whether a limit or ordering has made deliveries wait for an outcome lately."""
+        """Whether a concurrency limit or ordering has recently made deliveries wait for others."""
         return bool(self._pressed)
 
     def take(self, claims: ClaimResult, *, until: float) -> Sequence[ClaimedDelivery]:
-        """Like ``hold``, but also record which subscriptions and tenants hit a limit, and why."""
+        """Register a claim's leases, and record which subscriptions and tenants hit which limit."""
         taken = self.hold(claims, until=until)
         with self._lock:
             cutoff = claims.now - LIMIT_HIT_RETENTION
             self._waited = {id_: wait for id_, wait in self._waited.items() if wait[1] > cutoff}
             boosted = self._boosts.shares(self._running)
             for subscription_id, held in self._running.items():
-                if held >= (boosted.get(subscription_id) or self._shares.of(subscription_id)):
+                share = boosted.get(subscription_id) or self._shares.of(subscription_id)
+                if held >= share:
                     self._note_wait_reason(subscription_id, "slot", claims.now)
             for tenant, room in self._claim_limits_by_tenant().items():
                 if room == 0:
@@ -290,7 +299,8 @@ class InFlight:
         It cannot if other deliveries wait for it because of a global limit or ordering. With few
         open requests only successes wait, because a retry's delay starts when it is written.
         """
-        if 2 * (len(self._held) - self._in_flight - self._deferred) > self._backlog:
+        unwritten_outcomes = len(self._held) - self._in_flight - self._deferred
+        if 2 * unwritten_outcomes > self._backlog:
             return False  # so many outcomes are unwritten that claiming will soon stop
         if is_delivered and not self._pressed:
             return True
@@ -312,7 +322,8 @@ class InFlight:
                 if self._suspects:
                     self._suspects.pop(lease, None)
                 is_real = held is not None and not type_of_test_event(held.claimed.event_type)
-                owners.append(held.claimed.subscription_id if held and is_real else None)
+                subscription_id = held.claimed.subscription_id if held and is_real else None
+                owners.append(subscription_id)
                 if held is not None and not held.is_settling:
                     self._decrement_open_requests(held.claimed)
             self._dropped.notify_all()
@@ -327,7 +338,7 @@ class InFlight:
             self._held[lease].until = until
 
     def ended(self, leases: Iterable[Lease]) -> list[Lease]:
-        """Return those of the leases that have an outcome or are no longer held."""
+        """Return the given leases that already have an outcome or are no longer held."""
         with self._lock:
             return [one for one in leases if not (held := self._held.get(one)) or held.is_settling]
 
@@ -417,8 +428,8 @@ class InFlight:
     def _claim_limit_without_tenant(self, boosted: Mapping[UUID, int]) -> int:
         """Return how many deliveries the subscriptions without a tenant may start in one claim.
 
-        A short turn is at least the share of the last such subscription, so that one subscription
-        that receives all tenants' events can keep up.
+        The reduced limit is at least the share of the last such subscription, so that a
+        subscription that receives all tenants' events can keep up.
         """
         if self._clock() > self._tenant_served_at + TENANT_PRIORITY_SECONDS:
             return TENANT_CLAIM_LIMIT
@@ -427,18 +438,19 @@ class InFlight:
         return max(REDUCED_CLAIM_LIMIT, boosted.get(last) or self._shares.of(last))
 
     def _free_slots_for_tenant(self, held: int) -> int:
-        """Return how many more requests a tenant that has ``held`` open may start.
+        """Return how many more requests a tenant may start, given how many it has open.
 
         A tenant uses at most twice as many slots as remain free. All subscriptions without a tenant
         count as one tenant.
         """
-        return max(0 if held else 1, (2 * (self._concurrency - self._in_flight) - held) // 3)
+        free_slots = self._concurrency - self._in_flight
+        minimum = 0 if held else 1
+        return max(minimum, (2 * free_slots - held) // 3)
 
     def _tenant_claim_limit(self, held: int) -> int:
-        turn = (
-            REDUCED_CLAIM_LIMIT if self._clock() < self._short_turns_until else TENANT_CLAIM_LIMIT
-        )
-        return min(turn, self._free_slots_for_tenant(held))
+        is_reduced = self._clock() < self._short_turns_until
+        limit = REDUCED_CLAIM_LIMIT if is_reduced else TENANT_CLAIM_LIMIT
+        return min(limit, self._free_slots_for_tenant(held))
 
     def _claim_limits_by_tenant(self) -> dict[str, int]:
         rooms = {held: self._tenant_claim_limit(held) for held in set(self._tenants.values())}
@@ -475,7 +487,7 @@ class _AdaptiveLimit:
 class AdaptiveLimits:
     """Each subscription's share of one worker's slots. The caller must hold a lock.
 
-    A share starts at ``first`` and grows by one per success, up to ``maximum``. A timeout, 429 or
+    A share starts small and grows by one per success, up to ``maximum``. A timeout, 429 or
     5xx halves it, so a failing receiver slows down only itself. Subscriptions whose last attempt
     timed out get at most half of the slots between them, for which their tenants take turns.
     """
@@ -486,11 +498,12 @@ class AdaptiveLimits:
         self._known: OrderedDict[UUID, _AdaptiveLimit] = OrderedDict()
         # The subscriptions whose last attempt failed.
         self._failed: OrderedDict[UUID, _AdaptiveLimit] = OrderedDict()
-        self._grown: dict[UUID, int] = {}  # the recent shares above ``first``, oldest first
+        # The recently used shares that have grown above the initial share, oldest first.
+        self._grown: dict[UUID, int] = {}
         self.first = min(INITIAL_CONCURRENCY, maximum)
 
     def succeeded(self, subscription_id: UUID) -> int:
-        """Increase the share by one, and return it."""
+        """Raise a subscription's share by one slot after a success, and return the new share."""
         known = self._get_or_create_limit(subscription_id)
         if known.share < self._most:
             known.share += 1
@@ -500,7 +513,7 @@ class AdaptiveLimits:
         return known.share
 
     def failed(self, subscription_id: UUID, *, timed_out: bool, tenant: str | None = None) -> None:
-        """Halve the share, to a minimum of one."""
+        """Halve a subscription's share after a failure, to a minimum of one slot."""
         known = self._get_or_create_limit(subscription_id)
         known.share = max(1, known.share // 2)
         known.is_slow = timed_out
@@ -510,12 +523,12 @@ class AdaptiveLimits:
         self._note(subscription_id, known.share)
 
     def of(self, subscription_id: UUID) -> int:
-        """Return a subscription's share, regardless of what others hold."""
+        """Return a subscription's share, regardless of the slots that other subscriptions use."""
         known = self._known.get(subscription_id)
         return self.first if known is None else min(self._most, known.share)
 
     def all(self, held: Mapping[UUID, int]) -> dict[UUID, int]:
-        """Return the shares that differ from ``first``, given each subscription's open requests.
+        """Return the shares that differ from the initial share, given the open requests.
 
         Every claim sends these shares to the database, so an increased share that was not used
         recently is left out. It applies again once the subscription has an open request.
@@ -527,7 +540,9 @@ class AdaptiveLimits:
         shares |= self._grown
         slow = self._interleave_timed_out_ids()
         left = self._half - sum(held.get(id_, 0) for id_ in slow)
-        each = -(-left // len(slow)) if slow and left > 0 else 0
+        each = 0
+        if slow and left > 0:
+            each = -(-left // len(slow))
         for id_ in slow:
             here = held.get(id_, 0)
             shares[id_] = min(self._known[id_].share, here + min(each, max(0, left)))
@@ -567,7 +582,7 @@ class AdaptiveLimits:
 class _ConcurrencyBoost:
     share: float = USUAL_CONCURRENCY
     best_ms: float = math.inf
-    used: int = 0  # open requests after the last claim
+    used: int = 0  # the subscription's open requests right after its last claim
     is_behind: bool = False
     claimed_at: float = -math.inf
     barred_until: float = -math.inf
@@ -585,7 +600,7 @@ class ConcurrencyBoosts:
         self._slots = slots
         self._clock = clock
         self._known: dict[UUID, _ConcurrencyBoost] = {}  # least recently claimed first
-        # The subscriptions that recently used all of USUAL_CONCURRENCY.
+        # The subscriptions that recently had at least USUAL_CONCURRENCY requests open.
         self._busy: dict[UUID, _ConcurrencyBoost] = {}
 
     def claimed(self, subscription_id: UUID, held: int, now: float, *, is_behind: bool) -> None:
@@ -598,7 +613,8 @@ class ConcurrencyBoosts:
         if held >= USUAL_CONCURRENCY:
             self._busy[subscription_id] = boost
         if len(self._known) > MAX_TRACKED_SUBSCRIPTIONS:
-            del self._known[oldest := next(iter(self._known))]
+            oldest = next(iter(self._known))
+            del self._known[oldest]
             self._busy.pop(oldest, None)
 
     def succeeded(self, subscription_id: UUID, latency_ms: int) -> None:
@@ -610,12 +626,13 @@ class ConcurrencyBoosts:
         if latency_ms > limit or boost.share > 2 * boost.used:
             boost.share = max(USUAL_CONCURRENCY, boost.share - 0.5)
         elif boost.used >= USUAL_CONCURRENCY and boost.claimed_at >= boost.barred_until:
-            # Twice the latency would still be within the limit.
+            # Grow the share faster if even twice this latency would not count as queueing.
             may_double = 2 * latency_ms <= limit
-            boost.share = min(MAX_BOOSTED_CONCURRENCY, boost.share + (1 if may_double else 0.25))
+            increment = 1 if may_double else 0.25
+            boost.share = min(MAX_BOOSTED_CONCURRENCY, boost.share + increment)
 
     def failed(self, subscription_id: UUID) -> None:
-        """End a boost, and allow no new one for ``SLOWDOWN_EXPIRY_SECONDS``.
+        """End a subscription's boost, and allow no new boost for ``SLOWDOWN_EXPIRY_SECONDS``.
 
         Otherwise a receiver with a connection limit would fail every time the share regrows.
         """
@@ -644,14 +661,18 @@ class ConcurrencyBoosts:
                 wanted[id_] = here if self.has_enough_in_flight(id_, here) else int(boost.share)
             elif boost.used < USUAL_CONCURRENCY:
                 del self._busy[id_]
-        if not wanted or (each := self._slots // len(wanted)) <= USUAL_CONCURRENCY:
+        if not wanted:
+            return {}
+        each = self._slots // len(wanted)
+        if each <= USUAL_CONCURRENCY:
             return {}
         above = {id_: count for id_, count in held.items() if count > USUAL_CONCURRENCY}
         left = max(0, self._slots - sum(above.values()))
         shares = {}
         for id_, maximum in wanted.items():
             here = above.get(id_, 0)
-            if (share := min(maximum, each, here + left)) > USUAL_CONCURRENCY:
+            share = min(maximum, each, here + left)
+            if share > USUAL_CONCURRENCY:
                 shares[id_] = share
                 left -= max(0, share - here)
         return shares
@@ -685,7 +706,8 @@ class Throughput:
             self._drop_old_slices(now)
             window = sum((each for _, each in self._slices), start=Histogram())
         seconds = min(THROUGHPUT_WINDOW_SECONDS, now - self._began)
-        return (window.total * 60 / seconds if seconds > 0 else 0.0), window.percentile(0.95)
+        per_minute = window.total * 60 / seconds if seconds > 0 else 0.0
+        return per_minute, window.percentile(0.95)
 
     def _drop_old_slices(self, now: float) -> None:
         while self._slices and now - self._slices[0][0] >= THROUGHPUT_WINDOW_SECONDS:

@@ -22,7 +22,7 @@ _ON_HOLD_POLL_SECONDS: Final = 1.0
 
 
 class JobSupervisor:
-    """Supervises a worker's named steps."""
+    """Tracks which of a worker's jobs keep failing, and pauses jobs in the wrong environment."""
 
     def __init__(self, environment: str) -> None:
         self.hold: str | None = None
@@ -63,15 +63,13 @@ class JobSupervisor:
         return watched
 
     def add(self, name: str, step: Step) -> Step:
-        """Like ``watch``, but also skip the step while jobs are on hold."""
+        """Wrap a step to count its failures, and to skip it while jobs are on hold."""
         watched = self.watch(name, step)
         return lambda: _ON_HOLD_POLL_SECONDS if self.hold else watched()
 
 
 def _describe_error(error: Exception) -> str:
     """Return a database error's reason, or else only the type: a message could quote a payload."""
-    return (
-        first_line_of_error(error)[:300]
-        if isinstance(error, psycopg.Error)
-        else type(error).__name__
-    )
+    if isinstance(error, psycopg.Error):
+        return first_line_of_error(error)[:300]
+    return type(error).__name__

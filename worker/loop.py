@@ -25,7 +25,8 @@ log = logging.getLogger(__name__)
 
 Step = Callable[[], float]
 
-FIRST_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.2, 10.0
+FIRST_BACKOFF_SECONDS = 0.2
+MAX_BACKOFF_SECONDS = 10.0
 """Bounds of the exponential backoff after a step fails, in seconds."""
 
 SKIP_FAILED_STEP_SECONDS: Final = 5.0
@@ -44,7 +45,8 @@ def backoff_seconds(
     failures: int, rng: random.Random, *, longest: float = MAX_BACKOFF_SECONDS
 ) -> float:
     """Return the jittered backoff in seconds after one or more consecutive failures."""
-    return min(longest, FIRST_BACKOFF_SECONDS * 2.0 ** min(failures - 1, 10)) * rng.uniform(0.5, 1)
+    exponential = FIRST_BACKOFF_SECONDS * 2.0 ** min(failures - 1, 10)
+    return min(longest, exponential) * rng.uniform(0.5, 1)
 
 
 class Loop:
@@ -63,8 +65,8 @@ class Loop:
     ) -> None:
         self.name = name
         self.listen: Callable[[float], float] = lambda pause: pause
-        """Called with each pause. It may wait for a notification, and returns the time left."""
-        self.turns = 0  # read by the watchdog
+        """Called with the pause after each step. May wait for NOTIFY; returns the time left."""
+        self.turns = 0  # counts calls of the step, so that the watchdog can see a stuck loop
         self.outage: str | None = None
         """Why the database is unreachable, or None once the step has succeeded again."""
         self._step = step
@@ -80,7 +82,8 @@ class Loop:
 
     def wake(self) -> None:
         """End the current wait early."""
-        if not self._woken.is_set():  # set() takes a lock, and wake() runs for every response
+        # Skip Event.set() if possible: it takes a lock, and this method runs for every response.
+        if not self._woken.is_set():
             self._woken.set()
 
     def stop(self) -> None:
@@ -116,7 +119,8 @@ class Loop:
                 self.outage = None
             if pause > 0:
                 # Ignore wake-ups during backoff, or a failing step would spin.
-                (self._stopping if failures else self._woken).wait(pause)
+                wake_event = self._stopping if failures else self._woken
+                wake_event.wait(pause)
 
     def _report(self, error: Exception, failures: int, pause: float) -> None:
         if isinstance(error, DatabaseUnavailableError):
@@ -143,11 +147,14 @@ class RoundRobin:
     def __call__(self) -> float:
         """Call the steps that are due and return the seconds until the next one is."""
         for step in sorted(self._due, key=self._due.__getitem__):
-            if self._due[step] <= (now := self._clock()):
-                self._due[step] = now + SKIP_FAILED_STEP_SECONDS  # applies if the step raises
+            now = self._clock()
+            if self._due[step] <= now:
+                # Postpone the step beforehand, so that it is skipped for a while if it raises.
+                self._due[step] = now + SKIP_FAILED_STEP_SECONDS
                 try:
                     self._due[step] = now + step()
-                except DatabaseUnavailableError:  # not this step's fault, so it is not skipped
+                except DatabaseUnavailableError:
+                    # A database outage is not the step's fault, so the step stays due.
                     self._due[step] = now
                     raise
         return max(0.0, min(self._due.values()) - self._clock())
@@ -156,7 +163,7 @@ class RoundRobin:
 class StepConnection:
     """An autocommit connection, reopened on demand. Arguments are as for ``connect``.
 
-    Threads may share it. If it stays in use for ``patience`` seconds, a thread opens another.
+    Threads may share it. A thread that has waited too long for it opens an extra connection.
     """
 
     def __init__(
@@ -180,7 +187,7 @@ class StepConnection:
         self._prefers_indexes = prefers_indexes
         """Set for steps that write deliveries by id; see ``prefer_indexes``."""
         self.opened = 0
-        """Counts connections made while none was open. Steps detect an outage by its change."""
+        """Counts the first connect and each reconnect. Steps detect an outage by a new count."""
 
     @contextmanager
     def use(self) -> Iterator[Connection[Any]]:

@@ -1,4 +1,4 @@
-"""Sends the queued e-mail. Only a worker that has a mail server loads this."""
+"""Sends the queued e-mail. A worker imports this module only if it has a mail server."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _templates: Final = Environment(
 
 
 class SendMail:
-    """Sends one message at a time, at least once."""
+    """The step that sends queued e-mails, one at a time. Each e-mail is sent at least once."""
 
     def __init__(
         self, db: StepConnection, settings: Settings, *, environment: str | None = None
@@ -76,12 +76,13 @@ def compose(one: Mail, settings: Settings) -> EmailMessage:
     subject = escape_to_one_line(first["title"])[:_MAX_SUBJECT_LENGTH]
     if one.tenant:  # name the tenant, since one person may be the contact of several
         subject = f"[{escape_to_one_line(one.tenant)}] {subject}"
-    subject += f" (and {len(one.items) - 1} more)" if one.items[1:] else ""
+    if one.items[1:]:
+        subject += f" (and {len(one.items) - 1} more)"
     message = EmailMessage(SMTP.clone(cte_type="7bit"))
     message["From"] = Address(escape_to_one_line(name), addr_spec=settings.mail_from)
     message["To"] = one.recipient
-    # Break up "=?", which would be decoded as an RFC 2047 encoded word and could inject line
-    # breaks.
+    # Break up "=?" in the subject: it starts an RFC 2047 encoded word, which could inject line
+    # breaks into the header.
     message["Subject"] = subject.replace("=?", "= ?")
     message["Date"] = format_datetime(one.created_at)
     message["Message-ID"] = f"<{one.id}@{settings.mail_from.rpartition('@')[2]}>"

@@ -31,7 +31,7 @@ WORKER_READY_GAUGE = Gauge(
 
 
 class _Server(ThreadingMixIn, WSGIServer):
-    """Uses a thread per connection, so that an idle client blocks no other."""
+    """Uses a thread per connection, so that an idle client does not block other clients."""
 
     daemon_threads = True
 
@@ -54,7 +54,7 @@ class _SilentRequestHandler(WSGIRequestHandler):
 
 
 def serve(host: str, port: int, *, is_healthy: Callable[[], bool]) -> WSGIServer:
-    """Serve in a daemon thread. Raise SettingsError if the address cannot be bound."""
+    """Serve /metrics and /healthz in a thread. Raise SettingsError if the port cannot be bound."""
     WORKER_READY_GAUGE.set_function(is_healthy)
     metrics = make_wsgi_app()
 
@@ -66,7 +66,9 @@ def serve(host: str, port: int, *, is_healthy: Callable[[], bool]) -> WSGIServer
             healthy = is_healthy()
             status = "200 OK" if healthy else "503 Service Unavailable"
             start_response(status, [("Content-Type", "text/plain; charset=utf-8")])
-            return [b"ok\n" if healthy else b"heartbeats are late, or outcomes cannot be written\n"]
+            if healthy:
+                return [b"ok\n"]
+            return [b"heartbeats are late, or outcomes cannot be written\n"]
         start_response("404 Not Found", [("Content-Type", "text/plain; charset=utf-8")])
         return [b"not found\n"]
 

@@ -40,7 +40,8 @@ from fencepost.worker.transport.call import MAX_BODY_READ_BYTES, LongResponseReq
 
 log = logging.getLogger(__name__)
 
-MIN_RETRY_SECONDS, MAX_RETRY_SECONDS = 1.0, 60.0
+MIN_RETRY_SECONDS = 1.0
+MAX_RETRY_SECONDS = 60.0
 """Bounds of the wait after a failed token request, which is a quarter of the outage so far.
 
 During the wait, attempts fail with the last token request's error.
@@ -51,7 +52,8 @@ MAX_URGENT_RETRY_SECONDS: Final = 10.0
 
 MAX_RETRY_AFTER_SECONDS: Final = 3600.0
 
-MIN_KEEP_REJECTED_SECONDS, MAX_KEEP_REJECTED_SECONDS = 10.0, 6 * 3600.0
+MIN_KEEP_REJECTED_SECONDS = 10.0
+MAX_KEEP_REJECTED_SECONDS = 6 * 3600.0
 """Bounds of how long a token is kept although an endpoint has rejected it.
 
 The first rejected token is replaced at once. If the replacements are rejected too, each is kept
@@ -61,11 +63,16 @@ twice as long as the last, because providers count and charge for tokens.
 LIKELY_EXPIRED_AGE_SECONDS: Final = 300.0
 """A token first rejected after this age has probably expired, so it is replaced without backoff."""
 
-DEFAULT_LIFETIME_SECONDS, MAX_LIFETIME_SECONDS = 600.0, 86_400.0
-"""A token's lifetime in seconds: the default without a usable ``expires_in``, and the maximum."""
+DEFAULT_LIFETIME_SECONDS = 600.0
+"""The lifetime assumed for an access token that comes without a usable ``expires_in``."""
 
-RENEW_AT_LIFETIME_FRACTION, USABLE_LIFETIME_FRACTION = 0.75, 0.9
-"""Fractions of a token's lifetime at which it is renewed, and at which it is no longer sent.
+MAX_LIFETIME_SECONDS = 86_400.0
+
+RENEW_AT_LIFETIME_FRACTION = 0.75
+"""After this fraction of an access token's lifetime, a new token is requested."""
+
+USABLE_LIFETIME_FRACTION = 0.9
+"""After this fraction of an access token's lifetime, the token is no longer sent.
 
 The remainder leaves time for a request to reach the endpoint.
 """
@@ -105,18 +112,19 @@ class _TokenState:
     asks_at: float = -math.inf  # when to request a token next, as a renewal or a retry
     is_asking: bool = False
     answered_at: float = -math.inf
-    urgent_at: float = math.inf  # an earlier asks_at for tests, replays and last attempts
+    # From this time on, a test, a replay or a last attempt may request a token despite the backoff.
+    urgent_at: float = math.inf
 
     issued_at: float = -math.inf
     is_refused: bool = False  # an endpoint has rejected the token
     kept_for: float = 0.0  # the minimum age at which a rejected token is replaced
 
-    failure: AttemptResult | None = None  # of the latest token request
+    failure: AttemptResult | None = None  # set if the latest token request failed
     failing_since: float | None = None
 
 
 class TokenCache:
-    """One worker's tokens. Subscriptions of a tenant with equal credentials share one.
+    """One worker's OAuth2 tokens. A tenant's subscriptions with equal credentials share a token.
 
     A token is requested only for a delivery. ``on_answer`` is called from the transport's thread.
     """
@@ -134,10 +142,10 @@ class TokenCache:
         self._on_answer = on_answer
         self._clock = clock
         self._grants: dict[object, _TokenState] = {}  # least recently used first
-        self._lock = threading.RLock()  # reentrant: a closed transport may call back in this thread
-        self.waiting: list[
-            tuple[PreparedDelivery, float]
-        ] = []  # with the time when each began to wait
+        # The lock is reentrant, because a closed transport may call back in the calling thread.
+        self._lock = threading.RLock()
+        # The deliveries that wait for a token, each with the time at which it began to wait.
+        self.waiting: list[tuple[PreparedDelivery, float]] = []
 
     def admit(self, batch: Sequence[PreparedDelivery] = ()) -> list[PreparedDelivery]:
         """Return the deliveries whose attempt can begin.
@@ -183,9 +191,10 @@ class TokenCache:
             now = self._clock()
             grant = self._token_state_for(failed)
             if failed.failure:
-                return timedelta(seconds=max(0, grant.asks_at - now) if grant.failure else 0)
+                retry_seconds = max(0, grant.asks_at - now) if grant.failure else 0
+                return timedelta(seconds=retry_seconds)
             if grant.header not in failed.endpoint.headers:
-                return timedelta()  # already replaced
+                return timedelta()  # the rejected token has already been replaced
             if not grant.is_refused:
                 self._refuse(grant, now)
             wait = grant.usable_until - now
@@ -288,7 +297,7 @@ def _needs_token_urgently(one: PreparedDelivery, *, has_no_token: bool) -> bool:
 
 
 def _reply_for_missing_token(reply: AttemptResult, why: str) -> AttemptResult:
-    """Return the outcome for attempts without a token. A local error remains a local error."""
+    """Turn a failed token request into its deliveries' result. A local error stays local."""
     if reply.error is ErrorClass.LOCAL_ERROR:
         detail: dict[str, object] = {"proxy": True} if "proxy" in reply.detail else {}
         return AttemptResult(None, reply.error, reply.message, detail=detail)
@@ -309,7 +318,7 @@ def _retry_after_seconds(reply: AttemptResult) -> float:
 
 
 def token_request(one: PreparedDelivery) -> Outgoing:
-    """Build the request of RFC 6749, section 4.4.2. It takes the same route as the delivery."""
+    """Build the token request (RFC 6749, 4.4.2), under the same network rules as the delivery."""
     client = cast("OAuth2Client", one.endpoint.oauth2)
     sealed = one.endpoint.sealed
     form = {
@@ -329,7 +338,7 @@ def token_request(one: PreparedDelivery) -> Outgoing:
     else:
         headers["Authorization"] = f"Basic {_basic_credentials(client)}"
     return LongResponseRequest(
-        # A dummy lease, so that losing a delivery's lease does not abort this request.
+        # Pass a dummy lease, so that losing a delivery's lease does not abort the token request.
         Lease(sealed.id, "", 0),
         client.token_url,
         tuple(headers.items()),
@@ -377,10 +386,12 @@ def read_token(reply: AttemptResult, client: OAuth2Client) -> tuple[str, float]:
     token = fields.get("access_token")
     if not isinstance(token, str) or not _ACCESS_TOKEN_PATTERN.fullmatch(token):
         raise NoTokenError(f"{answered} without an access_token that fits in a header")
-    if (kind := str(fields.get("token_type")).lower()) in _NON_BEARER_TOKEN_TYPES:
+    kind = str(fields.get("token_type")).lower()
+    if kind in _NON_BEARER_TOKEN_TYPES:
         raise NoTokenError(f"{answered} with the token_type {kind}, but only Bearer is supported")
     with suppress(TypeError, ValueError, OverflowError):
-        if (life := float(fields.get("expires_in", 0))) > 0:  # some servers send a string
+        life = float(fields.get("expires_in", 0))  # some servers send expires_in as a string
+        if life > 0:
             return token, min(life, MAX_LIFETIME_SECONDS)
     return token, DEFAULT_LIFETIME_SECONDS
 

@@ -26,7 +26,8 @@ from fencepost.worker.loop import StepConnection
 
 log = logging.getLogger(__name__)
 
-FIRST_TRY_CPU_SECONDS, SECOND_TRY_CPU_SECONDS = 0.02, 3.0
+FIRST_TRY_CPU_SECONDS = 0.02
+SECOND_TRY_CPU_SECONDS = 3.0
 """CPU time limits for checking one event: on the first try, and on a second, slow try.
 
 Second tries run only when no other event waits.
@@ -54,7 +55,7 @@ class PayloadChecks:
         self._worked_at = -math.inf
 
     def __call__(self) -> float:
-        """Check some events and return the seconds until the next call."""
+        """Check a batch of payloads against their schemas. Return the seconds until the next."""
         if not self._taken and not self._claim_unchecked_events():
             if self._clock() - self._worked_at >= IDLE_POLL_SECONDS:
                 self.close()
@@ -89,9 +90,9 @@ class PayloadChecks:
         with self._db.use() as conn:
             events = payload_checks.claim_unchecked_events(conn, BATCH_SIZE, is_slow=False)
             self._is_slow = not events
-            if not (
-                events := events or payload_checks.claim_unchecked_events(conn, 1, is_slow=True)
-            ):
+            if not events:
+                events = payload_checks.claim_unchecked_events(conn, 1, is_slow=True)
+            if not events:
                 return False
             schemas = payload_checks.read_schemas(conn, {event.event_type for event in events})
         skipped: list[tuple[UncheckedEvent, str | None]] = []

@@ -20,7 +20,7 @@ from fencepost.store.sending.leases import (
 from fencepost.worker.in_flight import InFlight
 
 MAX_SMALL_PAYLOAD_BYTES: Final = 16 * 1024
-"""Payloads up to this size never wait, since the number of slots bounds their memory."""
+"""Payloads up to this size bypass the memory budget: the concurrency limit bounds their total."""
 
 MAX_BYTES_PER_QUERY: Final = 1024 * 1024
 """Bytes of large payloads read per query. The driver keeps its own copy of each result."""
@@ -30,12 +30,13 @@ MAX_BYTES_PER_QUERY: Final = 1024 * 1024
 class _MemoryRequest:
     claimed: ClaimedDelivery
     size: int
-    has_own_body: bool  # the payload is transformed, and the result is assumed to be equally large
+    # The delivery also holds a transformed body, which is assumed to be as large as the payload.
+    has_own_body: bool
 
 
 @dataclass(slots=True)
 class _SharedPayload:
-    tenant: str | None  # the tenant whose share of the budget this copy uses
+    tenant: str | None  # the tenant whose share of the memory budget this payload uses
     users: int = 0
     payload: SealedPayload | None = None  # None until the payload has been read
 
@@ -104,8 +105,8 @@ class PayloadMemoryBudget:
     def admit_deliveries_that_fit(self, *, until: float) -> list[ClaimedDelivery]:
         """Free finished deliveries' bytes, and return the waiting deliveries that now fit.
 
-        Pass the result to ``admit``. The leases of all waiting deliveries are renewed up to the
-        local time ``until``.
+        Their payloads are not loaded yet. The leases of all waiting deliveries are renewed up to
+        the local time ``until``.
         """
         if not (self._started or self.waiting):
             return []
@@ -115,7 +116,7 @@ class PayloadMemoryBudget:
         return [need.claimed for need in list(self.waiting.values()) if self._start(need)]
 
     def give_up(self) -> list[ClaimedDelivery]:
-        """Return the waiting deliveries, and forget them."""
+        """Remove and return the deliveries that wait for memory."""
         self._free_finished_deliveries()
         waiting = self.waiting
         self.waiting = {}
@@ -128,11 +129,15 @@ class PayloadMemoryBudget:
         """
         claimed = need.claimed
         copy = self._copies.get(claimed.event_id)
-        size = need.size * ((copy is None) + need.has_own_body)
+        size = need.size if copy is None else 0
+        if need.has_own_body:
+            size += need.size
         held = self._used_by[claimed.tenant]
         left = self._budget - self._used - size
-        if size and self._used and (left < 0 or (held and held + size > 2 * left)):
-            return False
+        if size and self._used:
+            exceeds_tenant_share = held and held + size > 2 * left
+            if left < 0 or exceeds_tenant_share:
+                return False
         if copy is None:
             copy = self._copies[claimed.event_id] = _SharedPayload(claimed.tenant)
         copy.users += 1
@@ -146,7 +151,8 @@ class PayloadMemoryBudget:
             del self.waiting[lease]
         for lease in self._in_flight.ended(self._started):
             need = self._started.pop(lease)
-            self._count(need.claimed.tenant, -need.size * need.has_own_body)
+            own_body_size = need.size if need.has_own_body else 0
+            self._count(need.claimed.tenant, -own_body_size)
             copy = self._copies[need.claimed.event_id]
             copy.users -= 1
             if not copy.users:

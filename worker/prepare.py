@@ -107,7 +107,7 @@ class PreparedDelivery:
     has_waited: bool = False
     failure: AttemptResult | None = None  # set if the attempt fails before any request is sent
     jobs: list[Job] = field(default_factory=list, repr=False)
-    """The filter and transformation that ``Expressions`` has yet to evaluate."""
+    """The filter and transformation that ``ExpressionQueue`` has yet to evaluate."""
 
 
 def unsendable_settlement(
@@ -195,7 +195,8 @@ class Preparer:
         self._endpoint_keyring = endpoint_keyring
         self._key_waits = MissingKeyBackoff(clock)
         self._opened: dict[UUID, DecryptedEndpoint] = {}
-        # Stays small: one entry per missing key or unknown signature scheme.
+        # The release reasons already logged. The set stays small: one entry for each missing key
+        # or unknown signature scheme.
         self._logged: set[tuple[str | None, str | None]] = set()
 
     def prepare(
@@ -213,10 +214,10 @@ class Preparer:
         payloads: Mapping[UUID, SealedPayload],
         endpoints: Mapping[UUID, SealedEndpoint],
     ) -> tuple[list[PreparedDelivery], list[LeaseOutcome]]:
-        """Like ``prepare``, with rows that have already been read."""
+        """Prepare claimed deliveries from payloads and endpoints that have already been read."""
         for id_, sealed in endpoints.items():
             if id_ in self._opened and self._opened[id_].sealed != sealed:
-                del self._opened[id_]  # the subscription has changed
+                del self._opened[id_]  # the subscription was edited, so decrypt it again
         ready: list[PreparedDelivery] = []
         set_aside: list[LeaseOutcome] = []
         for claimed in claims:
@@ -254,8 +255,8 @@ class Preparer:
         with_jobs = []
         with_templates = []
         for id_, one in chosen.items():
-            # A database crash has undone the delivery's fan-out. Fencing will refuse this release
-            # too.
+            # The delivery's row is missing if a database crash has undone its fan-out. Release it
+            # anyway: fencing will refuse that write.
             if id_ not in contexts:
                 ended[one.claimed.lease] = release_settlement(one.claimed, "unsupported")
                 continue
@@ -399,7 +400,7 @@ class Preparer:
             return release_settlement(claimed, "paused")
         if sealed.is_tenant_paused:
             return release_settlement(claimed, "tenant_paused")
-        # The subscription was edited since the claim.
+        # Claims skip subscriptions that need a newer worker, but an edit may follow the claim.
         if sealed.needs_revision and sealed.needs_revision > head_revision():
             return release_settlement(
                 claimed, "unsupported", "one of its options needs a newer worker"
@@ -464,15 +465,14 @@ class MissingKeyBackoff:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._seen: dict[str, tuple[float, float]] = {}  # first and last failure, by reason
+        self._seen: dict[str, tuple[float, float]] = {}  # first and last failure time, by reason
 
     def after(self, why: str) -> timedelta:
-        """Record that the key named in ``why`` is missing, and return the delay."""
+        """Record another failure for this missing key, and return the delay before a retry."""
         now = self._clock()
         first, last = self._seen.get(why, (now, now))
         if now - last > 2 * MAX_MISSING_KEY_DELAY.total_seconds():
-            first = now  # the key was available in between
+            first = now  # a long gap means that the key was available, so restart the backoff
         self._seen[why] = (first, now)
-        return max(
-            MIN_MISSING_KEY_DELAY, min(MAX_MISSING_KEY_DELAY, timedelta(seconds=(now - first) / 4))
-        )
+        delay = timedelta(seconds=(now - first) / 4)
+        return max(MIN_MISSING_KEY_DELAY, min(MAX_MISSING_KEY_DELAY, delay))

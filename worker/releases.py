@@ -20,7 +20,7 @@ from fencepost.store.sending.settlements import LeaseOutcome
 
 
 class ReleaseReasonRecorder:
-    """Writes at most one note for a subscription and reason within ``RELEASE_RECORD_INTERVAL``."""
+    """Records each subscription's release reasons, each once per ``RELEASE_RECORD_INTERVAL``."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -30,21 +30,23 @@ class ReleaseReasonRecorder:
     def note(
         self, conn: Connection[Any], done: Sequence[LeaseOutcome], owners: Sequence[UUID | None]
     ) -> None:
-        """Note the releases and local failures among settlements that were just written."""
-        if (now := self._clock()) >= self._until:
+        """Record the releases and local failures among the outcomes that were just written."""
+        now = self._clock()
+        if now >= self._until:
             self._noted = set()
             self._until = now + RELEASE_RECORD_INTERVAL.total_seconds()
         releases = []
         for item, owner in zip(done, owners, strict=True):
-            if not (item.is_ours or item.cause is Cause.RELEASE) or item.was_aborted or not owner:
+            is_local_or_release = item.is_ours or item.cause is Cause.RELEASE
+            if not is_local_or_release or item.was_aborted or not owner:
                 continue
             if item.reason == "locked" and not item.delay:
-                # Not worth a note: the row was locked only briefly, usually by another claim.
+                # Do not record a release for a brief row lock, which is usually another claim's.
                 continue
             reason = item.reason or ErrorClass.LOCAL_ERROR
-            if (owner, reason) not in self._noted and reason_for_code(
-                reason
-            ).source is not DetectionPoint.PAUSE:
+            if (owner, reason) in self._noted:
+                continue
+            if reason_for_code(reason).source is not DetectionPoint.PAUSE:
                 self._noted.add((owner, reason))
                 releases.append(ReleasedDelivery(item.lease.delivery_id, reason, item.message))
         if releases:

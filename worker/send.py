@@ -53,7 +53,7 @@ INTERNAL_ERROR_RETRY_DELAY = timedelta(minutes=1)
 """Retry delay after a bug prevented deciding an attempt's outcome."""
 
 PROXY_FAILURE_PAUSE_SECONDS: Final = 5.0
-"""How long a subscription is not claimed after a proxy failure, so that trails stay short."""
+"""How long a subscription's claims pause after a proxy failure, so retries do not fill trails."""
 
 
 TOKEN_REJECTED_STATUSES: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
@@ -75,7 +75,8 @@ class SentRequest:
 
 def outgoing(prepared: PreparedDelivery, attempted: AttemptStartResult) -> Outgoing:
     """Build and sign the request, with the timestamp of its ATTEMPTED row."""
-    claimed, endpoint = prepared.claimed, prepared.endpoint
+    claimed = prepared.claimed
+    endpoint = prepared.endpoint
     timestamp = int(attempted.now.timestamp())
     message_id = str(claimed.event_id)
     signature = endpoint.signature.sign(
@@ -91,7 +92,8 @@ def outgoing(prepared: PreparedDelivery, attempted: AttemptStartResult) -> Outgo
     is_read = sealed.success_text or sealed.failure_text or sealed.transform in chat.BODY_TEMPLATES
     # Ask Discord to confirm the message, with 200 instead of 204.
     confirms = sealed.transform == "discord" and not sealed.success_statuses
-    return (LongResponseRequest if is_read else Outgoing)(
+    request_class = LongResponseRequest if is_read else Outgoing
+    return request_class(
         lease=claimed.lease,
         url=chat.with_discord_wait_param(endpoint.url) if confirms else endpoint.url,
         headers=request_headers(
@@ -217,7 +219,7 @@ class Sender:
         try:
             request = outgoing(prepared, attempted)
             self._transport.send(request, lambda _, reply: self._on_reply(sent, reply))
-        except Exception as error:  # a bug must not fail the rest of the batch
+        except Exception as error:  # a bug in one request must not fail the rest of the batch
             log.exception("delivery.unsent delivery=%s", prepared.claimed.lease.delivery_id)
             reply = AttemptResult(
                 None, ErrorClass.LOCAL_ERROR, f"could not be sent: {type(error).__name__}"
@@ -229,8 +231,8 @@ class Sender:
     ) -> None:
         claimed = prepared.claimed
         self._in_flight.free_slot(claimed.lease)
-        # No delay is needed: the release can only be written once the row is unlocked.
         if attempted.is_locked:
+            # Release the delivery with no delay: writing the release waits for the lock anyway.
             self._settle(release_settlement(claimed, "locked", delay=timedelta()))
         else:
             self._settle(release_settlement(claimed, "refused", delay=DATABASE_REFUSAL_DELAY))
@@ -282,7 +284,7 @@ class Sender:
             return
         if settlement.is_ours or settlement.was_aborted or type_of_test_event(claimed.event_type):
             return
-        # A hanging token server or DNS server occupies slots too, so it counts as a timeout.
+        # A hanging OAuth2 or DNS server also ties up request slots, so it counts as a timeout too.
         timed_out = ErrorClass.TIMEOUT in (settlement.error, settlement.detail.get("cause"))
         failure = None
         if timed_out or settlement.cause in (Cause.RETRY, Cause.EXHAUST):
@@ -357,10 +359,9 @@ def _failure_detail(reply: AttemptResult, message: str | None) -> Mapping[str, o
     if reply.status is None:
         return reply.detail
     summary = status_with_phrase(reply.status)
-    return {
-        **reply.detail,
-        **({"code": FailureCode.STATUS} if message == summary else {"summary": summary}),
-    }
+    if message == summary:
+        return {**reply.detail, "code": FailureCode.STATUS}
+    return {**reply.detail, "summary": summary}
 
 
 def _delivered_settlement(lease: Lease, reply: AttemptResult) -> LeaseOutcome:
@@ -371,7 +372,7 @@ def _delivered_settlement(lease: Lease, reply: AttemptResult) -> LeaseOutcome:
 
 
 def internal_error_settlement(sent: SentRequest, reply: AttemptResult) -> LeaseOutcome:
-    """Return the settlement for an attempt on which ``decide`` raised. It uses up no attempt."""
+    """Return the settlement for when a bug prevented deciding the outcome. It uses no attempt."""
     return LeaseOutcome(
         sent.prepared.claimed.lease,
         State.ATTEMPTED,
@@ -417,7 +418,8 @@ def _retry_decision(
     )
     if delay is None:
         return Cause.EXHAUST, None, "budget_spent"
-    return Cause.RETRY, delay, None if floor is None else "retry_after"
+    reason = None if floor is None else "retry_after"
+    return Cause.RETRY, delay, reason
 
 
 class AttemptLog:
@@ -427,7 +429,7 @@ class AttemptLog:
         self._lines: Final[deque[tuple[object, ...]]] = deque()
 
     def note(self, sent: SentRequest, settlement: LeaseOutcome) -> None:
-        """Buffer a line until the next ``write``. It contains no URL path, payload or secret."""
+        """Buffer an attempt's log line, which contains no URL path, payload or secret."""
         claimed = sent.prepared.claimed
         lease = claimed.lease
         traceparent = sent.prepared.traceparent

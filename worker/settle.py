@@ -40,11 +40,17 @@ log = logging.getLogger(__name__)
 MAX_BATCH_SIZE = 400
 IDLE_WAIT_SECONDS = 0.5
 
-LOCKED_ROW_RETRY_SECONDS, REFUSED_WRITE_RETRY_SECONDS = 0.1, 30.0
-"""Retry delays for an outcome whose row is locked, and for one that the database refused."""
+LOCKED_ROW_RETRY_SECONDS = 0.1
+"""The delay before writing an outcome again, if its delivery's row was locked."""
 
-TARGET_BATCH_SIZE, BATCH_LINGER_SECONDS = 200, 0.04
-"""An outcome waits up to BATCH_LINGER_SECONDS for a batch of ENOUGH. Larger batches save little."""
+REFUSED_WRITE_RETRY_SECONDS = 30.0
+"""The delay before writing an outcome again, if the database refused the write."""
+
+TARGET_BATCH_SIZE = 200
+"""Outcomes are written as soon as this many are queued. Larger batches save little."""
+
+BATCH_LINGER_SECONDS = 0.04
+"""The longest that an outcome waits for more outcomes to fill its batch."""
 
 _T = TypeVar("_T")
 
@@ -97,7 +103,7 @@ class OutcomeWriter:
         self._queue.put(settlement, can_wait=can_wait)
 
     def __call__(self) -> float:
-        """Write one batch, or retry the one that failed.
+        """Write the next batch of outcomes, or retry the batch that failed.
 
         Retrying is safe: each row is guarded by its lease, and rows that were already committed are
         recognised. An outcome whose row is locked or refused is deferred so that it blocks no
@@ -190,7 +196,8 @@ class OutcomeWriter:
         done = []
         for item in batch:
             errors = self._errors(item.lease)
-            self._deferred.pop(item.lease, None)  # reinserted at the end, for fairness
+            # Remove the outcome first. If deferred again it goes last, so that retries take turns.
+            self._deferred.pop(item.lease, None)
             if (wait := waits.get(item.lease)) is None:
                 done.append(item)
             else:
@@ -218,7 +225,7 @@ class BatchQueue(Generic[_T]):
     """Multi-producer queue that one consumer drains in batches.
 
     The consumer is woken once per batch, because a wake-up costs more than handling an item. It
-    waits up to ``linger`` seconds for ``enough`` items.
+    waits a short time for a batch to fill.
     """
 
     def __init__(
@@ -232,18 +239,19 @@ class BatchQueue(Generic[_T]):
         self._wakeup = threading.Event()
 
     def put(self, item: _T, *, can_wait: bool) -> None:
-        """Add an item without blocking. Unless it ``can_wait``, the consumer does not linger."""
+        """Add an item without blocking. If it cannot wait, the consumer takes its batch at once."""
         self._items.append(item)
         if not can_wait:
             self._is_urgent = True
         # No lock is needed: put() appends before it reads _is_waiting, and take() sets _is_waiting
         # before it reads the items, so at least one sees the other's write.
         should_wake = not can_wait or self._is_waiting or len(self._items) >= self._enough
-        if should_wake and not self._wakeup.is_set():  # set() takes a lock
+        # Skip Event.set() if the event is already set, because set() takes a lock.
+        if should_wake and not self._wakeup.is_set():
             self._wakeup.set()
 
     def take(self, *, maximum: int, within: float) -> list[_T]:
-        """Return up to ``maximum`` items in order, or none if none arrives ``within`` seconds."""
+        """Return up to ``maximum`` items in order, or an empty list if none arrives in time."""
         self._is_waiting = True
         if not self._items:
             self._wakeup.clear()  # the event may still be set for items already taken

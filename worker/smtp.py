@@ -13,7 +13,7 @@ from urllib.parse import unquote, urlsplit
 from fencepost.text import escape_to_one_line
 from fencepost.trust import client_context
 
-_TIMEOUT_SECONDS: Final = 15.0  # seconds for each reply of the server
+_TIMEOUT_SECONDS: Final = 15.0  # how long to wait for each reply of the mail server
 _MAX_ERROR_LENGTH: Final = 300
 _FQDN_PATTERN: Final = re.compile(
     r"(?!localhost\.)([a-z0-9-]+\.)+[a-z][a-z0-9-]*(?<!\.localdomain)"

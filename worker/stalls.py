@@ -13,7 +13,7 @@ from fencepost.store.sending.settlements import LeaseOutcome
 
 TICK_SECONDS: Final = 0.5
 STALL_THRESHOLD_SECONDS: Final = 3.0
-"""A longer time between two ticks means that the process was frozen, not merely busy."""
+"""A longer gap between two calls of the detector means that the process was frozen, not busy."""
 
 
 class StallDetector:
@@ -29,7 +29,7 @@ class StallDetector:
         self._woke_at = -math.inf
 
     def __call__(self) -> float:
-        """Tick, and return the seconds until the next."""
+        """Record a stall if the last call was too long ago. Return the seconds until the next."""
         now = self._clock()
         if now - self._ticked_at > STALL_THRESHOLD_SECONDS:
             self._woke_at = now
@@ -39,9 +39,10 @@ class StallDetector:
     def blame_worker_if_stalled(self, failure: LeaseOutcome) -> LeaseOutcome:
         """Return a new failure, marked as the worker's fault if its request overlapped a stall."""
         now = self._clock()
-        # A request may have been signed before the stall and started just after it.
+        # Date the request slightly earlier: it may have been signed before a stall and sent after.
         began_at = now - (failure.latency_ms or 0) / 1000 - TICK_SECONDS
-        # Check the last tick too: after a stall, this thread may run before the ticking one.
+        # Also check how long ago the detector last ran: right after a stall, this thread may run
+        # before the detector's thread has recorded the stall.
         has_stalled = now - self._ticked_at > STALL_THRESHOLD_SECONDS or self._woke_at >= began_at
         if failure.is_ours or not has_stalled:
             return failure

@@ -67,7 +67,7 @@ class _DeliveryBatch:
 
     taken: Sequence[ClaimedDelivery] = ()
     ready: list[PreparedDelivery] = field(default_factory=list)
-    until: float = 0.0  # local time up to which the leases in ``taken`` are renewed
+    until: float = 0.0  # local time up to which the unprepared deliveries' leases are renewed
 
 
 class DeliveryStarter:
@@ -118,7 +118,7 @@ class DeliveryStarter:
 
     @property
     def has_interrupted_batch(self) -> bool:
-        """Whether a batch waits for ``resume``."""
+        """Whether a batch of leased deliveries was interrupted and waits to be resumed."""
         return bool(self._interrupted)
 
     @property
@@ -137,7 +137,7 @@ class DeliveryStarter:
         taken: Sequence[ClaimedDelivery],
         made: FanOutResult | None = None,
     ) -> None:
-        """Send the deliveries that are ready. After an error, ``resume`` continues with them."""
+        """Prepare and send leased deliveries. After an error, they are kept to be resumed."""
         hooks.reach("claimed", taken)
         self._prepare_and_send_batch(conn, _DeliveryBatch(taken, until=self.until), made)
 
@@ -199,7 +199,7 @@ class DeliveryStarter:
                     conn, claims, payloads, endpoints
                 )
         except (psycopg.OperationalError, *RECONNECT_ERRORS):
-            # Transient: keep the batch and retry for as long as its leases are renewed.
+            # After a transient database error, retry the batch as long as its leases are renewed.
             if self._clock() > batch.until:
                 self._in_flight.drop(claimed.lease for claimed in claims)
             else:
@@ -250,7 +250,7 @@ class DeliveryStarter:
         hooks.reach("attempted", attempted)
         batch.ready = []
         now = self._clock()
-        # If this process stalled for a whole lease, another worker may be sending these by now.
+        # If this process stalled for a whole lease, another worker may have taken these deliveries.
         is_late = now - began >= self._lease.total_seconds()
         for one in ready:
             row = attempted.get(one.claimed.lease.delivery_id)

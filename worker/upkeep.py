@@ -41,15 +41,16 @@ STATEMENT_TIMEOUT: Final = timedelta(minutes=2)
 ROLLUP_INTERVAL: Final = timedelta(seconds=5)
 """Time between rollups, across all workers."""
 
-MIN_ROLLUP_TRANSACTIONS, FIRST_ROLLUP_TRANSACTIONS = 16, 1024
-"""Minimum and initial number of transactions per rollup."""
+MIN_ROLLUP_TRANSACTIONS = 16
+FIRST_ROLLUP_TRANSACTIONS = 1024
+"""The minimum and the initial number of transactions that one rollup adds to the statistics."""
 
 TARGET_ROWS_PER_ROLLUP: Final = 50_000
 """Target number of rows per rollup: about half a second's work."""
 
 
 class DeleteStaleRecordsStep:
-    """Deletes stale bookkeeping. Safe to run concurrently."""
+    """Deletes expired idempotency keys, old mail, old incidents and the like. Safe in parallel."""
 
     def __init__(self, db: StepConnection, *, keep: timedelta) -> None:
         self._db = db
@@ -162,7 +163,8 @@ class RetentionStep:
                     "retention.expired events=%d deliveries=%d", expired.events, expired.deliveries
                 )
             if not expired.is_over:
-                return self._clock() - began  # leave half of the time to live traffic
+                # Pause for as long as the batch took, to leave half of the time to live traffic.
+                return self._clock() - began
             with conn.transaction():
                 set_statement_timeout(conn, STATEMENT_TIMEOUT)
                 set_short_lock_timeout(conn)
@@ -184,7 +186,8 @@ class TenantErasureStep:
             if (tenant := tenants.next_tenant_to_erase(conn)) is None:
                 return ERASURE_POLL_SECONDS
             has_more = tenants.erase_batch(conn, tenant)
-        # Leave half of the time to live traffic, and do not spin while another worker has the lock.
+        # Pause for twice as long as the batch took, to leave time for live traffic. Otherwise pause
+        # briefly, so as not to spin while another worker has the lock.
         return 2 * (self._clock() - began) if has_more else 0.5
 
 

@@ -70,7 +70,7 @@ IDLE_ROLLUP_SECONDS: Final = 25.0
 Monitoring watches the age of the statistics, and this keeps it under half a minute.
 """
 
-# Linux's CLOCK_BOOTTIME keeps counting while the machine is suspended, as leases do.
+# Prefer Linux's CLOCK_BOOTTIME: it keeps counting while the machine is suspended, as leases do.
 _MONOTONIC_CLOCK_ID: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
@@ -208,8 +208,9 @@ class Worker:
         )
         self._checks = PayloadChecks(self._upkeep, keyring=keyring, clock=monotonic_seconds)
         checks_loop = self._loop("checks", self._jobs.add("schema checks", self._checks))
+        status_loops = [self._loop("status", self._status)] if self._service.is_managed else []
         self._intake = [
-            *([self._loop("status", self._status)] if self._service.is_managed else []),
+            *status_loops,
             self._claim_loop,
             self._make_fan_out_loop(keyring, on_unchecked=checks_loop.wake),
             *self._lane_loops.values(),
@@ -337,7 +338,7 @@ class Worker:
         return step
 
     def _may_claim(self) -> bool:
-        # Responses are stored encrypted, so nothing may be sent without keys.
+        # Claim nothing without encryption keys, because responses must be stored encrypted.
         has_keys = all(ring.can_seal for ring in self._keyrings)
         return has_keys and self.is_well and not self._jobs.hold
 
@@ -440,21 +441,24 @@ class Worker:
     def _check_schema(self, stop: threading.Event) -> bool:
         """Wait for the database and check its schema. Return False if stopped while waiting."""
         failures = 0
-        reason = None
+        reason: str | None = None
         while not stop.is_set():
             try:
                 with self._upkeep.use() as conn:
                     check_revision(conn)
-                    # A standby is read-only. There, the first heartbeat after its promotion records
-                    # the environment instead.
+                    # A read-only standby cannot record this worker's environment. The first
+                    # heartbeat after the standby's promotion records it instead.
                     with suppress(ReadOnlySqlTransaction):
                         names = environment.register_if_accepted(conn, self._settings.environment)
                         self._jobs.hold_if_wrong_environment(names)
             except DatabaseUnavailableError as error:
-                if reason != (reason := str(error)):
+                previous_reason = reason
+                reason = str(error)
+                if reason != previous_reason:
                     log.warning("database.away loop=start error=%s", reason)
                     self._service.show(f"Waiting: {reason}")
-                stop.wait(backoff_seconds(failures := failures + 1, self._rng))
+                failures += 1
+                stop.wait(backoff_seconds(failures, self._rng))
             else:
                 return True
         return False
@@ -502,7 +506,8 @@ class Worker:
         return 0
 
     def _loop(self, name: str, step: Step) -> Loop:
-        # After an outage, outcomes and heartbeats must land within the reapers' grace period.
+        # Cap the retry backoff: after a database outage, outcomes and heartbeats must be written
+        # before other workers start reclaiming expired leases.
         longest = min(MAX_BACKOFF_SECONDS, self._settings.lease_seconds / 6)
         return Loop(name, step, rng=self._rng, longest_pause=longest)
 
@@ -528,7 +533,8 @@ class Worker:
         return db
 
     def _close_spare_connections(self) -> None:
-        # Outcomes are written after their requests, so reconnecting for them delays no request.
+        # Keep no idle connection for writing outcomes: an outcome is written after its request, so
+        # reconnecting delays no request.
         self._outcomes.close()
         self._claims.close(keep=1)
         self._upkeep.close(keep=1)

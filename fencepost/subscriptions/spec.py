@@ -63,7 +63,7 @@ class SubscriptionSpec:
     endpoint: Endpoint
     headers: Mapping[str, str] = field(repr=False)
     secret: str | None = field(repr=False)
-    """An existing secret to keep, or None to generate one."""
+    """The signing secret that the caller supplied, or None to generate a secret."""
     oauth2: OAuth2Client | None = None
     client_certificate: ClientCertificate | None = None
 
@@ -75,9 +75,9 @@ class SubscriptionChange:
     terms: SubscriptionOptions
     endpoint: Endpoint | None
     headers: Mapping[str, str] | None = field(repr=False)
-    """The complete new set. A value of ``MASK`` keeps the stored value."""
+    """All custom headers after the update. A value of ``MASK`` keeps the stored value."""
     oauth2: OAuth2Client | EllipsisType | None = ...
-    """``...`` if unchanged, and None to remove it. Masked values keep the stored ones."""
+    """``...`` if unchanged, None to remove the client. A masked field keeps its stored value."""
     client_certificate: ClientCertificate | EllipsisType | None = ...
 
 
@@ -86,8 +86,8 @@ def read_spec(
 ) -> SubscriptionSpec:
     """Validate a new subscription. Raise InvalidInputError for the first invalid field.
 
-    The preset defaults to the installation's, unless a backoff field or ``ordered`` is set: in an
-    ordered subscription, one failing event would block the others for days.
+    The retry preset defaults to the installation's, unless a backoff field or ``ordered`` is set:
+    in an ordered subscription, one failing event would block later events for days.
     """
     given = dict(_check_field_names(fields, (*WRITABLE_FIELDS, "secret")))
     name = _read_name(given.get("name"))
@@ -166,8 +166,9 @@ def read_change(
         given["client_certificate"], current
     ):
         certificate = parse_client_certificate(given["client_certificate"])
+    custom_headers = shown if headers is None else headers
     _check_credentials(
-        [*(shown if headers is None else headers), *_generated_header_names(terms)],
+        [*custom_headers, *_generated_header_names(terms)],
         endpoint.origin if endpoint else current.endpoint_origin,
         oauth2=current.oauth2 if oauth2 is ... else oauth2,
         certificate=current.certificate_expires_at if certificate is ... else certificate,
@@ -231,9 +232,10 @@ def _read_options(
         old, **{name: _read_option(name, given[name]) for name in OPTIONS if name in given}
     )
     preset = new.retry_preset
-    if "retry_preset" not in given and any(
+    clears_preset = "retry_preset" not in given and any(
         given.get(field) not in (None, getattr(old, field)) for field in BACKOFF_FIELDS
-    ):
+    )
+    if clears_preset:
         preset = None
     if new.backoff_cap_seconds < new.backoff_base_seconds:
         raise InvalidInputError(
@@ -263,7 +265,7 @@ def _read_option(name: str, value: object) -> Any:  # noqa: ANN401 - the option'
 
 
 class _CheckedExpression(str):
-    """An expression that ``read_expression`` has accepted."""
+    """A filter or transformation that is already validated, so that later checks skip it."""
 
     __slots__ = ()
 
@@ -278,7 +280,7 @@ def check_expressions(fields: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def read_expression(purpose: Purpose, value: object) -> str | None:
-    """Validate a filter or transformation. Empty text is the same as none."""
+    """Validate a filter or transformation. Empty text means no expression."""
     if value is None:
         return None
     if isinstance(value, _CheckedExpression):
@@ -317,7 +319,8 @@ def _read_signing_options(
     given: Mapping[str, Any], old: Subscription | None, conventions: Conventions
 ) -> dict[str, Any]:
     """Return all of ``signing.SIGNATURE_FIELDS``, and the header templates, which may sign too."""
-    lines = given.get(templates.OPTION_NAME, old and old.header_templates)
+    stored_lines = old and old.header_templates
+    lines = given.get(templates.OPTION_NAME, stored_lines)
     lines = conventions.header_templates if lines is None else templates.check_templates(lines)
     fields = _read_signature_fields(given, old, conventions)
     if old is None or fields != _stored_signature(old) or lines != old.header_templates:
@@ -350,10 +353,13 @@ def _read_signature_fields(
         return stored | asked
     if former := (old.former_signatures or {}).get(scheme):
         return dict(former) | asked
-    is_free = scheme in {"stripe", "prefixed"}  # only these schemes keep the current header name
+    inherited_names = ["standard_signature"]
+    # Only the stripe and prefixed schemes keep the current name of the signature header.
+    if scheme in {"stripe", "prefixed"}:
+        inherited_names.append("signature_header")
     kept = {
         name: stored[name]
-        for name in ("standard_signature", *["signature_header"] * is_free)
+        for name in inherited_names
         if stored.get(name) and signing.option_applies_to_scheme(name, scheme)
     }
     return conventions.fill_signature_defaults(kept | asked)
@@ -368,7 +374,8 @@ def _transform_content_type(given: Mapping[str, Any], new: SubscriptionOptions) 
     """Return ``transform_content_type``, or None if the transform is not an expression."""
     if new.transform and new.transform not in chat.BODY_TEMPLATES:
         return new.transform_content_type
-    if given.get(name := "transform_content_type"):
+    name = "transform_content_type"
+    if given.get(name):
         raise InvalidInputError(name, f"{name} needs an expression as the transform")
     return None
 

@@ -47,7 +47,7 @@ _TOKEN_PATTERN: Final = re.compile(r"\{\{|\}\}|\{([^{}]*)\}|[{}]|[^{}]+")
 _SIGNED_VALUE_NAME_PATTERN: Final = re.compile(r"(body|timestamp_ms|timestamp|id)")
 _SIGNED_SEPARATOR_PATTERN: Final = re.compile(r"(v[0-9])?[!-/:-@|~]{0,2}")
 _UNESCAPED_CHARACTERS: Final = " " + string.punctuation.replace("%", "")
-# Allowed despite the reserved prefix content-, since Ghost's webhook format uses it.
+# Headers that start with "content-" are reserved, but Ghost's webhook format needs Content-Version.
 _ALLOWED_RESERVED_HEADERS: Final = frozenset({"content-version"})
 
 
@@ -58,7 +58,7 @@ class ValuePlaceholder(NamedTuple):
 
 
 class SecretPlaceholder(NamedTuple):
-    """The part ``{secret}``."""
+    """The placeholder ``{secret}``, which is replaced by the signing secret itself."""
 
 
 class HmacPlaceholder(NamedTuple):
@@ -86,9 +86,10 @@ class SigningInputs(NamedTuple):
 
 @lru_cache(maxsize=1024)
 def parse(line: str) -> Template:
-    """Read a template, or raise InvalidInputError."""
+    """Parse one ``NAME: VALUE`` header template, or raise InvalidInputError."""
     name, colon, text = (each.strip() for each in line.partition(":"))
-    if not (colon and text and is_valid_value(text)) or len(line) > MAX_TEMPLATE_LENGTH:
+    is_well_formed = colon and text and is_valid_value(text)
+    if not is_well_formed or len(line) > MAX_TEMPLATE_LENGTH:
         raise _invalid_template_error(
             f"each is NAME: VALUE, in at most {MAX_TEMPLATE_LENGTH} printable ASCII characters"
         )
@@ -112,7 +113,7 @@ def check_templates(lines: object) -> tuple[str, ...]:
 
 
 def check_no_conflicts(lines: Sequence[str], *, scheme: str, taken: Iterable[str]) -> None:
-    """Raise InvalidInputError if templates conflict with a scheme or with the headers ``taken``."""
+    """Raise InvalidInputError if templates conflict with the signature scheme or other headers."""
     if scheme == "ed25519" and needs_secret(lines):
         raise _invalid_template_error(
             "a signature or the secret needs a shared secret, which ed25519 lacks"
@@ -130,7 +131,7 @@ def check_secret_fits_header(lines: Sequence[str], secret: str) -> None:
 
 
 def header_names(lines: Iterable[str]) -> list[str]:
-    """Return the headers that templates set."""
+    """Return the names of the headers that the templates set."""
     return [parse(line).name for line in lines]
 
 
@@ -142,12 +143,12 @@ def needs_secret(lines: Iterable[str]) -> bool:
 
 
 def sends_plain_secret(lines: Iterable[str]) -> bool:
-    """Return whether any template has the secret itself."""
+    """Return whether any template puts the signing secret itself into a header."""
     return any(isinstance(piece, SecretPlaceholder) for piece in _parse_all_pieces(lines))
 
 
 def fits_only_one_secret(lines: Iterable[str]) -> bool:
-    """Return whether any template has room for only one of several valid secrets."""
+    """Return whether any template uses only one secret, even while several secrets are valid."""
     return any(
         isinstance(piece, SecretPlaceholder)
         or (isinstance(piece, HmacPlaceholder) and not piece.of_each_secret)
@@ -185,7 +186,7 @@ def placeholder_values(
     refs: Mapping[str, str],
     delivery_id: UUID,
 ) -> dict[str, str]:
-    """Return the values of the parts that templates need of an event and its delivery."""
+    """Return the values of the event and delivery placeholders that the templates use."""
     known = {
         "event.type": event_type,
         "event.label": label or event_type,
@@ -205,7 +206,7 @@ def render(
 
     Args:
         lines: the templates.
-        values: from ``placeholder_values``. A missing one is empty.
+        values: from ``placeholder_values``. A missing value renders as empty text.
         timestamp: the time of the request, in Unix seconds.
         signer: the secrets and body or, for display only, a text to show in place of secrets.
     """
@@ -268,7 +269,8 @@ def _parse_hmac_placeholder(
         case [algorithm, encoding, *rest] if (
             algorithm in ALGORITHMS and encoding in ENCODINGS and len(rest) <= 1
         ):
-            content = _SIGNED_VALUE_NAME_PATTERN.split(rest[0] if rest else "body")
+            signed_content = rest[0] if rest else "body"
+            content = _SIGNED_VALUE_NAME_PATTERN.split(signed_content)
             if "body" in content and all(map(_SIGNED_SEPARATOR_PATTERN.fullmatch, content[::2])):
                 words = tuple("" if word == "+" else word for word in content)
                 return HmacPlaceholder(algorithm, encoding, words, of_each_secret)
@@ -290,14 +292,13 @@ def _value_placeholder_names(lines: Iterable[str]) -> set[str]:
 
 def _placeholder_help_key(piece: ValuePlaceholder | SecretPlaceholder | HmacPlaceholder) -> str:
     if isinstance(piece, HmacPlaceholder):
-        return f"{'signatures' if piece.of_each_secret else 'signature'} HASH ENCODING CONTENT"
+        keyword = "signatures" if piece.of_each_secret else "signature"
+        return f"{keyword} HASH ENCODING CONTENT"
     if isinstance(piece, SecretPlaceholder):
         return "secret"
-    return (
-        f"{_REF_PLACEHOLDER_PREFIX}NAME"
-        if piece.name.startswith(_REF_PLACEHOLDER_PREFIX)
-        else piece.name
-    )
+    if piece.name.startswith(_REF_PLACEHOLDER_PREFIX):
+        return f"{_REF_PLACEHOLDER_PREFIX}NAME"
+    return piece.name
 
 
 def _invalid_template_error(message: str) -> InvalidInputError:

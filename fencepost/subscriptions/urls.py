@@ -30,8 +30,8 @@ _NUMERIC_LABEL_PATTERN: Final = re.compile(r"[0-9]+|0x[0-9a-f]*")
 _MASKED_PART_PATTERN: Final = re.compile(r"[/?]\*\*\*")
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 
-# Loopback names are never resolved, whatever a hosts file says (RFC 6761). A local server may
-# listen on either address.
+# Names such as localhost get fixed addresses without a DNS or hosts-file lookup (RFC 6761). They
+# get both IPv4 and IPv6, because a local server may listen on either.
 _LOOPBACK_ADDRESSES: Final = ("127.0.0.1", "::1")
 _LOOPBACK_NAMES: Final = {
     "localhost": _LOOPBACK_ADDRESSES,
@@ -41,8 +41,8 @@ _LOOPBACK_NAMES: Final = {
 }
 _CLOUD_METADATA_HOSTS: Final = frozenset({"metadata.google.internal", "metadata.goog"})
 
-# The WHATWG's bad ports (fetch.spec.whatwg.org, "port blocking"), then data stores and control
-# planes that could act on an HTTP request. None is in the ephemeral range (32768 and above).
+# Ports that no endpoint may use: those that browsers block (fetch.spec.whatwg.org), then those of
+# data stores and control planes that could act on an HTTP request. None is ephemeral (from 32768).
 # fmt: off
 _FORBIDDEN_PORTS: Final = frozenset({
     1, 7, 9, 11, 13, 15, 17, 19, 20, 21, 22, 23, 25, 37, 42, 43, 53, 69, 77, 79, 87, 95, 101, 102,
@@ -130,10 +130,14 @@ def parse_developer_url(text: str) -> Endpoint:
 
 
 def _build_endpoint(parsed: Url, scheme: str, host: str, port: int) -> Endpoint:
-    # Drop a trailing dot, because certificates and virtual hosts are named without it.
+    # Drop the host's trailing dot, because certificates and virtual hosts are named without it.
     shown = f"[{host}]" if ":" in host else host.removesuffix(".")
-    origin = f"{scheme}://{shown}" + ("" if port == _DEFAULT_PORTS[scheme] else f":{port}")
-    masked = origin + mask_path(parsed.path or "") + ("" if parsed.query is None else "?***")
+    origin = f"{scheme}://{shown}"
+    if port != _DEFAULT_PORTS[scheme]:
+        origin += f":{port}"
+    masked = origin + mask_path(parsed.path or "")
+    if parsed.query is not None:
+        masked += "?***"
     return Endpoint(parsed.url, scheme, host, port, origin, masked)
 
 
@@ -178,7 +182,7 @@ def _parse_with_both_parsers(text: str) -> tuple[SplitResult, Url]:
     try:
         split = urlsplit(text)
         parsed = parse_url(text)
-    except ValueError:  # includes urllib3's LocationParseError
+    except ValueError:  # urllib3's LocationParseError is a ValueError too
         raise _invalid_url_error("this is not a URL such as https://example.com/webhooks") from None
     if not split.netloc:
         raise _invalid_url_error("it needs a scheme and a host: https://example.com/webhooks")
@@ -196,7 +200,9 @@ def _check_authority(netloc: str) -> tuple[str, int | None]:
     port = match["port"]
     if port is not None and (port.startswith("0") or len(port) > 5 or int(port) > 65535):  # noqa: PLR2004
         raise _invalid_url_error("the port is not a number from 1 to 65535")
-    return match["host"].strip("[]").lower(), None if port is None else int(port)
+    host = match["host"].strip("[]").lower()
+    port_number = None if port is None else int(port)
+    return host, port_number
 
 
 def _check_host(host: str, port: int, rules: EndpointRules) -> None:
@@ -205,9 +211,9 @@ def _check_host(host: str, port: int, rules: EndpointRules) -> None:
         why = rules.refusal(address, port)
         if why is not None:
             in_full = f"{host} is {why}{_allow_settings_hint(rules.setting_to_allow(address))}"
-            raise _invalid_url_error(
-                NOT_PUBLIC_MESSAGE.format(host=host) if rules.is_discreet else in_full
-            )
+            if rules.is_discreet:
+                raise _invalid_url_error(NOT_PUBLIC_MESSAGE.format(host=host))
+            raise _invalid_url_error(in_full)
     if known:
         return
     name = host.removesuffix(".")
@@ -216,7 +222,8 @@ def _check_host(host: str, port: int, rules: EndpointRules) -> None:
         raise _invalid_url_error("write a numeric host in full, as in 192.0.2.1")
     if len(name) > 253 or not all(map(_DNS_LABEL_PATTERN.fullmatch, labels)):  # noqa: PLR2004 - RFC 1035
         raise _invalid_url_error("the host is not a valid DNS name")
-    if not all(map(_is_punycode, (label[4:] for label in labels if label.startswith("xn--")))):
+    encoded_labels = (label[4:] for label in labels if label.startswith("xn--"))
+    if not all(map(_is_punycode, encoded_labels)):
         raise _invalid_url_error("the host is not a valid internationalised name")
     if name in _CLOUD_METADATA_HOSTS:
         raise _invalid_url_error(f"{name} is a cloud metadata service")
@@ -241,7 +248,7 @@ def _allow_settings_hint(*settings: str | None) -> str:
 
 
 def _is_punycode(text: str) -> bool:
-    """Return whether this encodes a non-ASCII name. Emoji domains exist, despite IDNA 2008."""
+    """Return whether a label is Punycode for a non-ASCII name. Unlike IDNA 2008, allow emoji."""
     try:
         name = text.encode().decode("punycode")
     except UnicodeError:

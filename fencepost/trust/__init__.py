@@ -16,14 +16,14 @@ _EXCLUDED_CIPHERS: Final = "!aNULL:!aDSS:!AESCCM8"
 
 
 def client_context(host: str) -> ssl.SSLContext:
-    """Create a context for a server that the operator chose."""
+    """Create a TLS context that trusts the default CAs, for a server that the operator chose."""
     context = tls_context_without_cas(has_underscore="_" in host)
     load_default_authorities(context)
     return context
 
 
 def tls_context_without_cas(*, has_underscore: bool, legacy_ciphers: bool = True) -> ssl.SSLContext:
-    """Create a context that verifies as curl does, and trusts no authority yet.
+    """Create a TLS context that verifies certificates as curl does, and trusts no CA yet.
 
     Args:
         has_underscore: whether the server's host name contains an underscore.
@@ -31,13 +31,11 @@ def tls_context_without_cas(*, has_underscore: bool, legacy_ciphers: bool = True
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    ciphers = (
-        f"{_EPHEMERAL_CIPHERS}:{_RSA_KEY_EXCHANGE_CIPHERS}"
-        if legacy_ciphers
-        else _EPHEMERAL_CIPHERS
-    )
+    ciphers = _EPHEMERAL_CIPHERS
+    if legacy_ciphers:
+        ciphers += f":{_RSA_KEY_EXCHANGE_CIPHERS}"
     context.set_ciphers(f"@SECLEVEL=2:{ciphers}:{_EXCLUDED_CIPHERS}")
-    # Without VERIFY_X509_STRICT, which refuses most home-made authorities.
+    # Leave VERIFY_X509_STRICT off, because it rejects most self-made CA certificates.
     context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
     if has_underscore:
         context.check_hostname = False
@@ -46,7 +44,7 @@ def tls_context_without_cas(*, has_underscore: bool, legacy_ciphers: bool = True
 
 
 def load_default_authorities(context: ssl.SSLContext) -> None:
-    """Trust certifi's authorities, and the system's or those in ``SSL_CERT_FILE``."""
+    """Trust certifi's CAs, and also the system's CAs or those in ``SSL_CERT_FILE``."""
     context.load_default_certs()
     context.load_verify_locations(certifi.where())
 

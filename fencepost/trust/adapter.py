@@ -25,7 +25,7 @@ class SystemTrustAdapter(HTTPAdapter):
         super().close()
 
     def build_connection_pool_key_attributes(self, *args: Any) -> Any:  # noqa: ANN401
-        """Add our context to the pool's options."""
+        """Make the connection pool use a TLS context that follows Fencepost's TLS rules."""
         target, options = super().build_connection_pool_key_attributes(*args)
         bundle = options.get("ca_certs") or options.get("ca_cert_dir")
         key = target["host"], bundle
@@ -35,6 +35,6 @@ class SystemTrustAdapter(HTTPAdapter):
 
 
 def _tls_context_for_host(host: str, bundle: str | None) -> ssl.SSLContext:
-    if bundle:  # urllib3 loads the bundle into the context
+    if bundle:  # load no CAs here: urllib3 itself loads the CA bundle into the context
         return trust.tls_context_without_cas(has_underscore="_" in host)
     return trust.client_context(host)

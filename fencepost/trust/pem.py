@@ -14,9 +14,10 @@ PEM_BLOCK_PATTERN: Final = re.compile(r"-----BEGIN [A-Z0-9 ]+-----[^-]+-----END 
 
 
 def load_client_certificate(context: ssl.SSLContext, chain: str, key: str) -> None:
-    """Make a context show this certificate to servers that ask for one."""
+    """Make a TLS context present a client certificate to servers that request one."""
     with as_pipe_path(chain) as chain_path, as_pipe_path(key) as key_path:
-        context.load_cert_chain(chain_path, key_path, password="")  # never prompt
+        # The empty password stops OpenSSL from prompting on the terminal for an encrypted key.
+        context.load_cert_chain(chain_path, key_path, password="")
 
 
 @contextmanager

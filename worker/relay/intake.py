@@ -74,7 +74,7 @@ class BatchOutcome:
 
     @property
     def rows(self) -> list[Row]:
-        """All rows that are done."""
+        """All rows whose event or refusal is committed."""
         return [row for group in self.done.values() for row in group]
 
 
@@ -86,9 +86,8 @@ class SourceEventWriter:
             there were any.
 
     Attributes:
-        held: the tenants whose node did not accept a row, with that node's name. Until ``release``
-            frees a tenant, its later rows must not go to ``write``, or they would overtake that
-            row.
+        held: the tenants whose node did not accept a row, with that node's name. While a tenant is
+            held, its later rows must not be written, or they would overtake that row.
         max_payload_bytes: the installation's limit, as last read.
     """
 
@@ -131,7 +130,10 @@ class SourceEventWriter:
         return bool(free)
 
     def write(self, rows: Sequence[Row]) -> BatchOutcome:
-        """Write each row as an event or a refusal, in order. Raise on a lost lease or events."""
+        """Write each row as an event or a refusal, in order.
+
+        Raises LeaseLostError and NodeLostEventsError.
+        """
         prepared = self._prepare_batch(rows)
         outcome = BatchOutcome()
         by_node: dict[str | None, list[AcceptedRow]] = defaultdict(list)
@@ -139,7 +141,10 @@ class SourceEventWriter:
         twins: list[Row] = []  # rows that have the same event id as an earlier row of the batch
         for row in rows:
             if row.event_id in seen:
-                (outcome.done[prepared.now] if row.event_id in prepared.done else twins).append(row)
+                if row.event_id in prepared.done:
+                    outcome.done[prepared.now].append(row)
+                else:
+                    twins.append(row)
                 continue
             seen.add(row.event_id)
             if accepted := self._accept(row, prepared, outcome):
@@ -250,7 +255,7 @@ class SourceEventWriter:
             self._fence_and_recover_node(name)
 
     def _fence_and_recover_node(self, name: str | None) -> None:
-        """Make a node refuse earlier holders of the lease.
+        """Store the fencing token on a node, so that it refuses earlier holders of the lease.
 
         If the node has restarted or failed over, requeue the rows whose events it may have lost.
         """

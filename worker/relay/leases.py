@@ -22,7 +22,7 @@ RENEW_INTERVAL_SECONDS: Final = 2.0
 GIVE_UP_LEASE_AFTER_SECONDS: Final = 60.0
 """After failing for this long, a relay gives up its lease: another worker may reach the source."""
 
-# Pause after taking a lease, so that other workers get some sources.
+# The pause after taking a source's lease, so that other workers get some of the sources.
 _PAUSE_AFTER_LEASE_SECONDS: Final = 0.2
 _STOP_TIMEOUT_SECONDS: Final = 2.0
 

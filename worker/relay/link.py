@@ -23,7 +23,7 @@ _RECONNECT_DELAY_SECONDS: Final = 1.0
 
 
 class AbortableConnection:
-    """An open connection. One thread uses it, but any thread may cut it."""
+    """A database connection that one thread uses, and that any thread may shut down."""
 
     def __init__(self, conn: Connection[Any], *, clock: Callable[[], float]) -> None:
         self.conn = conn
@@ -43,7 +43,7 @@ class AbortableConnection:
             self._deadline = None
 
     def cut_if_past_deadline(self) -> None:
-        """Cut the connection if its work has passed its deadline."""
+        """Shut down the socket if the work in progress has passed its deadline."""
         deadline = self._deadline
         if deadline is not None and self._clock() > deadline:
             self.cut()
@@ -62,7 +62,7 @@ class AbortableConnection:
 
 
 class NodeConnections:
-    """Connections to the other nodes of a fleet. An unreachable node does not delay the rest.
+    """Connections to the other nodes of a fleet. An unreachable node delays no other node.
 
     Attributes:
         away: the error of each unreachable node, by name, until it is connected again.
@@ -79,7 +79,7 @@ class NodeConnections:
         self._failed_at: dict[str, float] = {}
 
     def to(self, node: Node) -> AbortableConnection | None:
-        """Return the link to a node, or None while the node is unreachable.
+        """Return the connection to a node, or None while the node is unreachable.
 
         Only the first attempt to connect is waited for. Retries run in the background.
         """
@@ -93,7 +93,8 @@ class NodeConnections:
             ):
                 return None
             self._opening[name] = self._connect_in_background(node)
-        wait([self._opening[name]], 0 if name in self.away else _CONNECT_WAIT_SECONDS)
+        timeout = 0 if name in self.away else _CONNECT_WAIT_SECONDS
+        wait([self._opening[name]], timeout)
         if not self._opening[name].done():
             self.away.setdefault(name, "it does not answer")
             return None
@@ -108,7 +109,7 @@ class NodeConnections:
         return self._links[name]
 
     def drop(self, name: str, why: str) -> None:
-        """Mark a node as unreachable, and close its link."""
+        """Mark a node as unreachable, and close the connection to it."""
         self.away[name] = why
         self._failed_at[name] = self._clock()
         if link := self._links.pop(name, None):
@@ -121,11 +122,11 @@ class NodeConnections:
             del self.away[name]
 
     def all(self) -> list[AbortableConnection]:
-        """Return the open links."""
+        """Return the open connections to nodes."""
         return list(self._links.values())
 
     def close(self) -> None:
-        """Close the links, also those that are still being opened."""
+        """Close all connections to nodes, including those that are still being opened."""
         self.forget_nodes_except(set())
         while self._opening:
             self._opening.popitem()[1].add_done_callback(_close_future_connection)

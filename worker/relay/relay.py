@@ -66,7 +66,7 @@ class Relay:
         self.is_lost = False
         self.failing_since: float | None = None
         self.on_change: Callable[[], None] = lambda: None
-        """Called when the report has changed and should be stored at once."""
+        """Called when the relay's status has changed and should be stored at once."""
         self._at = at
         self._clock = at.clock
         self._source = SourceConnection(
@@ -86,11 +86,14 @@ class Relay:
         # The number of waiting rows, their lag, and when both were measured.
         self._backlog: tuple[int, float, float] | None = None
         self._first_held: int | None = None
-        # The id after which to look for expired rows; None once the source keeps no rows.
+        # The scan for relayed rows that are old enough to delete continues after this id. It is
+        # None once the source keeps no relayed rows.
         self._expired_after: int | None = BEFORE_FIRST_ID
         self._expiry_began_at = at.clock()
         self._is_new = True
-        self._last_row_at = self._tidied_at = self._released_at = -math.inf
+        self._last_row_at = -math.inf
+        self._tidied_at = -math.inf
+        self._released_at = -math.inf
 
     def __call__(self) -> float:
         """Relay one batch, and return the seconds until the next."""
@@ -111,17 +114,18 @@ class Relay:
             self._note_failure(str(error))
             return _RETRY_SECONDS
         except Exception as error:
-            why = (
-                first_line_of_error(error)
-                if isinstance(error, psycopg.Error)
-                else type(error).__name__
-            )
+            if isinstance(error, psycopg.Error):
+                why = first_line_of_error(error)
+            else:
+                why = type(error).__name__
             self._note_failure(f"its events cannot be written: {why}")
             raise
         self.failing_since = None
         away = [f"node {name} is away: {why}" for name, why in self._intake.nodes.away.items()]
-        is_held_up = away and self._intake.held
-        self._set_problem(f"some tenants' rows wait, because {away[0]}" if is_held_up else None)
+        if away and self._intake.held:
+            self._set_problem(f"some tenants' rows wait, because {away[0]}")
+        else:
+            self._set_problem(None)
         return pause
 
     def report(self) -> RelayStatus:
@@ -199,7 +203,7 @@ class Relay:
             with self._source.use() as outbox:
                 outbox.mark([row for row in rows if not row.is_left], at)
 
-    # Held tenants: their node is unreachable, or they are moving to another node
+    # Tenants whose rows must wait, because their node is unreachable or they are changing nodes
 
     def _note_first_unrelayed_row(self, rows: Sequence[Row], outcome: BatchOutcome) -> None:
         done = {row.id for row in outcome.rows}
@@ -222,7 +226,7 @@ class Relay:
         if not self._intake.held:
             self._first_held = None
 
-    # The status report
+    # The relay's status: its backlog and its current problem
 
     def _note_backlog(self, read: ReadResult) -> None:
         is_first = self._backlog is None
@@ -230,7 +234,9 @@ class Relay:
             self._caught_up = ClockReadings(read.began, read.ended.theirs)
             self._backlog = (0, 0.0, read.began)
         elif self._backlog is None or self._clock() >= self._backlog[2] + _MEASURE_BACKLOG_SECONDS:
-            firsts = [row.id for row in read.rows[-1:]] + [*filter(None, [self._first_held])]
+            firsts = [row.id for row in read.rows[-1:]]
+            if self._first_held:
+                firsts.append(self._first_held)
             with self._source.use() as outbox:
                 count, lag = outbox.measure(min(firsts, default=BEFORE_FIRST_ID), self._caught_up)
             self._backlog = (count, lag, self._clock())
@@ -263,8 +269,8 @@ class Relay:
             self._is_new = False
         has_retried = self._retry_refused_rows()
         with self._source.use() as outbox:
-            # Repeat the check: row-level security, if turned on later, hides rows without any
-            # error.
+            # Check the outbox table again: if row-level security has been turned on since, it would
+            # hide rows without any error.
             outbox.check()
         has_retried |= self._resolve_oversized_rows()
         return self._delete_expired_rows(now) or has_retried
@@ -305,7 +311,7 @@ class Relay:
         return True
 
     def _delete_expired_rows(self, now: datetime) -> bool:
-        """Delete a batch of rows whose time to be kept is over. Return whether more may remain.
+        """Delete a batch of relayed rows that are past retention. Return whether more may remain.
 
         The rows are relayed once more first, in case a node has lost their events.
         """
@@ -331,7 +337,7 @@ class Relay:
         return read.is_full
 
     def _restart_expiry_scan(self) -> None:
-        """Periodically restart expiry at the first id, for rows that were relayed out of order."""
+        """Periodically restart the scan for expired rows, to find rows relayed out of id order."""
         if self._clock() >= self._expiry_began_at + _EXPIRY_RESTART_SECONDS:
             self._expired_after = BEFORE_FIRST_ID
             self._expiry_began_at = self._clock()

@@ -61,7 +61,7 @@ class SourceConnection:
             raise self._fail(error) from error
 
     def reset_timeout(self) -> None:
-        """Return to the usual timeout."""
+        """Restore the default statement timeout, which earlier timeouts may have doubled."""
         self._timeout = TIMEOUT_SECONDS
 
     def close(self) -> None:
@@ -77,8 +77,6 @@ class SourceConnection:
         waited = self._timeout
         if was_cut or isinstance(error, psycopg.errors.QueryCanceled):
             self._timeout = min(2 * waited, _MAX_TIMEOUT_SECONDS)
-        return (
-            SourceError(f"it has not answered for {waited:g} s")
-            if was_cut
-            else to_source_error(error)
-        )
+        if was_cut:
+            return SourceError(f"it has not answered for {waited:g} s")
+        return to_source_error(error)

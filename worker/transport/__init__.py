@@ -20,7 +20,7 @@ def make_transport(settings: Settings) -> Transport:
         from fencepost.worker.transport.requests import RequestsTransport  # noqa: PLC0415
 
         kind = RequestsTransport
-    # Each connection takes two descriptors, and many systems ship a low soft limit.
+    # Raise the open-file limit: each connection takes two descriptors, and defaults are often low.
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))

@@ -57,8 +57,8 @@ include our work on the rest of the batch.
 """
 
 _MIN_TIMEOUT_SCAN_SECONDS: Final = 0.01  # minimum time between two scans for timeouts
-# The longest wait for a TLS context. It must be less than the time for which a lease is renewed
-# past the request's deadline.
+# The longest that a request waits for its TLS context to load. This wait is not part of the
+# request's deadline, so it must be less than the margin by which leases outlast deadlines.
 _TLS_CONTEXT_WAIT_SECONDS: Final = 5.0
 # How often to poll a socket's send queue: no event signals that it is empty.
 _SEND_QUEUE_POLL_SECONDS: Final = 0.02
@@ -86,15 +86,15 @@ class Transport(ABC):
     name: ClassVar[str]
     resolver: Resolver
     rules: EndpointRules
-    deadline: float  # seconds from the lookup to the last byte
-    connect: float  # seconds of the deadline that TCP and TLS setup may use
+    deadline: float  # a request's total time limit in seconds, from DNS lookup to the last byte
+    connect: float  # how many seconds of the deadline the TCP and TLS handshakes may use
     concurrency: InitVar[int]
     trust: Path | None = None  # a CA file to use instead of the system's and certifi's
     proxy: Proxy | None = None
     legacy_ciphers: bool = False
 
     def __post_init__(self, concurrency: int) -> None:
-        self.capacity = concurrency  # requests in flight; further ones are queued
+        self.capacity = concurrency  # the most requests in flight; further requests are queued
         strict = self.rules.for_customers()
         self._own_zone = EgressPolicy(self.rules, self.resolver)
         self._tenant_zone = EgressPolicy(strict, replace(self.resolver, rules=strict))
@@ -109,8 +109,10 @@ class Transport(ABC):
         self.pace = handshake_limit.HandshakeRateLimiter()
         # The host of each finished request that other requests are queued behind.
         self._freed: deque[Key] = deque()
-        self._scans_at = self._stops_at = inf
-        self._is_closed = self._is_woken = False
+        self._scans_at = inf
+        self._stops_at = inf
+        self._is_closed = False
+        self._is_woken = False
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
         self._selector = DefaultSelector()
@@ -121,7 +123,7 @@ class Transport(ABC):
 
     @abstractmethod
     def _set_up(self) -> Callable[[Connection, Endpoint], Client]:
-        """Initialize the library, and return its client factory."""
+        """Initialize the HTTP library, and return a function that makes a connection's client."""
 
     def _tear_down(self) -> None:
         self._contexts.close()
@@ -163,14 +165,14 @@ class Transport(ABC):
             resource.close()
 
     def post(self, task: Callable[[], None]) -> None:
-        """Run a task in the loop's thread."""
+        """Schedule a function to run in the event loop's thread."""
         self._tasks.append(task)
         self._wake()
 
     def _wake(self) -> None:
         if not self._is_woken:
             self._is_woken = True
-            with suppress(OSError):  # already closed
+            with suppress(OSError):  # the transport may already have closed the wake-up socket
                 self._wake_writer.send(b"\0")
 
     def _run(self) -> None:
@@ -178,7 +180,7 @@ class Transport(ABC):
         while self._stops_at == inf or (any(calls) and monotonic() < self._stops_at):
             try:
                 self._turn()
-            except Exception:  # every request in flight depends on this thread
+            except Exception:  # keep the event loop alive: every request in flight depends on it
                 log.exception("transport.turn_failed")
                 threading.Event().wait(_PAUSE_AFTER_ERROR_SECONDS)
         with self._lock:
@@ -194,14 +196,15 @@ class Transport(ABC):
         while self._freed:
             if first := self._lines.first(self._freed.popleft()):
                 self._step(self._leave_host_queue, first)
-        for _ in range(
-            min(_MAX_STARTS_PER_ITERATION, len(self._queued), self.capacity - len(self._running))
-        ):
+        free_slots = self.capacity - len(self._running)
+        for _ in range(min(_MAX_STARTS_PER_ITERATION, len(self._queued), free_slots)):
             self._step(self._begin, self._queued.popleft())
         longest = 60 if self._stops_at == inf else _MIN_TIMEOUT_SCAN_SECONDS
         wait = min(self._drive([]), self._scans_at - monotonic(), longest)
         may_begin = self._queued and len(self._running) < self.capacity
-        self._drive(self._select(0 if may_begin or self._tasks or self._freed else wait))
+        if may_begin or self._tasks or self._freed:
+            wait = 0
+        self._drive(self._select(wait))
         while self._tasks:
             self._tasks.popleft()()
         if monotonic() >= self._scans_at:
@@ -212,10 +215,12 @@ class Transport(ABC):
         for key, _ in self._selector.select(wait):
             if (connection := key.data) is None:
                 self._wake_reader.recv(4096)
-                self._is_woken = False  # only after reading, or a wake-up could be lost
-            elif not connection.events:  # closed by an earlier event of this iteration
-                continue
-            elif connection.call is None:  # idle: the receiver closed it or sent stray bytes
+                # Clear the flag only after draining the wake-up socket, or a wake-up could be lost.
+                self._is_woken = False
+            elif not connection.events:
+                continue  # handling an earlier socket of this select() closed the connection
+            elif connection.call is None:
+                # An idle connection is readable if the receiver closed it or sent stray bytes.
                 self._pool.remove(connection, monotonic(), by_host=True)
                 self._discard(connection)
             elif connection.client is None:
@@ -290,7 +295,7 @@ class Transport(ABC):
             self._find_connection(call)
 
     def _join_host_queue(self, call: Call) -> bool:
-        """Queue a request for its host's busy connections, if that beats opening a new one."""
+        """Queue a request behind its host's busy connections, unless it is better to connect."""
         now = monotonic()
         if not self._lines.is_busy(call.key) or self._pool.find(call.key, now):
             return False
@@ -314,14 +319,15 @@ class Transport(ABC):
         self._find_connection(call)
 
     def _find_connection(self, call: Call) -> None:
-        """Start the request's deadline, and send it on an idle connection or else a new one."""
+        """Start the request's deadline, and send the request on an idle or a new connection."""
         self._lines.start(call.key)
         call.enter(RequestPhase.SEND)
         self._start_deadline(call)
         while connection := self._pool.take(call.key, call.started_at):
             connection.idle_seconds = call.started_at - connection.idle_since
             if connection.client and not connection.poller.poll(0):
-                call.connection, connection.call = connection, call
+                call.connection = connection
+                connection.call = call
                 call.detail = {"reused": True, **connection.route}
                 connection.client.start(call)
                 return
@@ -358,7 +364,7 @@ class Transport(ABC):
         if call in self._running:
             call.tls = context.result()
             call.enter(RequestPhase.LOOK_UP)
-            # Restart the deadline: the receiver is not to blame for the time spent loading.
+            # Restart the deadline: time spent loading the TLS context is not the receiver's fault.
             self._start_deadline(call)
             self._resolve(call)
 
@@ -378,11 +384,12 @@ class Transport(ABC):
         # A lookup of the proxy's own name counts against no tenant's quota.
         tenant = call.outgoing.tenant if call.phase is RequestPhase.LOOK_UP else None
         call.lookup = call.zone.resolver.begin(host, partial(self.post, resolved), tenant=tenant)
-        self._set_phase_timer(call, (call.lookup.started_at or monotonic()) + self.resolver.budget)
+        lookup_started_at = call.lookup.started_at or monotonic()
+        self._set_phase_timer(call, lookup_started_at + self.resolver.budget)
         resolved()
 
     def _on_lookup_signal(self, call: Call) -> None:
-        # Otherwise the callback belongs to an earlier lookup.
+        # Ignore the callback unless the current DNS lookup has ended: an earlier one may call too.
         if call.lookup and call.lookup.is_answered.is_set():
             self._on_lookup_ended(call)
 
@@ -407,10 +414,11 @@ class Transport(ABC):
 
     def _begin_to_connect(self, call: Call, addresses: list[str]) -> None:
         call.addresses = addresses
-        call.enter(RequestPhase.PROXY if call.proxy else RequestPhase.CONNECT, "dns_ms")
         if call.proxy:
+            call.enter(RequestPhase.PROXY, "dns_ms")
             self._look_up(call, call.proxy.host)
         else:
+            call.enter(RequestPhase.CONNECT, "dns_ms")
             self._dial(call)
 
     def _dial(self, call: Call) -> None:
@@ -429,16 +437,15 @@ class Transport(ABC):
         del self._dials[call]
         call.connection = connection
         connection.route = call.route()
-        call.enter(
-            RequestPhase.TLS if call.endpoint.scheme == "https" else RequestPhase.SEND, "connect_ms"
-        )
+        next_phase = RequestPhase.TLS if call.endpoint.scheme == "https" else RequestPhase.SEND
+        call.enter(next_phase, "connect_ms")
         if call.phase is RequestPhase.TLS:
             self._set_phase_timer(call, dial.ends_at)
         connection.client = self._make_client(connection, call.endpoint)
         connection.client.start(call)
 
     def end_exchange(self, call: Call) -> None:
-        """End a call that its client is done with, once the receiver has all of the request.
+        """End a request whose response has been read, once the receiver has the whole request.
 
         After an early response, closing the socket could drop what is still in its send queue.
         """
@@ -505,7 +512,7 @@ class Transport(ABC):
         return None
 
     def _drop_idle(self, failed: Connection, reply: AttemptResult) -> None:
-        """Close a host's idle connections after one died: a failover silently kills all."""
+        """Close a host's idle connections after a timeout or reset: a failover kills them all."""
         if reply.error is ErrorClass.TIMEOUT:
             self._pool.note_unanswered_reuse(failed.key, failed.idle_seconds, monotonic())
         elif reply.error is ErrorClass.RESET and reply.detail.get("code") != FailureCode.ABORTED:
@@ -540,7 +547,7 @@ class Transport(ABC):
     def _discard(self, connection: Connection) -> None:
         self._pool.remove(connection, monotonic())
         self.watch(connection, 0)
-        with connection.socket, suppress(OSError):  # not connected
+        with connection.socket, suppress(OSError):  # shutdown() fails if never connected
             connection.socket.shutdown(socket.SHUT_RDWR)
         if connection.client:
             connection.client.close()

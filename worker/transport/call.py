@@ -72,7 +72,7 @@ class UploadProgress(Enum):
 class EgressPolicy:
     """The address rules and resolver for either the operator's endpoints or the tenants'.
 
-    The two zones share no cached URL check, DNS lookup or connection.
+    The operator's and the tenants' endpoints share no cached URL check, DNS lookup or connection.
     """
 
     def __init__(self, rules: EndpointRules, resolver: Resolver) -> None:
@@ -84,7 +84,7 @@ class EgressPolicy:
 
 
 Key = tuple[EgressPolicy, str, str, tuple[str, str] | None, str | None]
-"""What requests must share to use one connection: zone, origin, host, client certificate, CA."""
+"""Requests share a connection only if egress policy, origin, host, certificate and CA all match."""
 
 
 _EMPTY_RESPONSE_HEAD: Final = ResponseHead()
@@ -95,13 +95,13 @@ class Call:
 
     zone: EgressPolicy
     endpoint: Endpoint
-    target: str  # path and query
+    target: str  # the path and query for the HTTP request line
     addresses: list[str]  # the addresses not tried yet, or the host name if the proxy resolves it
     key: Key
     ends_at = inf  # the deadline, which is set when the call starts looking for a connection
     proxy: Proxy | None = None
     proxy_addresses: list[str]  # the proxy's addresses not tried yet
-    tls: Context  # set only if the call opens a new connection
+    tls: Context  # the TLS context, set only if the request opens a new connection
     upload = UploadProgress.PARTIAL
     error: BaseException | None = None  # an error that occurred after the status had arrived
 
@@ -114,18 +114,15 @@ class Call:
         self.lookup: Lookup | None = None
         self.connection: Connection | None = None
         self.detail: dict[str, object] = {}
-        self.status: int | None = None  # set once the final head is complete
+        self.status: int | None = None  # set once the final (not 1xx) response head is complete
         self.head = _EMPTY_RESPONSE_HEAD
         self.body = b""
         self.body_size = 0
-        self._max_kept = (
-            MAX_BODY_READ_BYTES
-            if isinstance(outgoing, LongResponseRequest)
-            else MAX_STORED_RESPONSE_BYTES
-        )
+        keeps_long_body = isinstance(outgoing, LongResponseRequest)
+        self._max_kept = MAX_BODY_READ_BYTES if keeps_long_body else MAX_STORED_RESPONSE_BYTES
 
     def enter(self, phase: RequestPhase, timing: str | None = None) -> None:
-        """Begin a phase, and record the duration of the previous one as ``timing``."""
+        """Begin a phase. Store the last phase's duration in ms under the key ``timing``, if any."""
         now = monotonic()
         if timing:
             self.detail[timing] = round((now - self.phase_at) * 10_000) / 10
@@ -160,12 +157,12 @@ class Call:
         """Record part of the response body. Return whether to read on."""
         self.body += data[: self._max_kept - len(self.body)]
         self.body_size += len(data)
-        # Allow for a receiver that echoes the request: hanging up on it would stop it from reading
-        # the rest.
+        # The read limit grows with the request's size, for receivers that echo the request: closing
+        # the connection early would stop them from reading the rest of the request.
         return self.body_size <= MAX_BODY_READ_BYTES + 2 * len(self.outgoing.body)
 
     def header(self, key: str) -> str:
-        """Return a response header, as ``ResponseHead.header`` does."""
+        """Return a response header's values in lower case, joined by commas."""
         return self.head.header(key)
 
     def keeps_connection(self) -> bool:
@@ -173,12 +170,12 @@ class Call:
         return self.head.allows_reuse and self.body_size < MAX_BODY_READ_BYTES
 
     def route(self) -> dict[str, object]:
-        """Return the details that are the same for every request on this call's connection."""
+        """Return the ``ip`` and ``proxy`` details, which all requests on a connection share."""
         return {name: self.detail[name] for name in ("ip", "proxy") if name in self.detail}
 
     @property
     def is_accepted(self) -> bool:
-        """Whether a status has arrived that can count as delivered."""
+        """Whether the response's status has arrived and is one that counts as a success."""
         return self.status in SUCCESS_STATUSES or self.status in self.outgoing.success_statuses
 
     def refresh_upload_progress(self) -> UploadProgress:
@@ -248,14 +245,17 @@ class Call:
 def endpoint_and_request_target(endpoint: Endpoint) -> tuple[Endpoint, str]:
     """Return an endpoint with the path and query of its request line."""
     parts = urlsplit(endpoint.url)
-    return endpoint, (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
+    target = parts.path or "/"
+    if parts.query:
+        target += f"?{parts.query}"
+    return endpoint, target
 
 
 class Client(Protocol):
     """An HTTP library bound to one connection. It works on a duplicate of the socket."""
 
     def start(self, call: Call) -> None:
-        """Start the request. The client calls the transport's ``end_exchange`` when it ends."""
+        """Start the request. The client tells the transport when the exchange has ended."""
 
     def close(self) -> None:
         """Release the library's resources, even during an exchange."""
@@ -265,7 +265,8 @@ class Connection:
     """A socket to a checked address, or to the proxy. The loop can shut it down at any time."""
 
     def __init__(self, call: Call, ip: str) -> None:
-        self.socket = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET)
+        family = socket.AF_INET6 if ":" in ip else socket.AF_INET
+        self.socket = socket.socket(family)
         self.socket.setblocking(False)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.poller = select.poll()
@@ -275,8 +276,8 @@ class Connection:
         self.route: dict[str, object] = {}
         self.is_reusable = True
         self.idle_since = 0.0
-        self.idle_seconds = 0.0  # before its current request
+        self.idle_seconds = 0.0  # how long the connection was idle before its current request
         self.expires_at = monotonic() + MAX_CONNECTION_AGE_SECONDS
         self.call: Call | None = call
         self.client: Client | None = None
-        self.events = 0  # what the selector watches for
+        self.events = 0  # the EVENT_READ and EVENT_WRITE bits registered with the selector

@@ -14,9 +14,9 @@ from typing import Final, Generic, TypeVar
 
 from fencepost.caches import put_with_eviction
 
-# With a longer expected wait, a request opens a new connection.
+# A request opens a new connection if it expects to wait longer than this for a busy connection.
 MAX_EXPECTED_WAIT_SECONDS: Final = 0.25
-# After this long in the queue, a request tries to open a new connection.
+# After waiting this long for a busy connection, a request tries to open a new connection.
 MAX_WAIT_SECONDS: Final = 0.4
 _REQUEST_TIME_DECAY_FACTOR: Final = 0.9
 _MAX_HOSTS: Final = 20_000
@@ -26,7 +26,7 @@ _R = TypeVar("_R")
 
 @dataclass(slots=True)
 class ConnectionQueues(Generic[_R]):
-    """Counts each host's running requests, and queues others behind them."""
+    """Counts each host's running requests, and queues further requests behind them."""
 
     _running: dict[Hashable, int] = field(default_factory=dict)
     _waiting: dict[Hashable, deque[_R]] = field(default_factory=dict)
@@ -59,7 +59,7 @@ class ConnectionQueues(Generic[_R]):
     def end(self, host: Hashable, took: float | None) -> bool:
         """Count a request as ended, and return whether other requests are queued for its host.
 
-        ``took`` is None if the connection was not kept, which makes the host not worth waiting for.
+        The duration is None if the connection was closed. The host is then not worth waiting for.
         """
         if left := self._running.pop(host) - 1:
             self._running[host] = left
@@ -71,5 +71,6 @@ class ConnectionQueues(Generic[_R]):
         return host in self._waiting
 
     def first(self, host: Hashable) -> _R | None:
-        """Return the request that has waited longest."""
-        return line[0] if (line := self._waiting.get(host)) else None
+        """Return the request that has waited longest for a connection to this host."""
+        queue = self._waiting.get(host)
+        return queue[0] if queue else None

@@ -23,8 +23,8 @@ from fencepost.worker.transport.errors import TransportError
 from fencepost.worker.transport.head import MAX_LINE_BYTES, ResponseHead
 from fencepost.worker.transport.proxy import ConnectFailure, Proxy
 
-MAX_ADDRESSES: Final = 4  # tried per host
-# How long an address is tried alone before the next one is tried too.
+MAX_ADDRESSES: Final = 4  # how many of a host's IP addresses a request tries to connect to
+# How long to wait for a connection to one address before also trying the host's next address.
 NEXT_ADDRESS_DELAY_SECONDS: Final = 0.25
 _CONNECT_TIMEOUT_FAILURE: Final = ConnectFailure("no answer", ErrorClass.TIMEOUT)
 
@@ -32,20 +32,21 @@ _CONNECT_TIMEOUT_FAILURE: Final = ConnectFailure("no answer", ErrorClass.TIMEOUT
 def interleave_ip_families(ips: tuple[str, ...]) -> list[str]:
     """Return the addresses to try, alternating between IPv6 and IPv4: either may be broken."""
     preferred = [ip for ip in ips if (":" in ip) == (":" in ips[0])]
-    pairs = zip_longest(preferred, [ip for ip in ips if (":" in ip) != (":" in ips[0])])
+    other_family = [ip for ip in ips if (":" in ip) != (":" in ips[0])]
+    pairs = zip_longest(preferred, other_family)
     return [ip for ip in chain(*pairs) if ip][:MAX_ADDRESSES]
 
 
 @dataclass(eq=False)
 class HappyEyeballsDialer:
-    """The race for one call's connection. Its methods raise TransportError if all addresses fail.
+    """Races a host's addresses for one connection. Raises TransportError if all addresses fail.
 
     With a proxy there are two races: among the proxy's addresses, and then among tunnels from the
     winner to the endpoint's addresses. The call's phase says which one is running.
     """
 
     call: Call
-    seconds: float  # for TCP and TLS together
+    seconds: float  # the time limit for the TCP and TLS handshakes together
     watch: Callable[[Connection, int], None]
     discard: Callable[[Connection], None]
     proxy_answers: proxy.ProxyResponseClassifier
@@ -56,7 +57,8 @@ class HappyEyeballsDialer:
     # The proxy's response to CONNECT, as read so far.
     _tunnels: dict[Connection, bytes] = field(default_factory=dict)
     _proxy_ip: str | None = None
-    # An explicit refusal, which is reported in preference to another address's timeout.
+    # The last address that refused the connection, and why. If all addresses fail, this failure is
+    # reported rather than another address's timeout.
     _refused: tuple[str, ConnectFailure] | None = None
 
     def start(self) -> None:
@@ -90,14 +92,12 @@ class HappyEyeballsDialer:
 
     @property
     def _untried_addresses(self) -> list[str]:
-        return (
-            self.call.proxy_addresses
-            if self.call.phase is RequestPhase.PROXY
-            else self.call.addresses
-        )
+        if self.call.phase is RequestPhase.PROXY:
+            return self.call.proxy_addresses
+        return self.call.addresses
 
     def _take_next_address(self) -> str:
-        """Return the next address, checked, and set the timer for the one after it."""
+        """Return the next address if the egress rules allow it, and schedule the following try."""
         call = self.call
         address = self._untried_addresses.pop(0)
         if call.phase is not RequestPhase.PROXY and not self._is_host_name(address):
@@ -142,9 +142,10 @@ class HappyEyeballsDialer:
             self._choose_proxy_connection(connection)
         address = self._racing[connection]
         if self._is_host_name(address):
-            # The proxy does the DNS lookup, which only the total deadline limits.
+            # Turn off the connect timer while the proxy resolves the name: only the request's total
+            # deadline limits DNS lookups.
             self.wakes_at = inf
-        with suppress(OSError):  # the next read will report the failure
+        with suppress(OSError):  # if sending CONNECT fails, the next read reports the failure
             connection.socket.sendall(through.request(address, self.call.endpoint.port))
         self._tunnels[connection] = b""
         self.watch(connection, EVENT_READ)
@@ -175,18 +176,17 @@ class HappyEyeballsDialer:
             self._refused = address, refusal
             self._abandon_address(address, refusal)
             return False
-        # Restart the connect timeout, so that the proxy's DNS lookup does not shorten the time for
-        # TLS.
+        # Restart the connect timeout, so that the proxy's DNS lookup does not shorten the time left
+        # for the TLS handshake.
         if self._is_host_name(address):
             self.ends_at = monotonic() + self.seconds
         return True
 
     def _on_connect_failed(self, address: str, code: int) -> None:
-        failure = (
-            _CONNECT_TIMEOUT_FAILURE
-            if code == errno.ETIMEDOUT
-            else ConnectFailure(os.strerror(code))
-        )
+        if code == errno.ETIMEDOUT:
+            failure = _CONNECT_TIMEOUT_FAILURE
+        else:
+            failure = ConnectFailure(os.strerror(code))
         if self._proxy_ip:
             raise proxy.fault(f"could not be reached: {failure.reason}")
         if code == errno.ECONNREFUSED:
@@ -194,7 +194,8 @@ class HappyEyeballsDialer:
         self._abandon_address(address, failure)
 
     def _abandon_address(self, address: str, failure: ConnectFailure) -> None:
-        for connection in [each for each, its in self._racing.items() if its == address]:
+        abandoned = [connection for connection, tried in self._racing.items() if tried == address]
+        for connection in abandoned:
             del self._racing[connection]
             self.discard(connection)
         if self._untried_addresses:
@@ -221,5 +222,5 @@ class HappyEyeballsDialer:
             self.call.detail["ip"] = address
 
     def _is_host_name(self, address: str) -> bool:
-        """Return whether this is the host's name, for the proxy to resolve."""
+        """Return whether ``address`` is a host name for the proxy to resolve, not an IP address."""
         return bool(self.call.proxy and self.call.proxy.resolves) and not read_address(address)

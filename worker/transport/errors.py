@@ -42,7 +42,7 @@ class TransportError(FencepostError):
 
 
 class NothingSentError(TransportError):
-    """A reused connection or TLS session failed before anything was sent, so a new one is tried."""
+    """A reused connection or TLS session failed before anything was sent, so a retry is safe."""
 
 
 class AddressForbiddenError(TransportError):
@@ -69,9 +69,9 @@ aborted = partial(TransportError, code=FailureCode.ABORTED)
 
 def forbidden_address_error(rules: EndpointRules, host: str, in_full: str) -> AddressForbiddenError:
     """Create the error for a blocked address. A tenant is not told what the name resolves to."""
-    return AddressForbiddenError(
-        NOT_PUBLIC_MESSAGE.format(host=host) if rules.is_discreet else in_full
-    )
+    if rules.is_discreet:
+        return AddressForbiddenError(NOT_PUBLIC_MESSAGE.format(host=host))
+    return AddressForbiddenError(in_full)
 
 
 def bad_response_error(reason: str) -> TransportError:
@@ -90,7 +90,7 @@ def invalid_certificate_error(reason: str) -> TransportError:
 def to_transport_error(
     error: BaseException, phase: str, *, in_handshake: bool, has_certificate: bool
 ) -> TransportError:
-    """Translate an exception that was raised during ``phase``."""
+    """Convert an exception that was raised during a request's ``phase`` to a TransportError."""
     if isinstance(error, TransportError):
         return error
     if isinstance(error, ssl.SSLCertVerificationError):
@@ -103,7 +103,8 @@ def to_transport_error(
 
 def tls_error_with_advice(message: str, *, has_certificate: bool) -> TransportError:
     """Create a TLS error, reworded if it is about the client certificate."""
-    if alert := _CERTIFICATE_ALERT_PATTERN.search(message.partition(" while ")[0].lower()):
+    reason = message.partition(" while ")[0].lower()
+    if alert := _CERTIFICATE_ALERT_PATTERN.search(reason):
         message = "the server requires a client certificate; set client_certificate"
         if has_certificate:
             message = f"the server rejected the client certificate: {alert[1].strip()}"
@@ -116,7 +117,7 @@ def tls_error_with_advice(message: str, *, has_certificate: bool) -> TransportEr
         return TransportError(
             f"{message}; {OLD_TLS_MESSAGE}", ErrorClass.TLS, summary=OLD_TLS_MESSAGE
         )
-    # TLS 1.2 gives only this vague alert when a client certificate is missing.
+    # In TLS 1.2, a missing client certificate causes only a vague "handshake failure" alert.
     if _VAGUE_TLS_ALERT_PATTERN.search(message):
         which = "another" if has_certificate else "a"
         message = f"{message}; the server may require {which} client certificate"
@@ -134,7 +135,8 @@ def handshake_error(error: OSError, socket: ssl.SSLSocket, *, legacy_ciphers: bo
         return error
     if _VAGUE_TLS_ALERT_PATTERN.search(message):
         summary = f"the server accepts {NO_CIPHER_MESSAGE}, or does not serve this name"
-    elif isinstance(error, DISCONNECT_ERRORS):  # Windows sends no alert
+    elif isinstance(error, DISCONNECT_ERRORS):
+        # If no cipher matches, Windows servers close the connection without a TLS alert.
         summary = f"the server hung up; it may be down, or accept {NO_CIPHER_MESSAGE}"
     else:
         return error
@@ -162,8 +164,8 @@ def _error_class_and_message(
         reason = "the connection was closed"
     match error:
         case InvalidInputError():
-            is_header = error.field == "headers"
-            return ErrorClass.INVALID_HEADER if is_header else ErrorClass.INVALID_URL, str(error)
+            kind = ErrorClass.INVALID_HEADER if error.field == "headers" else ErrorClass.INVALID_URL
+            return kind, str(error)
         case _ if is_out_of_local_resources(error):
             return ErrorClass.LOCAL_ERROR, f"this machine is out of resources: {reason}"
         case OSError() if in_handshake:
@@ -173,7 +175,8 @@ def _error_class_and_message(
         case OSError():
             kind = ErrorClass.TLS if isinstance(error, ssl.SSLError) else ErrorClass.RESET
             return kind, f"{reason} while {phase}"
-        # A bug. It still uses an attempt, or a receiver that triggers it would be retried forever.
+        # Any other exception is a bug. It still uses an attempt, or a receiver that triggers the
+        # bug would be retried forever.
         case _:
             # Only the location is logged, because the exception's text may contain the URL.
             frames = traceback.extract_tb(error.__traceback__)

@@ -54,7 +54,7 @@ def forward(
     success_statuses: Collection[int] = (),
     method: str = "POST",
 ) -> AttemptResult:
-    """Send once, on a new connection, without a proxy and without the address guard."""
+    """Send once, on a new connection, without a proxy and without blocking private addresses."""
     loopback = ip_network("127.0.0.0/8"), ip_network("::1")
     rules = _AllowAnyAddress(allow_http=True, allow_networks=loopback)
     transport = _ForwardingTransport(

@@ -29,7 +29,8 @@ class ResponseReader:
         self.unread = b""
         # Bytes left in the body or chunk; None if the body ends when the connection closes.
         self._left: int | None = None
-        self._is_chunked = self._in_trailers = False
+        self._is_chunked = False
+        self._in_trailers = False
         self._framing_bytes = 0
 
     def end(self, send_error: OSError | None = None) -> None:
@@ -47,7 +48,8 @@ class ResponseReader:
         while self._read_body():
             if not self._is_chunked:
                 return self._left == 0
-            if self._left or (line := self._take_line()) is None:
+            line = None if self._left else self._take_line()
+            if line is None:
                 return False
             if self._read_chunk_line(line):
                 return True
@@ -55,9 +57,11 @@ class ResponseReader:
 
     def _read_head(self) -> bool:
         call = self._call
-        if not call.has_response and (head := ResponseHead.parse_if_well_formed(self.unread)):
-            self.unread = self.unread[head.size :]
-            call.begin_response(head)
+        if not call.has_response:
+            head = ResponseHead.parse_if_well_formed(self.unread)
+            if head:
+                self.unread = self.unread[head.size :]
+                call.begin_response(head)
         while call.status is None:
             end = self.unread.rfind(b"\n") + 1
             if not end:
@@ -98,7 +102,8 @@ class ResponseReader:
     def _take_line(self) -> bytes | None:
         end = self.unread.find(b"\n") + 1
         self._framing_bytes += end
-        if self._framing_bytes + (0 if end else len(self.unread)) > MAX_HEAD_BYTES:
+        partial_line_bytes = 0 if end else len(self.unread)
+        if self._framing_bytes + partial_line_bytes > MAX_HEAD_BYTES:
             raise truncated_body_error()
         line = self.unread[:end]
         self.unread = self.unread[end:]

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from typing import Final
 
 MAX_THREAD_TIME_FRACTION: Final = 0.25
-BURST_SECONDS: Final = 0.1  # total handshake time that may be started at once
-# The longest wait for a handshake. It is well below the time for which a lease is renewed past the
-# request's deadline.
+BURST_SECONDS: Final = 0.1  # TLS handshakes worth this much thread time may start at once
+# The longest that a request waits for permission to start a TLS handshake. This wait is not part of
+# the request's deadline, so it is well below the margin by which leases outlast deadlines.
 MAX_WAIT_SECONDS: Final = 4.0
 _MOVING_AVERAGE_WEIGHT: Final = 0.05  # weight of the latest handshake in the moving average
 

@@ -10,22 +10,20 @@ from fencepost.deliveries.retry import bytes_to_printable_text
 from fencepost.worker.transport import errors
 from fencepost.worker.transport.pool import safe_idle_seconds
 
-MAX_HEAD_BYTES: Final = 256 * 1024  # includes interim responses
+MAX_HEAD_BYTES: Final = 256 * 1024  # limit on all status lines and headers, 1xx responses included
 MAX_LINE_BYTES: Final = 64 * 1024
 MAX_HEADERS: Final = 100
 MAX_HEADER_NAME_LENGTH: Final = 100
 MAX_HEADER_VALUE_LENGTH: Final = 1000
-_INTERIM_STATUSES: Final = frozenset(range(100, 200)) - {
-    101
-}  # no upgrade was requested, so 101 is final
+# 101 Switching Protocols counts as a final response, because no request asks for an upgrade.
+_INTERIM_STATUSES: Final = frozenset(range(100, 200)) - {101}
 _STATUS_LINE_PATTERN: Final = re.compile(rb"HTTP/1\.(\S*)[ \t]+([1-9][0-9]{2})(?:[ \t].*)?\r?\n")
 _HEADER_NAME_PATTERN: Final = re.compile(rb"([!-9;-~]+)[ \t]*:")
-_WELL_FORMED_HEAD_PATTERN: Final = (
-    re.compile(  # matches a head that is within every limit and needs no sanitising
-        rb"HTTP/1\.1 ([2-5][0-9]{2})(?: [ -~]{0,200})?\r\n"
-        rb"((?:[!-9;-~]{1,%d}: [!-~][ -~]{0,%d}(?<! )\r\n){0,%d})\r\n"
-        % (MAX_HEADER_NAME_LENGTH, MAX_HEADER_VALUE_LENGTH - 1, MAX_HEADERS)
-    )
+# Matches a response's status line and headers if they are within all limits and need no sanitising.
+_WELL_FORMED_HEAD_PATTERN: Final = re.compile(
+    rb"HTTP/1\.1 ([2-5][0-9]{2})(?: [ -~]{0,200})?\r\n"
+    rb"((?:[!-9;-~]{1,%d}: [!-~][ -~]{0,%d}(?<! )\r\n){0,%d})\r\n"
+    % (MAX_HEADER_NAME_LENGTH, MAX_HEADER_VALUE_LENGTH - 1, MAX_HEADERS)
 )
 _WELL_FORMED_HEADER_PATTERN: Final = re.compile(r"([^:]+): ([^\r]+)\r\n")
 _KEEP_ALIVE_TIMEOUT_PATTERN: Final = re.compile(r"\btimeout\s*=\s*\"?([0-9]{1,9})", re.IGNORECASE)
@@ -36,19 +34,21 @@ class ResponseHead:
 
     def __init__(self) -> None:
         self.status: int | None = None
-        self.is_complete = self._is_http_10 = False
+        self.is_complete = False
+        self._is_http_10 = False
         self._headers: dict[str, list[tuple[str, str]]] = {}  # by lower-case name
-        # By lower-case name, with repeated values joined by commas.
+        # Header values by lower-case name. A repeated header's values are joined by commas.
         self._values: dict[str, str] = {}
         self.pairs: tuple[tuple[str, str], ...] = ()
         self.allows_reuse = False
         self.idle_seconds: float | None = None
-        self.size = self._line_count = 0
+        self.size = 0
+        self._line_count = 0
         self._last_header: list[tuple[str, str]] | None = None
 
     @classmethod
     def parse_if_well_formed(cls, data: bytes) -> Self | None:
-        """Parse a complete, well-formed head, three times as fast as ``add``, or return None."""
+        """Parse a complete, well-formed head, or return None. Thrice as fast as line by line."""
         if not (match := _WELL_FORMED_HEAD_PATTERN.match(data)):
             return None
         head = cls()
@@ -62,7 +62,7 @@ class ResponseHead:
         return head
 
     def add(self, lines: list[bytes]) -> None:
-        """Record more lines. Interim responses and junk lines are skipped."""
+        """Parse more lines of the head. Interim (1xx) responses and malformed lines are skipped."""
         for line in lines:
             self.size += len(line)
             if len(line) > MAX_LINE_BYTES or self.size > MAX_HEAD_BYTES:
@@ -115,7 +115,9 @@ class ResponseHead:
         coding = self.header("transfer-encoding")
         if self.status in {204, 304}:
             return not coding and length in {"", "0"}
-        return coding == "chunked" and not length if coding else length.isdigit()
+        if coding:
+            return coding == "chunked" and not length
+        return length.isdigit()
 
 
 def _split_header_line(line: bytes) -> tuple[str, str, str]:

@@ -18,7 +18,7 @@ from fencepost.worker.transport.call import Call, Connection, RequestPhase, Uplo
 from fencepost.worker.transport.framing import ResponseReader
 
 _RECV_BUFFER_BYTES: Final = 16 * 1024  # the maximum size of a TLS record
-# A body up to this size is joined to the head, and sent in one write.
+# A request body up to this size is joined to the headers, and sent in one write.
 _MAX_ONE_WRITE_BODY_BYTES: Final = 16 * 1024
 _DEFAULT_HEADERS: Final = (
     ("accept", ("Accept", "*/*")),  # firewalls with the OWASP core rules require this header
@@ -26,7 +26,7 @@ _DEFAULT_HEADERS: Final = (
 )
 _WOULD_BLOCK_ERRORS: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 _IDENTITY_REFUSED_STATUSES: Final = frozenset({400, 401, 403, 421})
-"""Statuses that may reject our TLS identity. A resumed session would be rejected again."""
+"""Statuses that may be a rejection of the client certificate, so the TLS session is not resumed."""
 
 
 class NativeTransport(Transport):
@@ -57,7 +57,8 @@ class _Client:
         self._answer: ResponseReader | None = None  # set while a response is being read
         self._offered_session = False
         self._handshake_seconds = 0.0  # time that this thread has spent on the handshake
-        self._is_session_unproven = False  # true from the handshake until the first response
+        # True from the TLS handshake until the first response shows whether the session works.
+        self._is_session_unproven = False
 
     def start(self, call: Call) -> None:
         body = call.outgoing.body
@@ -164,7 +165,7 @@ class _Client:
         self._transport.watch(self._connection, events)
 
     def _read(self, call: Call, answer: ResponseReader) -> None:
-        """Read only once per call, so that an endless response cannot starve other requests."""
+        """Call recv() only once, so that an endless response cannot starve other requests."""
         try:
             data = self._socket.recv(_RECV_BUFFER_BYTES)
             if not data:
@@ -177,7 +178,7 @@ class _Client:
         except (OSError, errors.TransportError) as error:
             if call.status is None:
                 raise
-            # Drop the traceback, whose frames would form a reference cycle with the call.
+            # Drop the traceback, whose frames refer to ``call`` and would form a reference cycle.
             call.error = error.with_traceback(None)
         self._answer = None
         if answer.unread:
@@ -195,7 +196,7 @@ class _Client:
         if call.status is None or call.status in _IDENTITY_REFUSED_STATUSES:
             call.tls.forget_session(call.key)
         elif not tls.session_reused:
-            with suppress(OSError, ValueError):  # the connection has already failed
+            with suppress(OSError, ValueError):  # raised if the connection has already failed
                 call.tls.keep_session(call.key, tls)
 
     def close(self) -> None:

@@ -18,12 +18,12 @@ from fencepost.caches import put_with_eviction
 
 MAX_IDLE_CONNECTIONS = 800
 CROWDED_IDLE_CONNECTIONS = 200
-# Many proxies close after 60 s, and firewalls drop idle connections silently.
+# Close idle connections before 60 s, when many proxies do. Firewalls also drop them silently.
 MAX_IDLE_SECONDS: Final = 55.0
 # The keep-alive timeout assumed for an unknown host, which allows reuse for 1.5 s. Of common
 # servers, gunicorn closes first, after 2 s.
 _ASSUMED_KEEP_ALIVE_SECONDS: Final = 2.5
-# A connection closed sooner than this was not closed for being idle.
+# If a host closes a connection after less idle time than this, the cause is not its idle timeout.
 _MIN_KEEP_ALIVE_SECONDS: Final = 0.1
 _IDLE_CAP_LIFETIME_SECONDS: Final = 3600.0
 _MAX_HOSTS: Final = 20_000
@@ -45,23 +45,23 @@ class _IdleEntry(NamedTuple):
     host: Hashable
     since: float
     until: float
-    assumed_pause: float  # the idle time that counts as safe until one has been measured
+    assumed_pause: float  # how long reuse counts as safe, until the host's timeout is measured
 
 
 @dataclass(slots=True)
 class Pool(Generic[_C]):
     """Holds idle connections by host. The caller closes the connections that it discards."""
 
-    _idle: dict[_C, _IdleEntry] = field(default_factory=dict)  # oldest first, as in _by_host
+    _idle: dict[_C, _IdleEntry] = field(default_factory=dict)  # longest idle first
     _by_host: dict[Hashable, dict[_C, None]] = field(default_factory=dict)
     _safe_pause: dict[Hashable, float] = field(default_factory=dict)
-    # By host, a limit on the idle time and when that limit expires.
+    # By host: the longest idle time after which a connection is reused, and when that cap expires.
     _pause_cap: dict[Hashable, tuple[float, float]] = field(default_factory=dict)
 
     def add(
         self, connection: _C, host: Hashable, now: float, *, announced: float | None, until: float
     ) -> _C | None:
-        """Keep a connection up to ``until``. Return the oldest one if there are too many."""
+        """Pool a connection up to ``until``. If there are too many, return the oldest to close."""
         assumed = safe_idle_seconds(_ASSUMED_KEEP_ALIVE_SECONDS) if announced is None else announced
         self._idle[connection] = _IdleEntry(
             host, now, min(now + idle_timeout_seconds(announced), until), assumed
@@ -71,11 +71,11 @@ class Pool(Generic[_C]):
 
     @property
     def has_many_idle_connections(self) -> bool:
-        """Whether so many connections are idle that new ones should be opened sparingly."""
+        """Whether the pool is so full that new connections should be opened sparingly."""
         return len(self._idle) >= CROWDED_IDLE_CONNECTIONS
 
     def take(self, host: Hashable, now: float) -> _C | None:
-        """Like ``find``, but also remove the connection from the pool."""
+        """Remove and return the host's most recently used connection, if it is safe to reuse."""
         if (connection := self.find(host, now)) is not None:
             self.remove(connection, now)
         return connection
@@ -118,14 +118,14 @@ class Pool(Generic[_C]):
         return connections
 
     def note_closed_by_host(self, host: Hashable, pause: float) -> None:
-        """Set a host's safe idle time after it closed a connection that idled for ``pause``."""
+        """Set a host's safe idle time after the host closed a connection that was idle."""
         if pause >= _MIN_KEEP_ALIVE_SECONDS:
             put_with_eviction(self._safe_pause, host, safe_idle_seconds(pause), limit=_MAX_HOSTS)
 
     def note_unanswered_reuse(self, host: Hashable, pause: float, now: float) -> None:
-        """Cap a host's idle time after a connection that idled for ``pause`` got no response.
+        """Cap a host's safe idle time after a request on a reused connection got no response.
 
-        A firewall may have dropped the connection silently, which watching idle ones cannot detect.
+        A firewall may have dropped the connection silently, which watching a socket cannot detect.
         """
         if pause > _ASSUMED_KEEP_ALIVE_SECONDS:
             cap = pause / 2, now + _IDLE_CAP_LIFETIME_SECONDS

@@ -16,9 +16,10 @@ from fencepost.models import ErrorClass
 from fencepost.worker.transport.errors import LocalFaultError
 
 _MAX_TRACKED_TARGETS: Final = 4096
-_ERROR_HEADERS: Final = ("x-smokescreen-error", "x-squid-error", "proxy-status")  # RFC 9209
+# The headers in which proxies explain a failed CONNECT. Proxy-Status is defined by RFC 9209.
+_ERROR_HEADERS: Final = ("x-smokescreen-error", "x-squid-error", "proxy-status")
 _DNS_FAILURE_PATTERN: Final = re.compile(r"failed to resolve|no such host|err_dns_fail|error=dns_")
-# Smokescreen's error for an unknown client.
+# The error text with which the Smokescreen proxy rejects a client that it does not know.
 _SMOKESCREEN_UNKNOWN_CLIENT: Final = "client role cannot be determined"
 # Tinyproxy's response to a client that it does not allow.
 _TINYPROXY_CLIENT_DENIED: Final = re.compile(rb"\S+ 403 Access denied")
@@ -54,7 +55,7 @@ class Proxy:
         )
 
     def request(self, host: str, port: int) -> bytes:
-        """Return the request for a tunnel to a name or address."""
+        """Return the CONNECT request for a tunnel to a host name or IP address."""
         target = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         login = f"Proxy-Authorization: Basic {self.login}\r\n" if self.login else ""
         return f"CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{login}\r\n".encode()
@@ -84,7 +85,7 @@ class ProxyResponseClassifier:
     def __init__(self, proxy: Proxy | None) -> None:
         self._has_login = bool(proxy and proxy.login)
         self._tunnels = 0  # the number of tunnels opened so far
-        # By target, the value of _tunnels at its last ambiguous response.
+        # By target: how many tunnels had been opened when its CONNECT last failed ambiguously.
         self._doubted: dict[str, int] = {}
 
     def judge(
@@ -108,9 +109,10 @@ class ProxyResponseClassifier:
         says = next(filter(None, map(header, _ERROR_HEADERS)), "")
         if status == HTTPStatus.TOO_MANY_REQUESTS or header("x-envoy-overloaded"):
             raise fault(f"is overloaded ({status})")
-        if _SMOKESCREEN_UNKNOWN_CLIENT in says or (
+        is_worker_denied = _SMOKESCREEN_UNKNOWN_CLIENT in says or (
             _TINYPROXY_CLIENT_DENIED.match(raw) and "tinyproxy" in header("server")
-        ):
+        )
+        if is_worker_denied:
             raise fault(f"does not serve this worker ({status})")
         if self._requires_authentication(status, header):
             return self._judge_ambiguous_response(
@@ -126,7 +128,7 @@ class ProxyResponseClassifier:
     def _requires_authentication(self, status: int, header: Callable[[str], str]) -> bool:
         if status != HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
             return status == HTTPStatus.UNAUTHORIZED  # tinyproxy's response to a wrong password
-        if header("x-smokescreen-error"):  # Smokescreen denies targets with 407
+        if header("x-smokescreen-error"):  # Smokescreen's 407 denies the target, not the login
             return False
         return self._has_login or bool(header("proxy-authenticate"))
 

@@ -23,12 +23,13 @@ from fencepost.worker.transport.head import MAX_LINE_BYTES
 
 
 class RequestsTransport(base.Transport):
-    """Runs each exchange in a pool of threads that grows on demand."""
+    """Runs each request in a pool of threads that grows on demand."""
 
     name = "requests"
 
     def _set_up(self) -> partial[_Adapter]:
-        logging.getLogger("urllib3").setLevel(logging.CRITICAL)  # logged paths can contain tokens
+        # Silence urllib3, because the URL paths that it logs can contain secret tokens.
+        logging.getLogger("urllib3").setLevel(logging.CRITICAL)
         self._jobs: SimpleQueue[_Adapter | None] = SimpleQueue()
         self._threads: list[threading.Thread] = []
         self.busy: set[_Adapter] = set()
@@ -43,13 +44,10 @@ class RequestsTransport(base.Transport):
             self._tasks.popleft()()
 
     def submit(self, adapter: _Adapter) -> None:
-        """Run an adapter's exchange in a free thread."""
+        """Send an adapter's request in a free thread, starting another thread if necessary."""
         if len(self._threads) < min(len(self.busy) + 1, self.capacity):
-            if not (
-                thread := base.start_thread(
-                    f"send {len(self._threads)}", self._send_queued_requests
-                )
-            ):
+            thread = base.start_thread(f"send {len(self._threads)}", self._send_queued_requests)
+            if not thread:
                 raise errors.LocalFaultError("no thread could be started")
             self._threads.append(thread)
         self.busy.add(adapter)
@@ -62,15 +60,15 @@ class RequestsTransport(base.Transport):
                 self.post(partial(self._done, adapter, None))
             except Exception as error:  # noqa: BLE001 - becomes the reply
                 self.post(partial(self._done, adapter, _unwrap_error(error)))
-        self._jobs.put(None)  # stops the next thread
+        self._jobs.put(None)  # pass the stop signal (None) on to the next thread
 
     def _done(self, adapter: _Adapter, error: BaseException | None) -> None:
         self.busy.remove(adapter)
         call = adapter.call
-        if call.connection is None:  # aborted in the meantime
+        if call.connection is None:  # the request was aborted while its thread was running
             adapter.close()
             return
-        # Stray bytes that TLS has already decrypted do not show on the socket.
+        # Do not reuse a connection with stray bytes in its TLS buffer: polling would not see them.
         if isinstance(adapter.socket, ssl.SSLSocket) and adapter.socket.pending():
             call.connection.is_reusable = False
         if call.status is None:
@@ -88,7 +86,7 @@ class _Adapter(HTTPAdapter):
     def __init__(self, transport: RequestsTransport, connection: Connection, to: Endpoint) -> None:
         super().__init__()
         self.socket = connection.socket.dup()
-        self.socket.setblocking(True)  # the loop enforces the deadlines
+        self.socket.setblocking(True)  # no socket timeout: the event loop enforces deadlines
         self._transport = transport
         self._connection = connection
         self._pool = urllib3.HTTPConnectionPool(connection.ip, to.port, adapter=self)
@@ -116,8 +114,9 @@ class _Adapter(HTTPAdapter):
         request.headers.update(call.outgoing.headers)
         request.headers["Content-Length"] = str(len(call.outgoing.body))
         with self.send(request, stream=True) as response:
-            while (data := response.raw.read1(16 * 1024)) and call.add_response_body(data):
-                pass
+            while data := response.raw.read1(16 * 1024):
+                if not call.add_response_body(data):
+                    break
 
     def _handshake(self, call: Call) -> None:
         name = call.endpoint.host.removesuffix(".")
@@ -148,7 +147,8 @@ class _PinnedConnection(urllib3.connection.HTTPConnection):
         self.sock = self._adapter.socket
 
     def request(self, *args: Any, **options: Any) -> None:  # noqa: ANN401
-        # A server that hangs up may have sent a response first, or an alert about our certificate.
+        # Ignore a disconnect while sending, and go on to read: the server may first have sent a
+        # response, or a TLS alert about the client certificate.
         with suppress(*errors.DISCONNECT_ERRORS):
             super().request(*args, **options)
             self._adapter.call.upload = UploadProgress.WRITTEN
@@ -156,7 +156,7 @@ class _PinnedConnection(urllib3.connection.HTTPConnection):
     def putrequest(self, method: str, _url: str, *args: bool, **options: bool) -> None:  # type: ignore[override]
         call = self._adapter.call
         self.response_class = partial(_Response, call)  # type: ignore[assignment]
-        # Use the original target, because requests would normalize the URL.
+        # Send the URL's original path and query, because the requests library would normalize them.
         super().putrequest(method, call.target, *args, **options)
 
 
@@ -199,7 +199,8 @@ def _unwrap_error(error: BaseException) -> BaseException:
     wrappers = requests.RequestException, urllib3.exceptions.HTTPError
     while isinstance(error, wrappers):
         held = (error.__cause__, error.__context__, *error.args)
-        if not (cause := next((one for one in held if isinstance(one, BaseException)), None)):
+        cause = next((inner for inner in held if isinstance(inner, BaseException)), None)
+        if not cause:
             break
         error = cause
     return error

@@ -32,11 +32,11 @@ class Lookup:
     addresses: tuple[str, ...] = ()
     failure: TransportError | None = None
     is_answered: threading.Event = field(default_factory=threading.Event)
-    started_at: float | None = None  # None while it waits for a thread
+    started_at: float | None = None  # None while the lookup waits for a thread
     callbacks: list[Callable[[], None]] = field(default_factory=list)
     waiting: int = 0
     tenant: str | None = None  # the tenant whose request started the lookup
-    is_slow: bool = False  # set when the lookup ends
+    is_slow: bool = False  # whether the lookup took long; known only once it has ended
 
     @property
     def has_hung(self) -> bool:
@@ -58,16 +58,17 @@ class Resolver:
     """
 
     rules: EndpointRules
-    budget: float = 60.0  # seconds until a query is abandoned, if no deadline comes first
-    max_lookups: int = 512  # slow hosts get half of these threads, and one tenant a quarter
-    remember: float = 2.0  # seconds for which a failure is cached
+    budget: float = 60.0  # seconds until a DNS query is abandoned, if no deadline comes first
+    # The most concurrent DNS lookups. Slow hosts may use half of them, and one tenant a quarter.
+    max_lookups: int = 512
+    remember: float = 2.0  # seconds for which a failed lookup is cached
     keep: float = 60.0  # seconds for which a slow lookup's result is cached
     look_up: Callable[[str], Sequence[str]] = _getaddrinfo
 
     def __post_init__(self) -> None:
-        self.running: dict[str, Lookup] = {}  # includes abandoned queries
+        self.running: dict[str, Lookup] = {}  # by host, including lookups that nobody waits for
         self._lock = threading.Lock()
-        self._running_for: Counter[str | None] = Counter()  # by tenant
+        self._running_for: Counter[str | None] = Counter()  # running lookups by tenant
         self._queued: dict[str, Lookup] = {}
         self._known: dict[str, tuple[float, Lookup]] = {}
         self._slow: dict[str, tuple[float, Lookup]] = {}
@@ -75,7 +76,10 @@ class Resolver:
     def begin(
         self, host: str, callback: Callable[[], None] = lambda: None, *, tenant: str | None = None
     ) -> Lookup:
-        """Start or join a lookup; ``finish`` or ``leave`` ends it. The callback must not block."""
+        """Start or join a host's lookup, which the caller must later finish or abandon.
+
+        The callback is called when the lookup ends, and must not block.
+        """
         if known := addresses_without_dns(host, self.rules):
             lookup = Lookup(host, known)
             lookup.is_answered.set()
@@ -93,8 +97,8 @@ class Resolver:
             return lookup
 
     def finish(self, lookup: Lookup, port: int) -> tuple[str, ...]:
-        """Stop waiting, and return the checked addresses or raise a TransportError."""
-        # One forbidden address rejects them all: a mixed result is an attack or a mistake.
+        """Stop waiting for a lookup. Return its addresses if allowed, or raise a TransportError."""
+        # Reject the host if any of its addresses is forbidden: a mix is an attack or a mistake.
         for ip in self.finish_lookup_unchecked(lookup):
             if reason := self.rules.refusal(ip, port):
                 in_full = f"{lookup.host} leads to {escape_and_truncate(ip)}, {reason}"
@@ -102,27 +106,24 @@ class Resolver:
         return lookup.addresses
 
     def finish_lookup_unchecked(self, lookup: Lookup) -> tuple[str, ...]:
-        """Like ``finish``, but without the address check, for a trusted host such as the proxy."""
+        """Return a lookup's addresses without the egress check, for a trusted host like a proxy."""
         host = lookup.host
         if not lookup.is_answered.is_set():
             self.leave(lookup)
             if lookup.started_at is None:
-                kind = (
-                    LookupFailedError
-                    if self._is_at_lookup_quota(lookup.tenant)
-                    else LocalFaultError
-                )
+                is_tenant_at_fault = self._is_at_lookup_quota(lookup.tenant)
+                kind = LookupFailedError if is_tenant_at_fault else LocalFaultError
                 raise kind(f"{host} was not looked up: too many other names hang")
             with self._lock:
                 _cache_lookup(self._slow, lookup, _REMEMBER_SLOW_HOST_SECONDS)
             raise LookupFailedError(f"{host} could not be resolved in time")
         if lookup.failure is not None:
-            # Raise a copy, because tracebacks would pile up on the shared exception.
+            # Raise a copy of the error: tracebacks would pile up on the one that waiters share.
             raise type(lookup.failure)(*lookup.failure.args)
         return lookup.addresses
 
     def leave(self, lookup: Lookup) -> None:
-        """Stop waiting. A queued lookup is dropped with its last waiter."""
+        """Stop waiting for a lookup. If it has not started and nobody else waits, drop it."""
         with self._lock:
             lookup.waiting -= 1
             if not lookup.waiting:
@@ -139,7 +140,8 @@ class Resolver:
         host = lookup.host
         now = time.monotonic()
         is_slow = host in self._slow and now < self._slow[host][0]
-        if len(self.running) >= (self.max_lookups // 2 if is_slow else self.max_lookups):
+        limit = self.max_lookups // 2 if is_slow else self.max_lookups
+        if len(self.running) >= limit:
             return
         self.running[host] = self._queued.pop(host)
         self._running_for[lookup.tenant] += 1
@@ -191,8 +193,9 @@ def _to_transport_error(host: str, error: Exception) -> TransportError:
         errors.is_out_of_local_resources(error) or getattr(error, "errno", 0) == socket.EAI_MEMORY
     )
     try:
+        # Test for a free file descriptor, because glibc reports running out as "no such name".
         socket.socket(socket.AF_INET, socket.SOCK_DGRAM).close()
-    except OSError:  # glibc reports a lack of descriptors as "no such name"
+    except OSError:
         is_local = True
     if is_local:
         return LocalFaultError(f"{host} was not looked up: this machine is out of resources")

@@ -10,9 +10,8 @@ import termios
 from typing import Final
 
 _SO_NWRITE: Final = 0x1024  # macOS socket option: the number of bytes in the send queue
-_TCP_INFO_STRUCT: Final = struct.Struct(
-    "B23xI116xI"
-)  # Linux's tcp_info: state, unacked and notsent_bytes
+# Extracts the fields state, unacked and notsent_bytes from Linux's struct tcp_info.
+_TCP_INFO_STRUCT: Final = struct.Struct("B23xI116xI")
 _ALL_ACKED_TCP_INFO: Final = (1, 0, 0)
 
 
@@ -21,8 +20,8 @@ def are_all_bytes_acknowledged(sock: socket.socket) -> bool:
     try:
         if sys.platform == "darwin":
             return not sock.getsockopt(socket.SOL_SOCKET, _SO_NWRITE)
-        # Try TCP_INFO first. It covers the usual case and, unlike the ioctl, does not release the
-        # GIL.
+        # Try TCP_INFO before the TIOCOUTQ ioctl: it covers the usual case, and does not release the
+        # GIL as the ioctl does.
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_STRUCT.size)
         if (
             len(info) == _TCP_INFO_STRUCT.size

@@ -21,8 +21,8 @@ from fencepost.worker.transport import errors
 
 MAX_CACHED_CONTEXTS: Final = 256
 _MAX_SESSIONS: Final = 1000
-# The longest that a session is resumed. It ends earlier if the certificate expires, because a
-# resumption does not verify the certificate again.
+# How long a TLS session may be resumed. The time ends earlier if the server's certificate expires,
+# because resuming a session does not verify the certificate again.
 _SESSION_CACHE_SECONDS: Final = 3600
 
 
@@ -42,7 +42,7 @@ class Context:
         self._sessions: dict[Hashable, tuple[ssl.SSLSession | None, float]] = {}
 
     def session(self, host: Hashable) -> ssl.SSLSession | None:
-        """Return the session to offer a host."""
+        """Return the TLS session to resume with a host, or None for a full handshake."""
         session, until = self._sessions.get(host, (None, 0))
         return session if time.time() < until else None
 
@@ -56,12 +56,12 @@ class Context:
             self._store(host, session, min(expires, time.time() + _SESSION_CACHE_SECONDS))
 
     def forget_session(self, host: Hashable) -> None:
-        """Make the next handshake with a host a full one."""
+        """Forget a host's TLS session, so that the next connection does a full handshake."""
         if self.session(host):
             del self._sessions[host]
 
     def suspend_session_resumption(self, host: Hashable) -> None:
-        """Offer a host no session for an hour."""
+        """Do not resume TLS sessions with a host for an hour."""
         self._store(host, None, time.time() + _SESSION_CACHE_SECONDS)
 
     def _store(self, host: Hashable, session: ssl.SSLSession | None, until: float) -> None:
@@ -81,7 +81,7 @@ class ContextCache:
         self._loader = ThreadPoolExecutor(1, "certificates")
 
     def get(self, profile: ContextSettings) -> Context | Future[Context]:
-        """Return a profile's context, or a future while it is being loaded."""
+        """Return the TLS context for these settings, or a future while it is being loaded."""
         if not any(profile):
             return self._usual
         future = self._own.pop(profile, None)
@@ -109,7 +109,7 @@ class ContextCache:
 def tls_context(
     ca_file: Path | None, profile: ContextSettings, *, legacy_ciphers: bool
 ) -> ssl.SSLContext:
-    """Create a context that trusts the profile's CA, or else ``ca_file``, or else the defaults."""
+    """Create a context that trusts the endpoint's CA, or else ``ca_file``, or else the defaults."""
     context = trust.tls_context_without_cas(
         has_underscore=profile.has_underscore, legacy_ciphers=legacy_ciphers
     )
@@ -123,10 +123,11 @@ def tls_context(
         trust.load_default_authorities(context)
     if profile.certificate:
         load_client_certificate(context, *profile.certificate)
-    # TLS 1.3 servers use this to request a client certificate for certain paths only.
+    # Let TLS 1.3 servers request a client certificate after the handshake, for certain paths only.
     context.post_handshake_auth = True
     context.set_alpn_protocols(["http/1.1"])
-    # Without this, OpenSSL 3 stops writing to a server that has shut down only its sending side.
+    # Ignore an unexpected EOF, or OpenSSL 3 stops writing to a server that has shut down only its
+    # sending side.
     context.options |= getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)
     return context
 
@@ -144,7 +145,8 @@ def _load_default_authorities_lazily(context: ssl.SSLContext) -> None:
     if directories:
         context.load_verify_locations(capath=directories)
     for pem in _certificates_missing_from(paths.capath, paths.cafile, certifi.where()):
-        with as_pipe_path(pem) as path, suppress(ssl.SSLError):  # a bundle may also hold a key
+        # Skip PEM blocks that do not load: a CA bundle may also contain a private key.
+        with as_pipe_path(pem) as path, suppress(ssl.SSLError):
             context.load_verify_locations(path)
 
 
@@ -160,5 +162,5 @@ def _certificates_missing_from(directory: str | None, *bundles: str | None) -> l
 def _pem_blocks(path: Path) -> list[str]:
     try:
         return PEM_BLOCK_PATTERN.findall(path.read_text("ascii", "ignore"))
-    except (FileNotFoundError, PermissionError):  # OpenSSL skips these too
+    except (FileNotFoundError, PermissionError):  # OpenSSL also skips missing or unreadable files
         return []
