@@ -55,7 +55,7 @@ class _LazyImportModule(ModuleType):
         return vars(self).setdefault(name, getattr(import_module("fencepost.publish"), name))
 
     def __setattr__(self, name: str, value: object) -> None:
-        # Importing the module `publish` would put it in the place of the function.
+        # Do not let an import of the submodule `publish` replace the function `publish`.
         if name != "publish" or not isinstance(value, ModuleType):
             super().__setattr__(name, value)
 

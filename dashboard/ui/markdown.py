@@ -29,7 +29,8 @@ def as_html(text: object) -> Markup:
     parser = _parser()
     tokens = parser.parse(escape_keeping_lines(str(text)))
     for token in tokens:
-        token.attrs.pop("style", None)  # a table column's alignment; the CSP forbids inline styles
+        # Drop the alignment of table columns, because the CSP forbids inline styles.
+        token.attrs.pop("style", None)
         if token.type in {"heading_open", "heading_close"}:
             token.tag = "p"
             token.attrs = {"class": "heading"} if token.nesting > 0 else {}
@@ -42,6 +43,10 @@ def as_plain(text: str) -> str:
     """Return a description as plain text, for a list or a menu."""
     if not any(mark in text for mark in "*_`[#&\\>"):
         return text
-    spans = (span for block in _parser().parse(text) for span in (*(block.children or ()), None))
-    words = (each.content if each and each.type != "softbreak" else " " for each in spans)
-    return " ".join("".join(words).split())
+    parts: list[str] = []
+    for block in _parser().parse(text):
+        for span in block.children or ():
+            is_line_break = span.type == "softbreak"
+            parts.append(" " if is_line_break else span.content)
+        parts.append(" ")
+    return " ".join("".join(parts).split())

@@ -19,10 +19,10 @@ from fencepost.deliveries.filters import parse_id
 from fencepost.errors import InvalidInputError, NotFoundError
 from fencepost.health.diagnosis import name_with_tenant
 
-# The most subscriptions that a form's menu lists. The rest link to the form from their own page.
+# A form's menu lists at most this many subscriptions. Any other is reached from its own page.
 MAX_SUBSCRIPTION_CHOICES: Final = 500
 _MAX_PACKED_IDS: Final = 100
-_PACKED_ID_LENGTH: Final = 22  # 16 bytes in base64 without padding
+_PACKED_ID_LENGTH: Final = 22  # a UUID's 16 bytes in base64, without padding
 
 
 def subscription_names(ids: Collection[UUID], *, with_tenants: bool = False) -> Mapping[UUID, str]:
@@ -34,22 +34,23 @@ def subscription_names(ids: Collection[UUID], *, with_tenants: bool = False) -> 
         return {}
     query = select(Subscription.id, Subscription.name, Subscription.tenant)
     rows = db.session.execute(query.where(equals_any_id(Subscription.id, ids)))
-    is_full = with_tenants and not g.actor.tenant
-    return {row.id: name_with_tenant(row.tenant, row.name) if is_full else row.name for row in rows}
+    if with_tenants and not g.actor.tenant:
+        return {row.id: name_with_tenant(row.tenant, row.name) for row in rows}
+    return {row.id: row.name for row in rows}
 
 
 def has_tenants() -> bool:
-    """Return whether there is any tenant. Until then, lists do not mention them."""
+    """Return whether any tenant exists. If none does, lists do not mention tenants."""
     return db.session.scalar(select(Tenant.id).limit(1)) is not None
 
 
 def first_subscription_time() -> datetime | None:
-    """Return when the first subscription was added. There were no deliveries before."""
+    """Return when the first subscription was added. No delivery is older than that."""
     return db.session.scalar(select(Subscription.created_at).order_by(Subscription.id).limit(1))
 
 
 def select_subscription_ids(tenant: str | None) -> Select[Any]:
-    """Select the ids of a tenant's subscriptions, or of all, except removed ones."""
+    """Select the ids of the subscriptions that are not removed, only of ``tenant`` if given."""
     query = select(Subscription.id).where(Subscription.removed_at.is_(None))
     return query if tenant is None else query.where(Subscription.tenant == tenant)
 
@@ -63,10 +64,11 @@ def subscription_choices() -> Sequence[tuple[UUID, str]]:
         .order_by(Subscription.name, Subscription.id)
         .limit(MAX_SUBSCRIPTION_CHOICES)
     )
-    return [
-        (row.id, row.name if row.tenant == tenant else f"{row.name} ({row.tenant})")
-        for row in db.session.execute(query)
-    ]
+    choices = []
+    for row in db.session.execute(query):
+        label = row.name if row.tenant == tenant else f"{row.name} ({row.tenant})"
+        choices.append((row.id, label))
+    return choices
 
 
 def read_id(text: str, thing: str) -> UUID:
@@ -109,7 +111,7 @@ def unpack_ids(text: str) -> list[UUID]:
     parts = [text[at : at + _PACKED_ID_LENGTH] for at in range(0, len(text), _PACKED_ID_LENGTH)]
     try:
         if len(parts) > _MAX_PACKED_IDS:
-            parts = [""]  # rejected below
+            parts = [""]  # too many ids: an empty part fails to decode, which raises the error
         return [
             UUID(bytes=base64.b64decode(part + "==", altchars=b"-_", validate=True))
             for part in parts
@@ -129,5 +131,5 @@ def locate_event(text: str) -> UUID:
 
 
 def node_name_to_show() -> str | None:
-    """Return the name of the request's node, unless there is no fleet or the actor is bound."""
+    """Return the name of the request's node, or None without a fleet or for a bound user."""
     return ctx.node.name if ctx.node and ctx.sees_nodes else None

@@ -54,17 +54,17 @@ class Period:
 
     since: datetime | timedelta  # absolute, or relative to now
     until: datetime | timedelta | None  # None means now
-    window: TimeWindow  # the same bounds as timestamps
+    window: TimeWindow  # ``since`` and ``until`` as timestamps
     step: timedelta
     sub: UUID | None  # None means all subscriptions
-    seg: str  # the segment whose percentiles are charted
-    tenant: str | None = None  # as given in the URL
-    vs: str = ""  # one of COMPARISONS
-    is_default: bool = False  # the period is DEFAULT and needs no ``from`` in URLs
+    seg: str  # the kind of timeline segment whose percentiles are charted
+    tenant: str | None = None  # the tenant in the URL, even if the user is bound to a tenant
+    vs: str = ""  # the period to compare with: a key of COMPARISON_LABELS
+    is_default: bool = False  # the period is DEFAULT_PERIOD, so URLs need no ``from``
 
     @property
     def whose(self) -> str | None:
-        """The tenant whose figures to read. A bound user cannot read the totals of all."""
+        """The tenant whose statistics to read: the one in the URL, or else a bound user's own."""
         return self.tenant or cast("str | None", g.actor.tenant)
 
     @property
@@ -78,14 +78,14 @@ class Period:
         return TimeWindow(first_step_start(self.window, self.step), self.window.until)
 
     def minutes_since_creation(self, created_at: datetime | None) -> float:
-        """Return the period's minutes, from a whole minute but not before ``created_at``."""
+        """Return the period's length in minutes, leaving out any time before ``created_at``."""
         since = self.window.since.replace(second=0, microsecond=0)
         since = max(since, created_at or since)
         return max(1.0, (self.window.until - since) / timedelta(minutes=1))
 
     @property
     def text(self) -> str:
-        """The start, formatted for a URL."""
+        """The period's start, formatted as the URL parameter ``from``."""
         return read.format_time_bound(self.since)[0]
 
     @property
@@ -115,7 +115,7 @@ class Period:
 
     @property
     def counted(self) -> TimeWindow:
-        """The period widened to whole rollups, which is what its figures actually cover."""
+        """The period widened to whole rollups, which is the time that its statistics cover."""
         since, until = self.window.since, self.window.until
         return TimeWindow(
             floor(since, rollup_size_at(since)), round_up_to_period(until, rollup_size_at(until))
@@ -124,7 +124,7 @@ class Period:
     def list_url(
         self, figure: str, *, from_ms: float | None = None, sub: UUID | None = None
     ) -> str:
-        """Return the URL of the deliveries behind a figure, or those at or above a percentile."""
+        """Return the URL of the deliveries that a metric counts, from ``from_ms`` up if given."""
         counted = self.counted
         params: dict[str, Any] = {
             "tenant": None if self.tenant == EVERY_TENANT else self.tenant,
@@ -138,10 +138,12 @@ class Period:
 
     def list_params(self) -> dict[str, str]:
         """Return the parameters that filter a delivery list to this period."""
-        params = {"from": self.text} | ({"tenant": self.tenant} if self.tenant else {})
-        return (
-            params if self.until is None else params | {"to": read.format_time_bound(self.until)[0]}
-        )
+        params = {"from": self.text}
+        if self.tenant:
+            params["tenant"] = self.tenant
+        if self.until is not None:
+            params["to"] = read.format_time_bound(self.until)[0]
+        return params
 
 
 def rollup_size_at(at: datetime) -> timedelta:
@@ -163,14 +165,14 @@ def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> Period
         "seg", (END_TO_END_KIND, *(kind for kind in MEASURES_IN_SEGMENT if kind != END_TO_END_KIND))
     )
     now = cast("datetime", g.now)
-    # Live regions (/_f/) need no default fitted to the data: their page passes any other range.
+    # Only full pages fit the default period to the data. They pass it to their fragments (/_f/).
     default = None if asked else DEFAULT_PERIOD
     if not request.path.startswith("/_f/") and asked in {None, DEFAULT_PERIOD}:
         default = _choose_default_period(sub, tenant, now) if until is None else DEFAULT_PERIOD
     since = asked or default or DEFAULT_PERIOD
-    window = TimeWindow(
-        _to_absolute_time(since, now), now if until is None else _to_absolute_time(until, now)
-    )
+    start = _to_absolute_time(since, now)
+    end = now if until is None else _to_absolute_time(until, now)
+    window = TimeWindow(start, end)
     check_start_before_end(window.since, window.until)
     step = max(choose_step_size(window), rollup_size_at(window.since))
     vs = read_query_choice("vs", tuple(COMPARISON_LABELS))
@@ -225,7 +227,9 @@ def first_step_start(window: TimeWindow, step: timedelta) -> datetime:
 def choose_step_size(window: TimeWindow) -> timedelta:
     """Return a step size that divides a window into at most 60 steps."""
     length = window.until - window.since
-    fitting = next((step for step in _CHART_STEP_SIZES if step * _MAX_CHART_STEPS >= length), None)
-    return fitting or _CHART_STEP_SIZES[-1] * -(
-        -length // (_CHART_STEP_SIZES[-1] * _MAX_CHART_STEPS)
-    )
+    for step in _CHART_STEP_SIZES:
+        if step * _MAX_CHART_STEPS >= length:
+            return step
+    largest_step = _CHART_STEP_SIZES[-1]
+    multiple_rounded_up = -(-length // (largest_step * _MAX_CHART_STEPS))
+    return largest_step * multiple_rounded_up

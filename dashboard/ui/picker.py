@@ -21,32 +21,37 @@ _MAX_TYPES_EXPANDED: Final = 30
 
 @dataclass(frozen=True, slots=True)
 class EventTypeGroup:
-    """A group of the catalogue."""
+    """A group of event types in the catalogue."""
 
     name: str
     types: Sequence[EventType]
-    pattern: str | None  # matches these types and no others
+    pattern: str | None  # a wildcard that matches exactly the group's types, if there is one
 
     @property
     def checkbox_values(self) -> set[str | None]:
-        """The values of its checkboxes."""
+        """The values of the group's checkboxes: its wildcard and the name of each type."""
         return {self.pattern, *(each.name for each in self.types)}
 
 
 def event_groups() -> list[EventTypeGroup]:
-    """Group the described types, by their first word if they name no group."""
+    """Group the catalogue's event types. A type without a group goes under its name's prefix."""
     types = described_types()
     sizes = Counter(_prefix_pattern(each) for each in types)
     members = defaultdict(list)
     for each in types:
-        members[
-            each.group or (each.name.split(".")[0] if _prefix_pattern(each) else "Other")
-        ].append(each)
+        if each.group:
+            name = each.group
+        elif _prefix_pattern(each):
+            name = each.name.split(".")[0]
+        else:
+            name = "Other"
+        members[name].append(each)
     groups = []
     for name in sorted(members, key=str.casefold):
         family, *others = {_prefix_pattern(each) for each in members[name]}
         is_whole = not others and sizes[family] == len(members[name]) > 1
-        groups.append(EventTypeGroup(name, members[name], family if is_whole else None))
+        pattern = family if is_whole else None
+        groups.append(EventTypeGroup(name, members[name], pattern))
     return groups
 
 
@@ -62,7 +67,7 @@ def _prefix_pattern(event_type: EventType) -> str | None:
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """What the picker shows."""
+    """The state of the event type picker in a form."""
 
     groups: Sequence[EventTypeGroup]
     chosen: Collection[str]
@@ -78,7 +83,8 @@ class Form:
 def picker_form(saved: str) -> Form:
     """Fill the picker with what was just submitted, or else with the ``saved`` patterns."""
     groups = event_groups()
-    chosen = (read_patterns() if request.method == "POST" else saved).split()
+    patterns = read_patterns() if request.method == "POST" else saved
+    chosen = patterns.split()
     boxes = {box for group in groups for box in ("*", *group.checkbox_values)}
     return Form(
         groups,
@@ -101,15 +107,16 @@ def read_patterns(saved: str = "") -> str:
         return saved
     if not picked and not typed and saved != "*":
         raise InvalidInputError("event_types", "Choose at least one event type, or * for all.")
-    return " ".join((["*"] if "*" in picked else picked) + typed)
+    if "*" in picked:
+        picked = ["*"]
+    return " ".join(picked + typed)
 
 
 def unknown_pattern_warnings(patterns: Sequence[str]) -> dict[str, str]:
     """Return a warning for each pattern that matches no type that any node knows."""
     unknown = unknown_type_warnings(connection(), patterns)
-    if (
-        unknown and g.actor.tenant is None and fleet.nodes_for_request()
-    ):  # tenants know only described types
+    # A tenant sees only the catalogue's types, so only an operator's check asks every node.
+    if unknown and g.actor.tenant is None and fleet.nodes_for_request():
         found = fleet.each(lambda: unknown_type_warnings(connection(), unknown))
         return {each: text for each, text in unknown.items() if all(each in one for one in found)}
     return unknown

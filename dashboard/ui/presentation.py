@@ -52,7 +52,8 @@ tested: Final = type_of_test_event
 
 def duration(seconds: float) -> str:
     """Format a duration given in seconds, which may be negative."""
-    return ("-" if seconds < 0 else "") + format_duration(abs(seconds) * 1000)
+    sign = "-" if seconds < 0 else ""
+    return sign + format_duration(abs(seconds) * 1000)
 
 
 def format_milliseconds(ms: float) -> str:
@@ -66,9 +67,10 @@ def rfc3339(moment: datetime) -> str:
 
 
 def format_time_to_minute(moment: datetime) -> str:
-    """Format a timestamp to the minute in the reader's zone, which the page names. UTC has a Z."""
+    """Format a timestamp to the minute in the reader's zone, with a Z if that zone is UTC."""
     local = _to_reader_zone(moment)
-    return f"{local:%Y-%m-%d %H:%M}" + "Z" * (local.tzinfo is UTC)
+    suffix = "Z" if local.tzinfo is UTC else ""
+    return f"{local:%Y-%m-%d %H:%M}{suffix}"
 
 
 def second(moment: datetime) -> str:
@@ -82,12 +84,12 @@ def format_exact_time(moment: datetime) -> str:
 
 
 def localize_timestamps(sentence: str) -> str:
-    """Move the UTC timestamps in an explanation to the reader's zone."""
+    """Convert the UTC timestamps in a sentence to the reader's time zone."""
 
     def localize(found: re.Match[str]) -> str:
         try:
             return format_exact_time(datetime.fromisoformat(found[0]))
-        except ValueError:  # not a real date, as in a reason that a user typed
+        except ValueError:  # the text only looks like a date; a user may have typed it
             return found[0]
 
     return _UTC_TIME_PATTERN.sub(localize, sentence)
@@ -96,7 +98,7 @@ def localize_timestamps(sentence: str) -> str:
 def _to_reader_zone(moment: datetime) -> datetime:
     try:
         return moment.astimezone(zone())
-    except OverflowError:  # the last hours of the year 9999
+    except OverflowError:  # converting the last hours of the year 9999 can overflow
         return moment.astimezone(UTC)
 
 
@@ -118,9 +120,8 @@ def format_relative_time(moment: datetime, now: datetime) -> str:
     if abs(seconds) < 1:
         return "just now" if seconds >= 0 else "now"
     words = _format_in_largest_unit(abs(seconds))
-    if abs(seconds) >= _HOUR_SECONDS and (
-        minutes := abs(seconds) % _HOUR_SECONDS // _MINUTE_SECONDS
-    ):
+    minutes = abs(seconds) % _HOUR_SECONDS // _MINUTE_SECONDS
+    if abs(seconds) >= _HOUR_SECONDS and minutes:
         words += f" {minutes:.0f} min"
     return f"{words} ago" if seconds > 0 else f"in {words}"
 
@@ -169,7 +170,9 @@ def format_axis_offset(ms: int) -> str:
     ):  # fmt: skip
         if seconds >= unit:
             whole, rest = divmod(int(seconds), unit)
-            return f"{whole} {name}" + (f" {rest // part} {small}" if rest // part else "")
+            if rest // part:
+                return f"{whole} {name} {rest // part} {small}"
+            return f"{whole} {name}"
     return ""
 
 
@@ -221,7 +224,7 @@ class StateStyle:
     """How a state is displayed. Colour is never the only cue."""
 
     label: str
-    tone: str  # a tone of app.css
+    tone: str  # the colour: selects the class ``tone-<tone>`` in app.css
     glyph: str  # an icon in _glyphs.html
 
 
@@ -291,7 +294,7 @@ ERROR_CLASS_LABELS: Final[Mapping[str, str]] = {
     ErrorClass.CRASH_LOOP: "Its workers kept crashing",
     ErrorClass.LOCAL_ERROR: "An error on our side",
 }
-"""What each class of failure is called. Its code is in the API, in exports and in tooltips."""
+"""The label of each error class. The API, exports and tooltips show the class's code instead."""
 
 TIMELINE_SEGMENT_STYLES: Final[Mapping[SegmentKind, StateStyle]] = {
     SegmentKind.INGEST: StateStyle("receiving", "quiet", "inbox"),
@@ -312,7 +315,7 @@ METRIC_LABELS: Final[Mapping[str, str]] = {
     "dead": "became dead letters",
     "replayed": "replayed",
 }
-"""What each value of the filter ``counted`` is called, in charts too."""
+"""The label of each metric, in charts and as a value of the list filter ``counted``."""
 
 _PORTAL_STATUS_STYLES: Final[Mapping[str, StateStyle]] = {
     **dict.fromkeys(State, StateStyle("Pending", "quiet", "clock")),
@@ -406,7 +409,9 @@ def status(delivery: Delivery) -> StateStyle:
         return _DISCARDED_STYLE if delivery.discarded_at else DELIVERY_STATUS_STYLES[state]
     if state is State.RETRIED and delivery.last_error:
         return _PORTAL_STATUS_STYLES[Fact.FAILED]
-    return _PORTAL_STATUS_STYLES[Fact.DISCARDED if delivery.discarded_at else state]
+    if delivery.discarded_at:
+        return _PORTAL_STATUS_STYLES[Fact.DISCARDED]
+    return _PORTAL_STATUS_STYLES[state]
 
 
 def describe_last_outcome(delivery: Delivery) -> str:
@@ -431,24 +436,25 @@ def error_class_label(error: str | None) -> str:
 
 
 def answer(status: int | None, error: str | None) -> str:
-    """Return an attempt's status, or else its cause. Empty if there was no attempt."""
+    """Return an attempt's HTTP status, or else its error's label, or "" if it has neither."""
     if status:
-        return f"{status}{' (not a success)' * (error == ErrorClass.BAD_RESPONSE)}"
+        suffix = " (not a success)" if error == ErrorClass.BAD_RESPONSE else ""
+        return f"{status}{suffix}"
     return error_class_label(error) if error else ""
 
 
 def plural(number: int, one: str, many: str | None = None) -> str:
     """Format a count with its noun: ``1 dead letter``, ``2 dead letters``."""
-    return f"{number:,} {one if number == 1 else many or one + 's'}"
+    plural_form = many or one + "s"
+    noun = one if number == 1 else plural_form
+    return f"{number:,} {noun}"
 
 
 def segment_style(kind: SegmentKind) -> StateStyle:
     """Return how a kind of segment is displayed, with simpler labels in the portal."""
-    return (
-        replace(TIMELINE_SEGMENT_STYLES[kind], label=_PORTAL_SEGMENT_LABELS[kind])
-        if is_portal()
-        else TIMELINE_SEGMENT_STYLES[kind]
-    )
+    if is_portal():
+        return replace(TIMELINE_SEGMENT_STYLES[kind], label=_PORTAL_SEGMENT_LABELS[kind])
+    return TIMELINE_SEGMENT_STYLES[kind]
 
 
 def trail_row_style(row: TrailRow) -> StateStyle:
@@ -456,9 +462,9 @@ def trail_row_style(row: TrailRow) -> StateStyle:
     is_end = row.state == State.DLQ and (row.detail or {}).get("reason") == "filtered"
     if is_end or customer_wording.failed_filter_condition(row):
         return FILTERED_STYLE
-    return TRAIL_ROW_STYLES[
-        Fact.FAILED if is_portal() and row.state == Fact.LEASE_EXPIRED else row.state
-    ]
+    if is_portal() and row.state == Fact.LEASE_EXPIRED:
+        return TRAIL_ROW_STYLES[Fact.FAILED]
+    return TRAIL_ROW_STYLES[row.state]
 
 
 def segment_label(segment: Segment) -> str:
@@ -467,13 +473,13 @@ def segment_label(segment: Segment) -> str:
         return _PORTAL_WAIT_LABELS.get(segment.waited_for, _PORTAL_SEGMENT_LABELS[segment.kind])
     if segment.is_tenant_wait:
         return f"waiting for {wait_reason(segment.waited_for or 'paused', of_tenant=True)}"
-    if segment.kind is SegmentKind.WAITING and (
-        reason := WAIT_REASONS.get(segment.waited_for or "")
-    ):
-        return f"waiting for {reason}"
+    if segment.kind is SegmentKind.WAITING:
+        reason = WAIT_REASONS.get(segment.waited_for or "")
+        if reason:
+            return f"waiting for {reason}"
     return TIMELINE_SEGMENT_STYLES[segment.kind].label
 
 
 def outcome_icon(ending: TrailRow | None) -> StateStyle | None:
-    """Return the icon for the end of a bar, if the row that ended it is an outcome."""
+    """Return the icon at the end of a timeline bar, if an attempt's outcome ended the bar."""
     return trail_row_style(ending) if ending and ending.state in _OUTCOME_STATES else None

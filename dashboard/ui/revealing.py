@@ -1,4 +1,4 @@
-"""What a user may see of endpoint URLs and responses, and the ids of the keys."""
+"""What a user may see of endpoint URLs and responses, and the ids of the encryption keys."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from fencepost.store.statistics.backlog import read_last_failures
 from fencepost.subscriptions.egress import reason_blocked
 from fencepost.text import mask_url
 
-MAX_SHOWN_PAYLOAD_BYTES: Final = 65_536  # bytes; the portal offers a larger payload as a download
+MAX_SHOWN_PAYLOAD_BYTES: Final = 65_536  # the portal offers a larger payload as a download
 
 
 def unmasked_urls(ids: Collection[UUID]) -> dict[UUID, str]:
@@ -55,7 +55,7 @@ def unmasked_url(subscription_id: UUID) -> str | None:
 
 
 def keyrings() -> Mapping[str, Keyring]:
-    """Return both keyrings by setting name."""
+    """Return the payload keyring and the endpoint keyring, by the name of their setting."""
     state = runtime()
     return {"FENCEPOST_KEYS": state.keyring, "FENCEPOST_ENDPOINT_KEYS": state.endpoint_keyring}
 
@@ -83,7 +83,7 @@ class LastFailure:
     at: datetime  # when the delivery entered its current state
     outcome: str  # the status line or error
     words: str | None  # an excerpt of the response, if the user may see it
-    hint: str = ""  # what the receiver can do about it
+    hint: str = ""  # how the receiver's owner can fix the failure
 
 
 def read_last_failure(sub: UUID) -> LastFailure | None:
@@ -129,7 +129,8 @@ def _failure_hint(
 ) -> str:
     """Return advice on a failure. It names a redirect's target only if the user may see that."""
     answer = read_visible_response(id_, attempt)[0] if error == ErrorClass.REDIRECT else None
-    targets = (v for name, v in (answer.headers if answer else ()) if name.lower() == "location")
+    headers = answer.headers if answer else ()
+    targets = (value for name, value in headers if name.lower() == "location")
     return customer_wording.suggest_fix(status, error, said, next(map(mask_url, targets), None))
 
 
@@ -175,7 +176,7 @@ def read_response_excerpt(delivery_id: UUID, attempt: int) -> str | None:
 
 
 def customer_payload_context(event: Event, reveal: Callable[[], bytes]) -> dict[str, Any]:
-    """Return the template context that shows a customer a payload, or why it cannot."""
+    """Return the template context with an event's payload, unless that cannot be shown."""
     if event.erased_at or event.payload_bytes > MAX_SHOWN_PAYLOAD_BYTES:
         return {"event": event}
     try:

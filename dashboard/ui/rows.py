@@ -1,4 +1,4 @@
-"""The rows of a list of deliveries: what each is called, its timeline and its outcome in words."""
+"""The rows of a delivery list: each row's event identifiers, timeline and outcome in words."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Rows:
 
     @classmethod
     def of(cls, deliveries: Sequence[Delivery], nodes: Sequence[Node] | None = None) -> Rows:
-        """Return rows on a scale that fits them."""
+        """Return rows on the smallest time scale that fits all their timelines."""
         return cls(deliveries, nodes, lines.Scale.smallest_that_fits(deliveries, g.now))
 
     @classmethod
@@ -67,7 +67,7 @@ class Rows:
         """Load the events' labels and the trails, and yield a row for each delivery."""
         labels, marks = self._read()
         for row in self.deliveries:
-            # The trail may have grown since the delivery was read.
+            # Ignore trail rows that were added after the delivery was read.
             own = [mark for mark in marks.get(row.id, ()) if (mark.seq or 0) <= row.seq]
             yield Row(
                 row,
@@ -96,7 +96,7 @@ class Rows:
             for mark in found:
                 of_node[mark.delivery_id].append(mark)
             labels |= named
-            marks |= of_node  # while a tenant moves, two nodes have its trails
+            marks |= of_node  # replace, not append: during a move, two nodes have the same trails
         return labels, marks
 
 
@@ -116,7 +116,8 @@ def describe_outcome(row: Delivery, marks: Sequence[TimelineMarker]) -> str:
         case State.DLQ if attempts > 1:
             failures = [mark.status for mark in marks if mark.state == Fact.FAILED]
             is_same = row.last_status and failures == [row.last_status] * attempts
-            return f"{answer}{' on all' if is_same else ' after'} {attempts} attempts"
+            preposition = "on all" if is_same else "after"
+            return f"{answer} {preposition} {attempts} attempts"
     return answer
 
 

@@ -42,7 +42,8 @@ def refuse_stale(saved: Mapping[str, str], **typed: str) -> None:
     def differs(values: Mapping[str, str], name: str) -> bool:
         return _hash_field(name, values.get(name, "")) != was.get(name, _hash_field(name, ""))
 
-    if not (changed := [name for name in saved if differs(saved, name)]):
+    changed = [name for name in saved if differs(saved, name)]
+    if not changed:
         return
     overruled = []
     for name in changed:
@@ -100,11 +101,9 @@ def _hash_saved_values(saved: Mapping[str, str]) -> str:
 
 
 def _hash_field(name: str, text: str) -> str:
-    return (
-        ".".join(sorted(_list_items_by_hash(name, text)))
-        if name in _LIST_FIELD_SEPARATORS
-        else _hash_text(text)
-    )
+    if name in _LIST_FIELD_SEPARATORS:
+        return ".".join(sorted(_list_items_by_hash(name, text)))
+    return _hash_text(text)
 
 
 def _hash_text(text: str) -> str:

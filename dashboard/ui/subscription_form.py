@@ -57,7 +57,7 @@ _FIELD_LABELS: Final = {
     "oauth2": "OAuth2",
     "set retry_preset to null": 'choose "no preset"',
 }
-"""What the form calls the API's fields."""
+"""The words that replace the API's field names in the form's error messages."""
 _API_FIELD_PATTERN: Final = re.compile(
     "|".join(rf"(?<!\S){name}\b" for name in _FIELD_LABELS if "_" in name or name == "oauth2")
 )
@@ -80,7 +80,8 @@ def list_options(group: str) -> list[Option]:
 
 def saved_form_values(found: Subscription) -> dict[str, str]:
     """Return a subscription's form values. Secrets are masked, as is the URL outside the portal."""
-    url = (is_portal() and unmasked_url(found.id)) or found.endpoint_masked
+    full_url = unmasked_url(found.id) if is_portal() else None
+    url = full_url or found.endpoint_masked
     values = {name: getattr(found, name, None) for name in (*_COMMON_FIELDS, *_OPERATOR_FIELDS)}
     values |= found.oauth2 or {}
     values |= {
@@ -99,7 +100,7 @@ def saved_form_values(found: Subscription) -> dict[str, str]:
 
 
 def default_form_values() -> dict[str, str]:
-    """Return the form values that a new subscription gets from the installation."""
+    """Return a new subscription's form values, from the installation's default settings."""
     conventions = ctx.settings.conventions
     values = {name: _as_text(value) for name, value in conventions.signature.items()}
     return values | {
@@ -155,14 +156,16 @@ def read_changed_fields(current: Subscription | None = None) -> dict[str, Any]:
     fields: dict[str, Any] = {"name": given.get("name", "")}
     if is_portal() and not fields["name"]:
         fields["name"] = _choose_name(given.get("url", ""), current)
-    for name in (*_COMMON_FIELDS, *(() if is_portal() else _OPERATOR_FIELDS)):
+    operator_fields = () if is_portal() else _OPERATOR_FIELDS
+    for name in (*_COMMON_FIELDS, *operator_fields):
         if given.get(name, "") != shown.get(name, ""):
             fields[name] = to_api_value(name, given[name])
     if "signature_scheme" in fields and not given["standard_signature"]:
-        # Otherwise the installation's default would override the unchecked box.
+        # Send the unchecked box explicitly, or the installation's default would override it.
         fields["standard_signature"] = False
     _check_retry_preset(fields)
-    if tenant := resolve_acting_tenant(request.form.get("tenant") or None):  # ids are never trimmed
+    # Read the tenant from the raw form, because tenant ids are never stripped of whitespace.
+    if tenant := resolve_acting_tenant(request.form.get("tenant") or None):
         fields["tenant"] = tenant
     return fields | _read_credentials(given, shown)
 
@@ -170,7 +173,9 @@ def read_changed_fields(current: Subscription | None = None) -> dict[str, Any]:
 def _check_retry_preset(fields: Mapping[str, Any]) -> None:
     """Refuse a backoff change while a retry preset is selected, as it would clear the preset."""
     preset = request.form.get("retry_preset")
-    for name in BACKOFF_FIELDS if preset and "retry_preset" not in fields else ():
+    if not preset or "retry_preset" in fields:
+        return
+    for name in BACKOFF_FIELDS:
         if fields.get(name) is not None:
             raise InvalidInputError(name, f'{preset} sets this. Choose "no preset" to change it.')
 
@@ -259,7 +264,7 @@ def error_by_input(fault: InvalidInputError) -> dict[str, str]:
     """Return an error's message, keyed by the form input at which to show it."""
     field = fault.field
     message = str(fault).removeprefix(f"{fault.field}: ")
-    # Errors in these fields quote the user's expression, so keep them as is.
+    # Do not reword an error about a filter or transformation: it quotes the user's expression.
     if field not in {"filter", "transform"}:
         message = _API_FIELD_PATTERN.sub(_field_name_to_label, message)
     if is_portal():

@@ -39,7 +39,7 @@ _VALID_YEARS: Final = range(1970, 9999)
 
 @dataclass(frozen=True, slots=True)
 class TimeRangeControls:
-    """The values of the controls."""
+    """The values of a form's From and To controls."""
 
     choices: Mapping[str, str]
     chosen: str
@@ -56,7 +56,8 @@ class TimeRangeControls:
         """The time range as text, for the label of its button."""
         first, last = (text.replace("T", " ") for text in (self.from_at, self.to_at))
         if self.chosen != CUSTOM_CHOICE:
-            return self.choices[self.chosen] + f" to {last}" * bool(last)
+            label = self.choices[self.chosen]
+            return f"{label} to {last}" if last else label
         return f"{first} to {last or 'now'}" if first else f"Before {last}"
 
 
@@ -69,21 +70,21 @@ def time_range_controls(
     typed: Mapping[str, str] | None,
 ) -> TimeRangeControls:
     """Return the controls for the parameters ``from`` and ``to``, or as they were ``typed``."""
-    since, until = since or "", until or ""
-    choices = ({"": "any time"} if any_time else {}) | {
-        **PRESET_RANGE_LABELS,
-        YESTERDAY_CHOICE: "yesterday",
-    }
-    choices |= {LAST_SUCCESS_CHOICE: "since the last success"} if last_success else {}
-    choices = {
-        value: text.capitalize() for value, text in (choices | {CUSTOM_CHOICE: "custom"}).items()
-    }
+    since = since or ""
+    until = until or ""
+    choices = {"": "any time"} if any_time else {}
+    choices |= {**PRESET_RANGE_LABELS, YESTERDAY_CHOICE: "yesterday"}
+    if last_success:
+        choices[LAST_SUCCESS_CHOICE] = "since the last success"
+    choices[CUSTOM_CHOICE] = "custom"
+    choices = {value: text.capitalize() for value, text in choices.items()}
     if typed and "shown" in typed:
         chosen, from_at, to_at = (typed.get(name, "") for name in ("from", "from_at", "to_at"))
         return TimeRangeControls(
             choices, chosen, from_at, to_at, str(_zone_of(typed)), typed["shown"]
         )
-    chosen = since if since in choices and (since or not until) else CUSTOM_CHOICE
+    is_preset = since in choices and (since or not until)
+    chosen = since if is_preset else CUSTOM_CHOICE
     from_at = _to_datetime_input(since) if chosen == CUSTOM_CHOICE else ""
     to_at = _to_datetime_input(until)
     shown = f"{since},{until},{from_at},{to_at}"
@@ -117,7 +118,8 @@ def read_time_range(
         since = _midnight_days_ago(_zone_of(form), days_ago=1)
     elif chosen == LAST_SUCCESS_CHOICE:
         subs = [str(sub)] if sub else form.getlist("sub")
-        since = _last_success_time(subs, [tenant] if tenant else form.getlist("tenant"))
+        tenants = [tenant] if tenant else form.getlist("tenant")
+        since = _last_success_time(subs, tenants)
     elif chosen == CUSTOM_CHOICE:
         since = was_since if from_at else ""
     else:
@@ -127,7 +129,8 @@ def read_time_range(
     elif chosen == YESTERDAY_CHOICE:
         until = _midnight_days_ago(_zone_of(form), days_ago=0)
     else:
-        until = form.get("to", "" if is_new_choice else was_until)
+        default_until = "" if is_new_choice else was_until
+        until = form.get("to", default_until)
     _check_period(since, until)
     return since, until
 
@@ -140,26 +143,25 @@ def _check_period(since: str, until: str) -> None:
 
 
 def check_start_before_end(since: datetime, until: datetime) -> None:
-    """Raise InvalidInputError if a window is empty."""
+    """Raise InvalidInputError unless a time range starts before it ends."""
     if since >= until:
-        first, last = (
-            presentation.format_time_to_minute(since),
-            presentation.format_time_to_minute(until),
-        )
+        first = presentation.format_time_to_minute(since)
+        last = presentation.format_time_to_minute(until)
         raise InvalidInputError("from", f"From ({first}) must be earlier than To ({last}).")
 
 
 def _to_absolute_time(bound: datetime | timedelta) -> datetime:
-    return (g.get("now") or datetime.now(UTC)) - bound if isinstance(bound, timedelta) else bound
+    if not isinstance(bound, timedelta):
+        return bound
+    now: datetime = g.get("now") or datetime.now(UTC)
+    return now - bound
 
 
 def _zone_of(form: Mapping[str, str]) -> tzinfo:
     """Return the time zone that the form was shown in. Another tab may have changed the setting."""
-    return (
-        zones.zone_by_name(form["tz"])
-        if form.get("tz") in zones.known_zone_names()
-        else zones.request_zone()
-    )
+    if form.get("tz") in zones.known_zone_names():
+        return zones.zone_by_name(form["tz"])
+    return zones.request_zone()
 
 
 def _local_time_to_utc(name: str, text: str, zone: tzinfo) -> str:
@@ -199,13 +201,15 @@ def _last_success_time(subs: Sequence[str], tenants: Sequence[str]) -> str:
             connection(), tenants[0], ops.statistics.make_node_query_runner(ctx, tenants[0])
         )
     else:
-        what = noun_for_audience("subscription") + ("" if g.actor.tenant else " or tenant")
+        what = noun_for_audience("subscription")
+        if not g.actor.tenant:
+            what += " or tenant"
         raise InvalidInputError("from", f"Choose one {what} to start from its last success.")
     return format_time_bound(start)[0]
 
 
 def init_app(app: Flask) -> None:
-    """Resolve the controls of GET forms before their views run."""
+    """Register the From and To controls, and the redirect that converts their values to UTC."""
     app.jinja_env.globals["window_controls"] = time_range_controls
     app.before_request(_redirect_to_utc_range)
 
@@ -225,7 +229,9 @@ def _redirect_to_utc_range() -> BaseResponse | None:
         for name, value in args.items(multi=True)
         if value and name not in TIME_RANGE_FIELDS
     ]
-    query += [("from", since), *([("to", until)] if until else [])]
+    query.append(("from", since))
+    if until:
+        query.append(("to", until))
     return redirect(
         f"{url_for(str(request.endpoint), **of_page)}?{urlencode(query, safe=':')}", 303
     )

@@ -14,7 +14,7 @@ from fencepost.dashboard.runtime import cookie_prefix
 _ZONE_CACHE_KEY: Final = "fencepost.zone"
 _IS_RELATIVE_CACHE_KEY: Final = "fencepost.is_relative"
 TIME_ZONE_HEADER: Final = "X-Time-Zone"
-"""Sent by htmx, so that a fragment has the zone of the page around it."""
+"""The header in which htmx sends the page's time zone, so that a fragment uses the same zone."""
 
 
 @cache
@@ -24,7 +24,7 @@ def known_zone_names() -> frozenset[str]:
 
 
 def zone_by_name(name: str) -> tzinfo:
-    """Return a zone by one of the ``known`` names."""
+    """Return the time zone with this name, which must be in ``known_zone_names()``."""
     return UTC if name == "UTC" else ZoneInfo(name)
 
 
@@ -32,7 +32,8 @@ def request_zone() -> tzinfo:
     """Return the zone for this request."""
     if not has_request_context():
         return UTC
-    environ = request.environ  # cached per request, as one page needs the zone hundreds of times
+    # Cache the zone in the request, because one page needs it hundreds of times.
+    environ = request.environ
     if _ZONE_CACHE_KEY not in environ:
         environ[_ZONE_CACHE_KEY] = _read_zone()
     return cast("tzinfo", environ[_ZONE_CACHE_KEY])
@@ -46,14 +47,10 @@ def _read_zone() -> tzinfo:
 
 def preferred_zone_name() -> str:
     """Return the name of the zone chosen in the settings, or else the browser's, or else UTC."""
-    return next(
-        (
-            name
-            for name in map(_read_cookie, ("zone", "browser_zone"))
-            if name in known_zone_names()
-        ),
-        "UTC",
-    )
+    for name in map(_read_cookie, ("zone", "browser_zone")):
+        if name in known_zone_names():
+            return name
+    return "UTC"
 
 
 def wants_relative_times() -> bool:

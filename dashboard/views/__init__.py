@@ -1,4 +1,4 @@
-"""The pages: one file for each subject."""
+"""The HTML pages of the dashboard and the portal, with one module for each subject."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ from fencepost.models import AuditEntry
 
 blueprint = Blueprint("audit", __name__)
 
-# The blueprint that shows each kind of target. Its id parameter is ``<kind>_id``.
+# The blueprint with the page for each kind of audit target. Its ``show`` takes ``<kind>_id``.
 _BLUEPRINT_BY_TARGET_KIND: Final = {
     "delivery": "deliveries",
     "replay": "replays",
@@ -89,7 +89,7 @@ def _to_display_entry(logged: ops.audit.NodeAuditEntry, names: Mapping[UUID, str
     given = {name: value for name, value in (row.params or {}).items() if value is not None}
     reason = given.pop("reason", None)
     kind = _target_kind(row)
-    # Tenants choose their token names, so the actor's name alone is ambiguous.
+    # Show the actor's tenant too: tenants name their own tokens, so a name alone is ambiguous.
     if row.tenant != g.actor.tenant:
         given["by_tenant"] = row.tenant
     id_ = parse_id(row.target)
@@ -107,7 +107,7 @@ def _to_display_entry(logged: ops.audit.NodeAuditEntry, names: Mapping[UUID, str
 
 
 def _target_kind(row: AuditEntry) -> str | None:
-    """Return the kind of target. Denied requests are logged under their route's name."""
+    """Return the kind of an entry's target. A denied request's action is its route's name."""
     prefix = row.action.partition(".")[0]
     return next(
         (kind for kind, name in _BLUEPRINT_BY_TARGET_KIND.items() if prefix in (kind, name)), None
@@ -116,6 +116,6 @@ def _target_kind(row: AuditEntry) -> str | None:
 
 def _format_param(name: str, value: object) -> str:
     if name == "filter":
-        with suppress(InvalidInputError):  # written by a version with different filters
+        with suppress(InvalidInputError):  # another version may have logged an unknown filter
             return DeliveryFilter.from_json(value).in_words()
     return value if isinstance(value, str) else json.dumps(value)

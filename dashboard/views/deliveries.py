@@ -1,4 +1,4 @@
-"""``/deliveries``: the list. One delivery is ``fencepost.dashboard.views.delivery``."""
+"""``/deliveries``: the delivery list. A single delivery's page is in ``views.delivery``."""
 
 from __future__ import annotations
 
@@ -60,10 +60,11 @@ def rows() -> Response:
     gone = frozenset(row.id for row, matches in current if not matches)
     drawn = Rows.on_current_time_scale(rows, ops.deliveries.nodes_for_list_filter(ctx, scope))
     states = [(row.id, row.seq, delivery_phase(row, g.now), row.id in gone) for row in rows]
+    fenced_count = 0 if g.actor.tenant else drawn.count_fenced_writes()
     return render_refreshing_block(
         "deliveries/_body.html",
         "rows",
-        version=(states, 0 if g.actor.tenant else drawn.count_fenced_writes()),
+        version=(states, fenced_count),
         drawn=drawn,
         gone=gone,
         ids=shown,

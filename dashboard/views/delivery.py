@@ -82,7 +82,7 @@ _EXTENSION_BY_MEDIA_TYPE: Final = {
     "application/xml": "xml",
 }
 
-MAX_INLINE_BODY_BYTES: Final = 8_192  # bytes; a command reads a larger body from a file
+MAX_INLINE_BODY_BYTES: Final = 8_192  # the copyable shell command reads a larger body from a file
 _BASE64_KEY_COMMAND: Final = (
     'KEY=hexkey:$(printf %s "${WEBHOOK_SECRET#whsec_}" | openssl base64 -d -A'
     " | od -An -v -tx1 | tr -d ' \\n')"
@@ -101,9 +101,9 @@ class ViewOptions:
     tab: str = "timeline"
     scale: str = "linear"
     attempt: int | None = None  # show only this attempt; in the portal, its request and response
-    before: int | None = None  # show the rows below this ``seq`` instead of the newest
+    before: int | None = None  # show the trail rows before this ``seq``, not the newest
     all: bool = False  # do not collapse a long timeline
-    until: int | None = None  # when the open bars reach the end of the axis, in epoch milliseconds
+    until: int | None = None  # epoch ms at which the timeline's growing bars outgrow its axis
 
     def params(self, **other: object) -> dict[str, Any]:
         """Return the query parameters, overridden by ``other``, without defaults."""
@@ -132,7 +132,7 @@ def read_options() -> ViewOptions:
 
 
 def _timeline_scales() -> tuple[str, str]:
-    """Return the scales, the default first."""
+    """Return the time scales that a timeline can have, the default first."""
     return ("compressed", "linear") if is_portal() else ("linear", "compressed")
 
 
@@ -200,7 +200,7 @@ def download(delivery_id: str) -> Response:
 @requires_role("viewer")
 @also_in_portal
 def timeline_region(delivery_id: str) -> Response:
-    """Refresh the timeline."""
+    """Refresh a delivery's timeline."""
     return _load_and_render_region(delivery_id, "deliveries/timeline.html", "timeline")
 
 
@@ -209,7 +209,8 @@ def timeline_region(delivery_id: str) -> Response:
 @portal_only
 def answer_part(delivery_id: str) -> Response:
     """Show a delivery's last response and its payload inside the event log."""
-    id_ = locate_delivery(delivery_id)  # call this first: it may switch the request's node
+    # Locate the delivery before getting a connection, because that may switch the request's node.
+    id_ = locate_delivery(delivery_id)
     story = read_detailed_delivery(connection(), id_, limit=TRAIL_ROWS_PER_PAGE)
     delivery = story.delivery
     context = _read_attempt(story, delivery.attempt_count) if delivery.attempt_count else {}
@@ -235,7 +236,7 @@ def _troubleshooting_hints(story: DetailedDelivery) -> Sequence[str]:
 @blueprint.get("/_f/deliveries/<delivery_id>/head")
 @requires_role("viewer")
 def head_region(delivery_id: str) -> Response:
-    """Refresh the summary above the other tabs."""
+    """Refresh the delivery's summary, on the tabs other than the timeline."""
     return _load_and_render_region(delivery_id, "deliveries/_tab.html", "head")
 
 
@@ -247,8 +248,9 @@ def panel(delivery_id: str) -> Response:
     context = read_page_context(
         locate_delivery(delivery_id), ViewOptions(until=_read_int_param("until"))
     )
-    if tab == "exchange" and (last := context["delivery"].attempt_count):
-        context |= _read_attempt(context["story"], last)
+    last_attempt = context["delivery"].attempt_count
+    if tab == "exchange" and last_attempt:
+        context |= _read_attempt(context["story"], last_attempt)
     context |= {"tab": tab, "panel_tabs": PANEL_TABS}
     return _render_region("deliveries/_panel.html", "panel", context)
 
@@ -319,11 +321,9 @@ def _read_attempt(story: DetailedDelivery, which: int) -> dict[str, Any]:
         subscription=story.about.subscription,
         response=answer,
     )
-    then = (
-        explanation.describe_trail_row(exchange.after, before=exchange.outcome)
-        if exchange.after
-        else ""
-    )
+    then = ""
+    if exchange.after:
+        then = explanation.describe_trail_row(exchange.after, before=exchange.outcome)
     return {"exchange": exchange, "fault": fault, "then": then}
 
 
@@ -333,20 +333,22 @@ def read_page_context(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
     story = read_detailed_delivery(conn, delivery_id, before=view.before, limit=TRAIL_ROWS_PER_PAGE)
     delivery, about = story.delivery, story.about
     obstacle = explanation.why_not_sendable(about)
-    shows_excerpt = delivery.last_error and not is_portal()
+    node = node_name_to_show()
+    refusals = read_refusals_of_row(conn, delivery.id)
+    excerpt = None
+    if delivery.last_error and not is_portal():
+        excerpt = read_response_excerpt(delivery.id, delivery.attempt_count)
     context: dict[str, Any] = {
         "view": view,
-        "node": node_name_to_show(),
+        "node": node,
         "story": story,
         "delivery": delivery,
         "subscription": about.subscription,
         "timeline": story.timeline,
         "obstacle": obstacle,
-        "refusals": read_refusals_of_row(conn, delivery.id),
+        "refusals": refusals,
         "is_held": explanation.is_held_by_pause(delivery, about),
-        "words": read_response_excerpt(delivery.id, delivery.attempt_count)
-        if shows_excerpt
-        else None,
+        "words": excerpt,
         "actions": _available_actions(story),
         "causes": _troubleshooting_hints(story) if is_portal() else (),
         "tabs": TABS,
@@ -392,7 +394,8 @@ def _read_timeline_tab(story: DetailedDelivery, view: ViewOptions) -> dict[str, 
         "lines": list(waterfall.trail_lines(timeline)),
         "text": explanation.format_trail(timeline.rows, timeline.fenced),
     }
-    if is_portal() and (number := view.attempt or story.delivery.attempt_count):
+    number = view.attempt or story.delivery.attempt_count
+    if is_portal() and number:
         context |= _read_attempt(story, number)
     return context
 
@@ -407,7 +410,7 @@ def _to_epoch_ms(moment: datetime) -> int:
     return int(moment.timestamp() * 1000)
 
 
-# Shell commands to copy. They never contain secrets.
+# Shell commands for the user to copy. No command contains a secret.
 
 
 def shell_quote(text: str) -> str:
@@ -434,13 +437,20 @@ def manual_send_commands(
     is_inline = body is not None and len(body.encode()) <= MAX_INLINE_BODY_BYTES
     masked = "  # fill in the masked parts" if "***" in url else ""
     body_out = 'printf %s "$BODY"' if is_inline else 'cat "$BODY"'
-    lines = [
-        "# This request is not signed, since the private key is never shown. A replay is signed."
-        if signature.scheme == "ed25519"
-        else "# export WEBHOOK_SECRET=… first: it is not shown here",
-        *["# fill in the masked headers"] * any("***" in value for _, value in headers),
+    body_or_file = (body or "") if is_inline else file_name
+    lines = []
+    if signature.scheme == "ed25519":
+        lines.append(
+            "# This request is not signed, since the private key is never shown."
+            " A replay is signed."
+        )
+    else:
+        lines.append("# export WEBHOOK_SECRET=… first: it is not shown here")
+    if any("***" in value for _, value in headers):
+        lines.append("# fill in the masked headers")
+    lines += [
         f"URL={shell_quote(url)}{masked}",
-        f"BODY={shell_quote(body or '' if is_inline else file_name)}",
+        f"BODY={shell_quote(body_or_file)}",
         f"ID={shell_quote(message_id)}; TS=$(date +%s)",
     ]
     commands, signed = _signing_commands(signature, body_out)
@@ -450,9 +460,10 @@ def manual_send_commands(
     lines += [
         '  -H "webhook-id: $ID" -H "webhook-timestamp: $TS" \\',
         *(f'  -H {shell_quote(name + ": ")}"{value}" \\' for name, value in signed.items()),
-        *["  --cert client-certificate.pem --key client-key.pem \\"] * has_certificate,
-        "  --data-binary @-",
     ]
+    if has_certificate:
+        lines.append("  --cert client-certificate.pem --key client-key.pem \\")
+    lines.append("  --data-binary @-")
     return "\n".join(lines)
 
 
@@ -470,12 +481,15 @@ def _signing_commands(
     standard = f"v1,{mac('$ID.$TS.', 'base64')}"
     time = "${TS}000" if "_ms" in signature.content else "${TS}"
     headers = {"svix-id": "$ID"} if signature.scheme == "svix" else {}
-    headers |= {signature.timestamp_header: time} if signature.timestamp_header else {}
-    headers |= {signature.header: "$SIGNATURE"} if signature.header else {}
+    if signature.timestamp_header:
+        headers[signature.timestamp_header] = time
+    if signature.header:
+        headers[signature.header] = "$SIGNATURE"
     if signature.scheme == "ed25519":
         return [], {}
     if signature.has_key_in_base64:
-        headers |= {"webhook-signature": "$SIGNATURE"} if signature.with_standard else {}
+        if signature.with_standard:
+            headers["webhook-signature"] = "$SIGNATURE"
         return [_BASE64_KEY_COMMAND, f'SIGNATURE="{standard}"'], headers
     before = re.sub(r'["$]', r"\\\g<0>", signature.before_body("\0")).replace("\0", time)
     value = mac(before, signature.encoding, signature.algorithm)
@@ -506,7 +520,7 @@ def replay_api_command(base_url: str, delivery_id: object) -> str:
 @requires_role("operator")
 @also_in_portal
 def confirm(delivery_id: str, name: str) -> Response:
-    """Ask for confirmation of an action."""
+    """Ask for confirmation before replaying or discarding a delivery."""
     return _render_confirmation(locate_delivery(delivery_id), name)
 
 
@@ -528,7 +542,7 @@ def act(delivery_id: str, name: str) -> BaseResponse:
             raise
         if explanation.why_not_sendable(read_detailed_delivery(connection(), id_, limit=1).about):
             return _render_confirmation(id_, name, status=409)
-        # The delivery is already being sent, as after a double click. Its page shows that.
+        # The delivery is already being sent, as after a double click, so just show its page.
     return redirect_after_post(url_for("deliveries.show", delivery_id=id_))
 
 
@@ -549,9 +563,8 @@ def reveal(delivery_id: str) -> Response:
         )
     context = read_page_context(id_, ViewOptions(tab="payload"))
     content_type = revealed.event.content_type
-    context["content"] = sent = prepare_body_for_display(
-        revealed.payload, BodyEncoding(content_type)
-    )
+    sent = prepare_body_for_display(revealed.payload, BodyEncoding(content_type))
+    context["content"] = sent
     file_name = _file_name(f"event-{revealed.event.id}", content_type)
     if body is not None:
         context |= _body_context(body)
@@ -624,12 +637,12 @@ def _render_confirmation(
     if not _is_action_offered(name):
         abort(404)
     told = read_detailed_delivery(connection(), delivery_id, limit=1)
+    action = next((one for one in _available_actions(told) if one.name == name), None)
+    obstacle = told.explanation.next if is_portal() else explanation.why_not_sendable(told.about)
     context: dict[str, Any] = {
         "delivery": told.delivery,
-        "action": next((one for one in _available_actions(told) if one.name == name), None),
-        "obstacle": told.explanation.next
-        if is_portal()
-        else explanation.why_not_sendable(told.about),
+        "action": action,
+        "obstacle": obstacle,
         "name": name,
         "faults": faults,
         "reason": request.form.get("reason", ""),

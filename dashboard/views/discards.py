@@ -22,7 +22,7 @@ blueprint = Blueprint("discards", __name__)
 @blueprint.post("/discards")
 @requires_role("operator")
 def draft() -> BaseResponse:
-    """Create a draft and ask for confirmation."""
+    """Draft a bulk discard and ask for confirmation."""
     return bulk_pages.draft(ops.bulk.draft_discard)
 
 
@@ -36,7 +36,7 @@ def show(discard_id: str) -> Response:
 @blueprint.get("/_f/discards/<discard_id>/progress")
 @requires_role("viewer")
 def progress(discard_id: str) -> Response:
-    """Refresh the progress."""
+    """Refresh a bulk discard's progress."""
     discard = bulk_pages.find_bulk_action(Discard, discard_id)
     return render_refreshing_block(
         "discards/show.html", "progress", version=discard, **_template_context(discard)
@@ -53,7 +53,7 @@ def start(discard_id: str) -> BaseResponse:
 @blueprint.get("/discards/<discard_id>/confirm/cancel")
 @requires_role("operator")
 def confirm_cancel(discard_id: str) -> Response:
-    """Ask for confirmation before cancelling."""
+    """Ask for confirmation before cancelling a bulk discard."""
     return bulk_pages.confirm_cancel(Discard, discard_id)
 
 

@@ -56,9 +56,10 @@ WEEK: Final = timedelta(days=7)
 @requires_role("viewer")
 def index() -> Response:
     """Show the dead letters that have not been discarded."""
-    # Pagination parameters imply the flat list.
+    # A URL with pagination parameters shows the flat list, because the groups are not paged.
     is_paged = not _PAGING_PARAMS.isdisjoint(request.args)
-    group = request.args.get("group") or ("none" if is_paged else "signature")
+    default_group = "none" if is_paged else "signature"
+    group = request.args.get("group") or default_group
     if group not in {"signature", "none"}:
         raise InvalidInputError("group", "group is one of signature, none")
     return _render_flat_list() if group == "none" else _render_groups()
@@ -96,7 +97,7 @@ def _render_groups() -> Response:
 
 
 def _groups_context(chosen: DeliveryFilter, before: Sequence[str] = ()) -> dict[str, Any]:
-    """Load the groups, keeping the order of those in ``before``."""
+    """Load the dead letter groups. Those already shown, listed in ``before``, keep their order."""
     params = chosen.to_params()
     grouped, causes = ops.dead_letters.read_groups_and_causes(ctx, chosen)
     healths = ops.health.read_subscription_health(
@@ -122,7 +123,7 @@ def _groups_context(chosen: DeliveryFilter, before: Sequence[str] = ()) -> dict[
 
 
 def _shared_context(params: Mapping[str, list[str]]) -> dict[str, Any]:
-    """Return the context that both views share."""
+    """Return the template context that the grouped view and the flat list share."""
     return {
         "totals": read_totals(),
         "running": ops.bulk.list_running_actions(ctx, Discard, _MAX_RUNNING_DISCARDS_SHOWN),
@@ -173,7 +174,7 @@ def new_rows() -> Response:
 
 
 def _read_list_filter() -> DeliveryFilter:
-    """Parse the filter, ignoring the conditions that this page imposes."""
+    """Parse the list filter, except ``state`` and ``discarded``, which the DLQ page sets itself."""
     return replace(read_filter(), state=(), discarded=None)
 
 
@@ -182,26 +183,25 @@ class Totals:
     """The size of the DLQ."""
 
     count: int  # exact up to MAX_ROWS_COUNTED
-    as_of: datetime | None  # set if the count is from an earlier time
+    as_of: datetime | None  # when ``count`` was taken, or None if it is current
     latest: int  # dead letters added in the last hour
 
     @property
     def in_words(self) -> str:
-        """The count, qualified if it is not exact."""
+        """The count as text, with "about" or "more than" if it is not exact."""
         if self.as_of is not None:
             return f"about {self.count:,}"
-        return (
-            f"more than {MAX_ROWS_COUNTED:,}"
-            if self.count > MAX_ROWS_COUNTED
-            else f"{self.count:,}"
-        )
+        if self.count > MAX_ROWS_COUNTED:
+            return f"more than {MAX_ROWS_COUNTED:,}"
+        return f"{self.count:,}"
 
 
 def read_totals() -> Totals:
     """Count all dead letters, regardless of the filter."""
     size, as_of = ops.dead_letters.count_dead_letters(ctx)
     recent = narrow_to_dead_letters(DeliveryFilter(since=HOUR))
-    return Totals(size, as_of, ops.dead_letters.count(ctx, recent) if size else 0)
+    last_hour_count = ops.dead_letters.count(ctx, recent) if size else 0
+    return Totals(size, as_of, last_hour_count)
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,7 +209,7 @@ class RecentHistory:
     """Recent history, shown when the DLQ is empty."""
 
     last_at: datetime | None  # when a delivery last entered the DLQ, if known
-    replayed: int  # in the last seven days
+    replayed: int  # deliveries replayed in the last seven days
 
 
 def read_recent_history() -> RecentHistory:

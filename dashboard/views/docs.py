@@ -40,9 +40,9 @@ blueprint = Blueprint("docs", __name__)
 T = TypeVar("T")
 _SNIPPET_LANGUAGES: Final = ("Python", "Node", "Go", "PHP", "Ruby", "Java")
 _ROUTE_PARAM_PATTERN: Final = re.compile(r"<(?:\w+:)?(?:\w+_)?(\w+)>")
-# A larger catalogue links to a page per type, instead of showing them inline.
+# With more event types than this, the docs link to a page per type instead of showing each inline.
 _MAX_INLINE_EVENT_TYPES: Final = 25
-_MAX_SUBSCHEMAS_VISITED: Final = 400  # the most subschemas visited to build one table of fields
+_MAX_SUBSCHEMAS_VISITED: Final = 400  # limits the work of listing one payload's fields
 _NOTICE_DESCRIPTIONS: Final = {
     "failing": "Another of your endpoints has kept failing for ten minutes.",
     "paused": "Another of your endpoints was paused. Its events wait until you resume it.",
@@ -89,7 +89,7 @@ def index() -> Response:
 def _delivery_settings_in_use() -> tuple[list[signing.Signature], set[str | None], Sequence[str]]:
     """Return the signature formats, retry presets and header templates to document for the user.
 
-    These are what the customer uses or can choose. The most used signature format is first.
+    They cover what the customer uses or can choose. The most used signature format is first.
     """
     conventions = runtime().settings.conventions
     lines: Sequence[str] = conventions.header_templates
@@ -103,7 +103,8 @@ def _delivery_settings_in_use() -> tuple[list[signing.Signature], set[str | None
         own = list_subscriptions(connection(), tenant=g.actor.tenant, limit=200).rows
         signatures[:0] = (each for each, _ in Counter(one.signature for one in own).most_common())
         presets.update(one.retry_preset for one in own)
-        lines = mode(one.header_templates for one in own) if own else lines
+        if own:
+            lines = mode(one.header_templates for one in own)
     _, *others = dict.fromkeys(replace(one, with_standard=False) for one in signatures)
     return [signatures[0], *others], presets, lines
 
@@ -166,11 +167,8 @@ def _verification_snippets(signature: signing.Signature) -> Mapping[str, str]:
             name: render_template(f"verify/{name.lower()}.txt", how=signature)
             for name in _SNIPPET_LANGUAGES
         }
-    folder = (
-        resource_path("static")
-        / "verify"
-        / ("" if signature.has_key_in_base64 else signature.scheme)
-    )
+    subfolder = "" if signature.has_key_in_base64 else signature.scheme
+    folder = resource_path("static") / "verify" / subfolder
     paths = {name: folder / f"{name.lower()}.txt" for name in _SNIPPET_LANGUAGES}
     prefix = "svix-" if signature.scheme == "svix" else "webhook-"
     return {
@@ -219,15 +217,13 @@ class PayloadField:
     @property
     def choices(self) -> list[Any]:
         """The field's allowed values, if the schema lists them."""
-        return (
-            [self.schema["const"]]
-            if "const" in self.schema
-            else _schema_keyword_value(self.schema, "enum", list)
-        )
+        if "const" in self.schema:
+            return [self.schema["const"]]
+        return _schema_keyword_value(self.schema, "enum", list)
 
 
 def list_payload_fields(root: object) -> tuple[list[PayloadField], bool]:
-    """Return the fields in the author's order, and whether the deepest were left out."""
+    """Return a schema's fields in their written order, and whether the deepest were left out."""
     found: dict[str, tuple[tuple[int, ...], PayloadField]] = {}
     queue: deque[tuple[PayloadField, tuple[int, ...], set[str]]] = deque()
     queue.append((_make_payload_field("", root), (), {"#"}))
@@ -254,21 +250,21 @@ def _child_fields(parent: PayloadField) -> Iterator[PayloadField]:
         _schema_keyword_value(schema, "properties", dict).items(), _MAX_SUBSCHEMAS_VISITED
     ):
         if each is not False:
-            yield _make_payload_field(
-                f"{path}.{name}" if path else name, each, is_required=name in required
-            )
+            child_path = f"{path}.{name}" if path else name
+            yield _make_payload_field(child_path, each, is_required=name in required)
     if "items" in schema:
         yield _make_payload_field(f"{path}[]", schema["items"])
-    for each in _schema_keyword_value(schema, "anyOf", list) + _schema_keyword_value(
-        schema, "oneOf", list
-    ):
+    any_of = _schema_keyword_value(schema, "anyOf", list)
+    one_of = _schema_keyword_value(schema, "oneOf", list)
+    for each in any_of + one_of:
         if isinstance(each, dict):
             # A variant's fields count as required only if the parent requires them.
             yield _make_payload_field(path, each | {"required": required})
 
 
 def _make_payload_field(path: str, schema: object, *, is_required: bool = False) -> PayloadField:
-    return PayloadField(path, is_required, schema if isinstance(schema, dict) else {})
+    keywords = schema if isinstance(schema, dict) else {}
+    return PayloadField(path, is_required, keywords)
 
 
 def _schema_keyword_value(schema: object, keyword: str, kind: type[T]) -> T:

@@ -28,12 +28,12 @@ blueprint = Blueprint("event_types", __name__)
 
 _ROWS_PER_PAGE: Final = 100
 _MAX_UPLOAD_READ_BYTES: Final = importing.MAX_BYTES + 4_000_000
-"""Larger than the accepted size, because browsers may show no response to an aborted upload."""
+"""Read a little more than an import accepts: a browser may show no error for an aborted upload."""
 
 
 @blueprint.url_value_preprocessor
 def _allow_large_forms(_endpoint: object, _values: object) -> None:
-    """Raise the limits before the CSRF check parses the form."""
+    """Raise the request size limits before the CSRF check parses the form."""
     request.max_content_length = request.max_form_memory_size = _MAX_UPLOAD_READ_BYTES
 
 
@@ -85,7 +85,7 @@ def show(event_type: str) -> Response:
 @blueprint.get("/event-types/~new")
 @requires_role("admin")
 def new() -> Response:
-    """Show the form that describes a type."""
+    """Show the form that adds an event type to the catalogue."""
     return render_page_or_fragment(
         "event_types/form.html", form=_form_values(EventType(request.args.get("name", "")))
     )
@@ -94,7 +94,7 @@ def new() -> Response:
 @blueprint.get("/event-types/<path:event_type>/~edit")
 @requires_role("admin")
 def edit(event_type: str) -> Response:
-    """Show the form that changes a type."""
+    """Show the form that edits an event type."""
     form = _form_values(event_types.get_event_type(connection(), event_type))
     return render_page_or_fragment(
         "event_types/form.html", form=form, existing=event_type, was=hidden_field_hashes(form)
@@ -104,7 +104,7 @@ def edit(event_type: str) -> Response:
 @blueprint.post("/event-types")
 @requires_role("admin")
 def add() -> BaseResponse:
-    """Describe a type."""
+    """Add an event type to the catalogue."""
     name = request.form.get("name", "").strip()
     try:
         with ctx.acting("event_type.add", name) as (conn, actor):
@@ -117,7 +117,7 @@ def add() -> BaseResponse:
 @blueprint.post("/event-types/<path:event_type>/update")
 @requires_role("admin")
 def change(event_type: str) -> BaseResponse:
-    """Change a type."""
+    """Save the changes to an event type."""
     try:
         with ctx.acting("event_type.update", event_type) as (conn, actor):
             refuse_stale(_form_values(event_types.get_event_type(conn, event_type)))
@@ -130,7 +130,7 @@ def change(event_type: str) -> BaseResponse:
 @blueprint.get("/event-types/<path:event_type>/~remove")
 @requires_role("admin")
 def confirm(event_type: str) -> Response:
-    """Ask before removing a type."""
+    """Ask for confirmation before removing an event type."""
     found = event_types.get_event_type(connection(), event_type)
     event_types.check_removable(found)
     return render_page_or_fragment("event_types/confirm.html", name=found.name)
@@ -148,17 +148,17 @@ def remove(event_type: str) -> BaseResponse:
 @blueprint.get("/event-types/~import")
 @requires_role("admin")
 def choose_file() -> Response:
-    """Show the form that imports a file."""
+    """Show the form that imports event types from a file."""
     return render_page_or_fragment("event_types/import.html")
 
 
 @blueprint.post("/event-types/import")
 @requires_role("admin")
 def import_file() -> Response:
-    """Import a file, or show what that would change."""
+    """Import event types from a file, or in a dry run show what would change."""
     file = request.files.get("file")
     data = file.read(importing.MAX_BYTES + 1) if file else b""
-    db.session.close()  # do not hold a connection while parsing
+    db.session.close()  # do not hold a database connection while the file is parsed
     try:
         contents = importing.read_file(
             data,
@@ -177,10 +177,11 @@ def import_file() -> Response:
 
 
 def _form_values(event_type: EventType) -> Mapping[str, str]:
-    """Return the form's values."""
+    """Return an event type's fields as the text of its form's inputs."""
     plain = ("name", "description", "group", "label", "validation", "feature")
     texts = {field: getattr(event_type, field) or "" for field in plain}
-    texts |= {flag: "1" * getattr(event_type, flag) for flag in ("deprecated", "internal")}
+    for flag in ("deprecated", "internal"):
+        texts[flag] = "1" if getattr(event_type, flag) else ""
     for field, value in (("example", event_type.example), ("schema", event_type.schema)):
         texts[field] = "" if value is None else json.dumps(value, indent=2, ensure_ascii=False)
     return texts

@@ -56,9 +56,9 @@ from fencepost.store.sending.refused_rows import read_refusals_of_row
 
 blueprint = Blueprint("events", __name__)
 
-MAX_DELIVERIES_SHOWN: Final = 50  # deliveries on the page; the delivery list shows the rest
+MAX_DELIVERIES_SHOWN: Final = 50  # on an event's page; the delivery list shows them all
 _SAMPLE_PAYLOAD: Final = '{"id": 1}'
-_REDRAW_SECONDS: Final = 2  # seconds, while a delivery is in progress
+_REDRAW_SECONDS: Final = 2  # how often the timeline of an unfinished delivery is redrawn
 
 
 @blueprint.get("/events")
@@ -84,7 +84,8 @@ def new() -> Response:
 def publish() -> BaseResponse:
     """Publish an event, and go to its page."""
     given = {name: request.form.get(name, "").strip() for name in ("event_type", "tenant")}
-    given["payload"] = request.form.get("payload", "").replace("\r\n", "\n")  # browsers add \r
+    # Browsers submit line breaks as CRLF.
+    given["payload"] = request.form.get("payload", "").replace("\r\n", "\n")
     try:
         id_ = ops.publishing.publish_by_hand(
             ctx, given["event_type"], given["payload"].encode(), given["tenant"] or None
@@ -112,8 +113,9 @@ def _render_publish_form(
 @requires_role("viewer")
 @portal_only
 def log_region() -> Response:
-    """Refresh the lines of the log."""
-    context = load_log_context(SHORT_LOG_ROWS if "short" in request.args else ROWS_PER_PAGE)
+    """Refresh the lines of the portal's event log."""
+    row_count = SHORT_LOG_ROWS if "short" in request.args else ROWS_PER_PAGE
+    context = load_log_context(row_count)
     version = (context["lines"], context["names"], context["has_news"], request.query_string)
     return render_refreshing_block("events/_lines.html", "lines", version=version, **context)
 

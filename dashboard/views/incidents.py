@@ -1,4 +1,4 @@
-"""``/incidents``: the list, each incident's page, and the button that sends what is missing."""
+"""``/incidents``: the list, each incident's page, and the button that sends missing events."""
 
 from __future__ import annotations
 

@@ -51,14 +51,15 @@ def stream() -> Response:
     viewer = hub.join(topics, mark=mark, session=session_or_token_key(), tenant=g.actor.tenant)
     if viewer is None:
         if client is not None:
-            _disable_keep_alive(client)  # so that the retry can reach a less busy process
+            # Close the connection, so that the browser's retry can reach a less busy process.
+            _disable_keep_alive(client)
         status = 429 if g.actor.tenant else 503
         return Response("All streams are taken.\n", status, {"Retry-After": "15"}, "text/plain")
     build: str = current_app.extensions["fencepost_assets"].build
     response = Response(
         _stream_sse_events(hub, viewer, build, client), mimetype="text/event-stream"
     )
-    # A "finally" in the generator would not run if the generator never started.
+    # Leave the hub on close, not in the generator: its "finally" is skipped if it never starts.
     response.call_on_close(lambda: hub.leave(viewer))
     response.headers["X-Accel-Buffering"] = "no"
     return response
@@ -88,12 +89,13 @@ def _stream_sse_events(
     if client is not None:
         _set_ack_timeout(client)
     ends = time.monotonic() + _STREAM_LIFETIME_SECONDS + secrets.randbelow(_LIFETIME_JITTER_SECONDS)
-    beat_due = time.monotonic() + 1  # by then the hub has read the database clock
+    # The first heartbeat waits a second, by when the hub has read the database clock.
+    beat_due = time.monotonic() + 1
     yield "retry: 2000\n\n"
     while time.monotonic() < ends:
         rest = max(0.0, beat_due - time.monotonic())
         update = hub.wait(viewer, seconds=min(rest, _POLL_SECONDS))
-        # Tenants get no mark, since it reveals the total transaction count.
+        # Send a tenant no SSE event id, since it reveals the database's total transaction count.
         mark = None if viewer.tenant else update.mark
         for name, data in update.signals.items():
             yield _format_sse_event(name, data, mark)
@@ -112,7 +114,7 @@ def _stream_sse_events(
 
 
 def _format_sse_event(name: str, data: Mapping[str, Any], mark: int | None) -> str:
-    """Format an event. Its id comes from the database, so it is valid in every process."""
+    """Format a server-sent event. Its id comes from the database, so every process accepts it."""
     id_ = "" if mark is None else f"id: {mark}\n"
     return f"event: {name}\n{id_}data: {json.dumps(data, separators=(',', ':'))}\n\n"
 
@@ -125,7 +127,7 @@ def _set_ack_timeout(client: socket.socket) -> None:
 
 def _disable_keep_alive(client: socket.socket) -> None:
     """Close the connection after this response, so it does not stay tied to this process."""
-    with suppress(OSError):  # already closed
+    with suppress(OSError):  # the socket may be closed already
         client.shutdown(socket.SHUT_RD)
 
 

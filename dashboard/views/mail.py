@@ -32,7 +32,7 @@ def index() -> Response:
 @blueprint.post("/settings/mail")
 @requires_role("admin")
 def send_test() -> BaseResponse:
-    """Queue a test message, and go to its result."""
+    """Queue a test email, and redirect to its status."""
     recipient = request.form.get("recipient", "")
     try:
         message = ops.mail.queue_test_mail(ctx, recipient)
@@ -51,7 +51,7 @@ def show_test(mail_id: str) -> Response:
     if state == "waiting" and g.now - message.created_at > _TEST_MAIL_LATE_AFTER:
         state = "late"
     if is_htmx() and request.args.get("shown") == state:
-        # Unchanged: replacing the text would make screen readers repeat it.
+        # The status is unchanged, so send nothing: screen readers would repeat replaced text.
         return Response(status=204)
     return _render_page(
         recipient=message.recipient,

@@ -30,7 +30,7 @@ def index() -> Response:
 @requires_role("viewer")
 @shared
 def table() -> Response:
-    """Refresh the list."""
+    """Refresh the list of nodes."""
     context = _read_page_context()
     return render_refreshing_block("nodes/index.html", "table", version=context, **context)
 
@@ -39,7 +39,7 @@ def table() -> Response:
 @requires_role("viewer")
 @also_in_portal
 def banner() -> Response:
-    """Refresh the banner. ``partial`` means that the page was loaded without a node's data."""
+    """Refresh the banner of unreachable nodes. ``partial`` means the page lacks a node's data."""
     away = fleet.unreachable_node_names()
     response = render_refreshing_block(
         "layout.html", "away", version=away, is_partial="partial" in request.args

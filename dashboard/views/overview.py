@@ -65,9 +65,9 @@ _MAX_OVERDUE_ROWS: Final = 50
 _MINUTE: Final = timedelta(minutes=1)  # charts advance at this interval
 # Tables refresh at this interval, because deliveries become due without any write.
 _TABLE_REFRESH_INTERVAL: Final = timedelta(seconds=10)
-_RECENT_SUCCESS_WINDOW: Final = timedelta(minutes=5)  # a success this recent counts as "Delivering"
+_RECENT_SUCCESS_WINDOW: Final = timedelta(minutes=5)  # a success this recent shows "Delivering"
 _LONG_WAIT_THRESHOLD: Final = timedelta(minutes=1)
-_MAX_NAMED_SUBSCRIPTIONS: Final = 3  # failing subscriptions listed by name
+_MAX_NAMED_SUBSCRIPTIONS: Final = 3  # the overview names at most this many unhealthy subscriptions
 _MAX_LISTED_TENANTS: Final = 10
 _HIDE_WORKER_AFTER: Final = timedelta(hours=1)  # workers silent for longer are hidden
 
@@ -76,7 +76,7 @@ _HIDE_WORKER_AFTER: Final = timedelta(hours=1)  # workers silent for longer are 
 @public
 @also_in_portal
 def home() -> BaseResponse:
-    """Redirect to the first page."""
+    """Redirect to the home page."""
     return redirect(request.script_root + home_path())
 
 
@@ -110,13 +110,16 @@ def waiting() -> Response:
     rows = reads.add(
         list_overdue, sub, tenant=tenant, is_live=is_live, limit=_MAX_OVERDUE_ROWS + 1
     )()
+    subscription_ids = {row.subscription_id for row in rows}
+    if sub:
+        subscription_ids.add(sub)
     return render_page_or_fragment(
         "overview/waiting.html",
         period=period,
         is_live=is_live,
         rows=rows[:_MAX_OVERDUE_ROWS],
         is_cut=len(rows) > _MAX_OVERDUE_ROWS,
-        names=subscription_names({row.subscription_id for row in rows} | ({sub} if sub else set())),
+        names=subscription_names(subscription_ids),
         outbox=outbox and outbox(),
     )
 
@@ -125,7 +128,7 @@ def waiting() -> Response:
 @requires_role("viewer")
 @shared
 def tiles() -> Response:
-    """Refresh the verdict, the figures and what needs attention."""
+    """Refresh the status line, the key metrics and the list of problems."""
     period = read_period()
     context = _tiles_context(period)
     version = (context["overview"].version, str(g.actor.role))
@@ -161,7 +164,7 @@ def charts() -> Response:
 @requires_role("viewer")
 @shared
 def tables() -> Response:
-    """Refresh the workers and the subscriptions."""
+    """Refresh the tables of workers and subscriptions."""
     period = read_period()
     context = _tables_context(period)
     rows = [(worker.worker_id, worker.leases, health) for worker, health in context["workers"].rows]
@@ -212,7 +215,8 @@ def _tables_context(period: Period, told: Overview | None = None) -> dict[str, A
 
     @cache
     def retries() -> RetryBreakdown:
-        return read_retry_breakdown(period, survey().ranked(), told.figures if told else None)
+        figures = told.figures if told else None
+        return read_retry_breakdown(period, survey().ranked(), figures)
 
     def table() -> Table:
         retrying = [row.id for row, _ in retries().rows]
@@ -248,7 +252,7 @@ class Workers:
 
     @property
     def healthy_count(self) -> int:
-        """The number of working workers that report no trouble."""
+        """The number of alive or late workers that report no trouble."""
         return self.working - sum(map(len, self.troubled.values()))
 
     @property
@@ -273,19 +277,19 @@ class Workers:
 
 @dataclass(frozen=True, slots=True)
 class SubscriptionCounts:
-    """Subscription counts by state, capped, and the tenants that need attention."""
+    """Subscription counts by state, each up to a limit, and the tenants that need attention."""
 
     total: int
     paused: int
     since: datetime | None  # when the first subscription was added, even if it has been removed
-    ids_failing: Sequence[UUID]  # worst first
+    ids_failing: Sequence[UUID]  # the failing subscriptions, worst first
     worst: Mapping[UUID, str]  # names of the worst few failing subscriptions
     affected: Sequence[str]  # the tenants of the failing subscriptions, worst first
-    # Paused tenants: up to one more than the page lists, to detect that there are more.
+    # Has one more paused tenant than the page lists, if there is one, so the page can say so.
     paused_tenants: Sequence[str]
     estimated: int = 0  # estimated number of failing subscriptions among those not examined
     degraded: int = 0
-    attention: Sequence[tuple[UUID, Diagnosis]] = ()  # the worst few unhealthy ones
+    attention: Sequence[tuple[UUID, Diagnosis]] = ()  # the few least healthy subscriptions
 
     @property
     def failing(self) -> int:
@@ -295,14 +299,14 @@ class SubscriptionCounts:
 
 @dataclass(frozen=True, slots=True)
 class Overview:
-    """The data behind the tiles."""
+    """The data for the overview's status line and metric tiles."""
 
     period: Period
     now: datetime
     standing: Backlog
     figures: Figures
-    before: Figures  # of the period that it is compared with; empty without one
-    recent: int  # deliveries that succeeded within _RECENT
+    before: Figures  # the statistics of the comparison period; empty if none is chosen
+    recent: int  # deliveries that succeeded within _RECENT_SUCCESS_WINDOW
     fenced: FencedWriteCount
     workers: Workers
     census: SubscriptionCounts
@@ -311,7 +315,7 @@ class Overview:
     alerts: Sequence[AlertSummary]
     # Unsettled incidents that ``census.attention`` omits, with their subscription's name.
     unsettled: Sequence[tuple[str, Incident]] = ()
-    is_bound: bool = False  # seen by a tenant, who is told nothing about workers, keys and alerts
+    is_bound: bool = False  # the user is bound to a tenant, so sees no workers, keys or alerts
     is_partial: bool = False  # a node is unreachable, so some data is missing
     survey: UnhealthySubscriptions = field(default_factory=UnhealthySubscriptions)
 
@@ -322,7 +326,7 @@ class Overview:
 
     @property
     def comparison(self) -> ComparisonPeriod:
-        """The period that the changes are relative to."""
+        """The earlier period that the metrics are compared with."""
         return ComparisonPeriod(self.period)
 
     @property
@@ -353,7 +357,7 @@ class Overview:
 
     @property
     def verdict(self) -> str:
-        """A short statement of whether deliveries are being sent."""
+        """The status line: a short statement of whether deliveries are being sent."""
         if not (self.workers.healthy_count or self.is_bound or self.is_partial):
             return "Not delivering"
         if self.exception:
@@ -413,13 +417,13 @@ class Overview:
 
 
 def read_overview(period: Period, now: datetime, figures: Figures | None = None) -> Overview:
-    """Load the data for the tiles. Pass the period's ``figures`` if they are already loaded."""
+    """Load the overview's tiles. Pass the period's ``figures`` if they are already loaded."""
     sub = period.sub
     tenant = period.whose
     is_bound = g.actor.tenant is not None
     reads = ops.statistics.QueryBatch(ctx, tenant)
     everywhere = ops.statistics.QueryBatch(ctx) if tenant else reads
-    # A filtered view shows missing keys and refused rows through its subscriptions' health.
+    # Skip missing keys and refused rows in a filtered view: the subscriptions' health shows them.
     is_filtered = bool(sub or tenant)
     keyless = tuple if is_filtered else reads.add(read_missing_keys)
     refused = tuple if is_filtered else reads.add(read_refused_groups)
@@ -523,12 +527,13 @@ def count_subscriptions(
     held = present.where(Subscription.state == "paused", Subscription.off_at.is_(None)).union(
         present.where(Subscription.tenant.in_(paused))
     )
+    worst_names = {id_: each.name if tenant else each.full_name for id_, each in worst.items()}
     return SubscriptionCounts(
         total=count_rows(present),
         paused=count_rows(held),
         since=db.session.scalar(first) if tenant or sub else names.first_subscription_time(),
         ids_failing=failing,
-        worst={id_: each.name if tenant else each.full_name for id_, each in worst.items()},
+        worst=worst_names,
         affected=list_tenants_of(connection(), failing) if tenant is None else (),
         paused_tenants=db.session.scalars(
             paused.order_by(Tenant.id).limit(_MAX_LISTED_TENANTS + 1)
@@ -574,12 +579,12 @@ _LIST_LINK_BY_ALERT_KIND: Final[Mapping[AlertKind, AlertLink]] = {
     **{kind: AlertLink("Sources", "sources.index") for kind in AlertKind if kind.is_about_source},
     **{kind: AlertLink("Nodes", "nodes.index") for kind in AlertKind if kind.is_about_node},
 }
-"""Alerts about pauses are omitted, because the status line covers them."""
+"""The list page for each kind of alert. Pause alerts have none: the status line covers pauses."""
 
 
 @dataclass(frozen=True, slots=True)
 class AlertSummary:
-    """The first open alert of a kind, and the number of others like it."""
+    """The first open alert of a kind, and the number of other alerts of that kind."""
 
     text: str
     others: int

@@ -46,11 +46,9 @@ def set_status() -> BaseResponse:
     if status is None:
         raise InvalidInputError("status", f"status is one of {', '.join(statuses)}")
     practice.set_response_status(port, status)
-    return (
-        render_page_or_fragment("practice/_switch.html")
-        if is_htmx()
-        else _redirect_to_publish_form()
-    )
+    if is_htmx():
+        return render_page_or_fragment("practice/_switch.html")
+    return _redirect_to_publish_form()
 
 
 def _receiver_port() -> int:

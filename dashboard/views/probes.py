@@ -1,4 +1,4 @@
-"""Health for load balancers, metrics for Prometheus."""
+"""Health checks for load balancers, and metrics for Prometheus."""
 
 from __future__ import annotations
 
@@ -45,8 +45,8 @@ from fencepost.store.statistics.figures import (
 
 blueprint = Blueprint("health", __name__)
 
-RECENT_METRICS_WINDOW: Final = timedelta(minutes=5)  # the window of the percentiles
-# Not "node", because Kubernetes setups already put that label on every target.
+RECENT_METRICS_WINDOW: Final = timedelta(minutes=5)  # the time that latency percentiles cover
+# The label is not called "node", because Kubernetes setups already put that on every target.
 NODE_LABEL_NAME: Final = "fleet_node"
 
 COUNTER_HELP_TEXTS: Final = {
@@ -61,7 +61,7 @@ COUNTER_HELP_TEXTS: Final = {
     "discarded": "Deliveries discarded by operators.",
     "fenced": "Late writes refused by fencing.",
 }
-"""Help texts by ``Figures`` attribute."""
+"""The help text of each Prometheus counter, by its attribute of ``Figures``."""
 
 NODE_GAUGE_HELP_TEXTS: Final = {
     "node_up": "1 if the node answered this scrape, otherwise 0.",
@@ -145,7 +145,7 @@ class MetricsCollector(Collector):
 
 @dataclass(frozen=True, slots=True)
 class _NodeMetrics:
-    """What one database reports."""
+    """The metrics and status that one node reports in a scrape."""
 
     node: Node | None
     metrics: Sequence[Metric]
@@ -220,7 +220,7 @@ def _source_gauges() -> Iterator[Metric]:
 
 
 def _gauge(name: str, description: str, value: float) -> GaugeMetricFamily:
-    # An age can be negative if the database clock was set back.
+    # Clamp to zero, because an age is negative if the database clock was set back.
     return GaugeMetricFamily(f"fencepost_{name}", description, value=max(0.0, value))
 
 

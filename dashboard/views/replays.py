@@ -75,7 +75,7 @@ def index() -> Response:
 @blueprint.post("/replays")
 @requires_role("operator")
 def draft() -> BaseResponse:
-    """Create a draft and ask for confirmation."""
+    """Draft a bulk replay and ask for confirmation."""
     return bulk_pages.draft(ops.bulk.draft_replay)
 
 
@@ -164,7 +164,7 @@ def show(replay_id: str) -> Response:
 @also_in_portal
 @requires_role("viewer")
 def progress(replay_id: str) -> Response:
-    """Refresh the progress."""
+    """Refresh a bulk replay's progress."""
     replay = bulk_pages.find_bulk_action(Replay, replay_id)
     failures = _first_failed_deliveries(replay)
     version = (replay, [(each.id, each.current_state, each.last_status) for each in failures])
@@ -187,7 +187,7 @@ def running() -> Response:
 @blueprint.get("/_f/replays/<replay_id>/estimate")
 @requires_role("operator")
 def estimate_of(replay_id: str) -> Response:
-    """Estimate a draft's duration at the rate being typed."""
+    """Estimate how long a drafted replay would take at the rate that the user is typing."""
     parts = ops.bulk.measure_replay_parts(ctx, bulk_pages.find_bulk_action(Replay, replay_id))
     try:
         text = estimate_requeue_time(
@@ -210,7 +210,7 @@ def start(replay_id: str) -> BaseResponse:
 @also_in_portal
 @requires_role("operator")
 def confirm_cancel(replay_id: str) -> Response:
-    """Ask for confirmation before cancelling."""
+    """Ask for confirmation before cancelling a bulk replay."""
     return bulk_pages.confirm_cancel(Replay, replay_id)
 
 
@@ -240,12 +240,15 @@ def _start_replay(replay: Replay, conn: Connection[Any], **given: Any) -> Replay
     if replay.already_delivered and not request.form.get("again"):
         raise InvalidInputError("again", "Confirm resending the deliveries that already succeeded.")
     rate = _parse_rate(request.form.get("rate", ""))
+    newest_first = None
+    if "order" in request.form:
+        newest_first = request.form["order"] == "newest_first"
     return bulk.start_replay(
         conn,
         replay.id,
         rate=rate,
         is_unlimited=rate is None and "rate" in request.form,
-        newest_first=request.form["order"] == "newest_first" if "order" in request.form else None,
+        newest_first=newest_first,
         **given,
     )
 
@@ -267,6 +270,9 @@ def _render_replay(
     def that_are(health: Health) -> list[str]:
         return sorted(names[id_] for id_, each in healths.items() if each.health is health)
 
+    estimate = ""
+    if not request.form.get("rate"):
+        estimate = estimate_requeue_time(parts.largest, replay.rate_per_second)
     return bulk_pages.render_confirmation_form(
         replay,
         faults=faults,
@@ -278,9 +284,7 @@ def _render_replay(
         paused=that_are(Health.PAUSED),
         failing=that_are(Health.FAILING),
         part_count=round(parts.count),
-        estimate=""
-        if request.form.get("rate")
-        else estimate_requeue_time(parts.largest, replay.rate_per_second),
+        estimate=estimate,
     )
 
 
@@ -314,7 +318,7 @@ def _template_context(replay: Replay, failures: Sequence[Delivery]) -> Mapping[s
 
 
 def _first_failed_deliveries(replay: Replay) -> Sequence[Delivery]:
-    """Return the current rows of the first deliveries that failed."""
+    """Load the first deliveries that failed in a replay, in their current state."""
     if not replay.first_failures:
         return []
     places: dict[UUID, int] = {id_: place for place, id_ in enumerate(replay.first_failures)}
@@ -334,11 +338,9 @@ def _parse_rate(text: str) -> float | None:
 
 def estimate_requeue_time(longest: int, rate: float | None) -> str:
     """Estimate the requeueing time from the largest subscription's count and the rate limit."""
-    return (
-        "requeued immediately, sent as fast as receivers respond"
-        if rate is None
-        else format_time_estimate(longest / rate)
-    )
+    if rate is None:
+        return "requeued immediately, sent as fast as receivers respond"
+    return format_time_estimate(longest / rate)
 
 
 def _time_left(replay: Replay) -> str | None:

@@ -50,7 +50,7 @@ _LOGOUT_FAILED_MESSAGE: Final = (
     "This browser has forgotten your login, but the session could not be ended on the server."
     " It stays valid until it expires."
 )
-_MAX_NEXT_URL_BYTES: Final = 1500  # bytes; it must fit into a cookie
+_MAX_NEXT_URL_BYTES: Final = 1500  # the URL to open after single sign-on must fit into a cookie
 _MAX_CLAIM_VALUES_LOGGED: Final = 20
 
 
@@ -95,9 +95,8 @@ def renew_form(error: CSRFError) -> BaseResponse:
     if request.endpoint != "session.log_in" or is_portal():
         return csrf_failure_response(error)
     actor = auth.actor_from_session()
-    if actor and normalize_user_name(actor.name) == normalize_user_name(
-        request.form.get("name", "")
-    ):
+    typed_name = request.form.get("name", "")
+    if actor and normalize_user_name(actor.name) == normalize_user_name(typed_name):
         return redirect(_url_after_login(), 303)
     return _render_login_form("This form was out of date. Enter your password again.", 403)
 
@@ -111,7 +110,7 @@ def start_sso() -> BaseResponse:
     if auth.actor_from_session() is not None:
         return redirect(wanted, 303)
     fleet.use_owner_node()
-    from fencepost.access import oidc  # noqa: PLC0415  # only if it is configured
+    from fencepost.access import oidc  # noqa: PLC0415  # Authlib is large: load it only for SSO
 
     try:
         url, attempt = oidc.begin_login(settings, url_for(".finish_sso", _external=True))
@@ -137,9 +136,8 @@ def finish_sso() -> BaseResponse:
         response = _redeem_sso_code(settings, state, *pending.pop(state))
         auth.store_pending_sso_logins(response, pending)
         return response
-    if (
-        auth.actor_from_session() is not None
-    ):  # already logged in, as after pressing the Back button
+    # The user may be logged in already, as after pressing the Back button.
+    if auth.actor_from_session() is not None:
         return redirect(safe_redirect_path(None, request.script_root), 303)
     fault = "This login was cancelled, has expired, or began in another browser. Try again."
     return _render_login_form(status=400, sso_fault=fault)
@@ -245,7 +243,7 @@ def _sso_settings() -> Settings:
 def _redeem_sso_code(
     settings: Settings, state: str, nonce: str, verifier: str, wanted: str
 ) -> Response:
-    from fencepost.access import oidc  # noqa: PLC0415  # only if it is configured
+    from fencepost.access import oidc  # noqa: PLC0415  # Authlib is large: load it only for SSO
 
     if not (code := request.args.get("code")):
         reason = ": ".join(filter(None, map(request.args.get, ("error", "error_description"))))
@@ -284,9 +282,11 @@ def _log_in_sso_identity(identity: Identity, wanted: str) -> Response:
         return response
     name = user.name if user else escape_and_truncate(identity.name, limit=64)
     reason = "is disabled" if user and user.disabled_at else "has no role"
+    actor = f"user {name}" if user else "single sign-on"
+    target = str(user.id) if user else "-"
     _log_refusal(
-        f"user {name}" if user else "single sign-on",
-        str(user.id) if user else "-",
+        actor,
+        target,
         f"{name} {reason}",
         subject=identity.subject,
         claim=runtime().settings.oidc_role_claim,
@@ -320,7 +320,7 @@ def _enter_portal(token: str) -> BaseResponse:
         return _unusable_link_response(token)
     url = _url_after_login(result.session)
     response = make_response(redirect(url, 303))
-    # A script is logging in, and handles the navigation itself.
+    # A script that logs in gets JSON instead of the redirect, because it navigates by itself.
     if request.accept_mimetypes.best == "application/json":
         root = tabs.login_root_path(result.session)
         form_token = tabs.form_token_of(result.session)

@@ -38,7 +38,7 @@ def index() -> Response:
 @requires_role("viewer")
 @shared
 def table() -> Response:
-    """Refresh the list."""
+    """Refresh the list of sources."""
     sources = ops.sources.list_all(ctx)
     return render_refreshing_block("sources/list.html", "table", version=sources, sources=sources)
 
@@ -92,7 +92,7 @@ def confirm_discard(name: str) -> Response:
 @blueprint.post("/sources/<name>/<any(retry, discard):verb>")
 @requires_role("operator")
 def decide(name: str, verb: Literal["retry", "discard"]) -> BaseResponse:
-    """Retry or discard one refused row, or all."""
+    """Retry or discard one of a source's refused rows, or all of them."""
     row = request.form.get("row")
     choice = RowSelection(
         ids=[read_id(row, "refused row")] if row else None, until=_read_until_field()

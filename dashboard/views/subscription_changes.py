@@ -42,7 +42,7 @@ _DEFAULT_OVERLAP_SECONDS: Final = f"{signing.DEFAULT_ROTATION_OVERLAP.total_seco
 @requires_role("operator")
 @also_in_portal
 def confirm(subscription_id: str, name: str) -> Response:
-    """Ask for confirmation of an action."""
+    """Ask for confirmation of an action on a subscription."""
     return _render_confirmation(read_id(subscription_id, "subscription"), name)
 
 
@@ -62,7 +62,8 @@ def act(subscription_id: str, name: str) -> BaseResponse:
             with ctx.acting("subscription.pause", id_) as (conn, actor):
                 stop(conn, id_, reason=request.form.get("reason", "").strip() or None, actor=actor)
     except InvalidInputError as error:
-        return _render_confirmation(id_, "turn-off" if is_off else name, fault=error)
+        action_name = "turn-off" if is_off else name
+        return _render_confirmation(id_, action_name, fault=error)
     return redirect_after_post(url_for(".show", subscription_id=id_))
 
 
@@ -70,7 +71,7 @@ def act(subscription_id: str, name: str) -> BaseResponse:
 @requires_role("operator")
 @also_in_portal
 def send_test(subscription_id: str) -> BaseResponse:
-    """Send a test event, and go to its result."""
+    """Send a test event, and redirect to its result."""
     id_ = read_id(subscription_id, "subscription")
     try:
         event_id = ops.subscriptions.send_test_event(
@@ -185,7 +186,7 @@ def new() -> Response:
 @requires_role("admin")
 @also_in_portal
 def add() -> Response:
-    """Create a subscription and show its secret, or only try its expressions."""
+    """Create a subscription and show its secret, or only preview its filter and transformation."""
     if "try" in request.form:
         return _preview_on_past_events(None)
     try:
@@ -216,7 +217,7 @@ def edit(subscription_id: str) -> Response:
 @requires_role("admin")
 @also_in_portal
 def change(subscription_id: str) -> BaseResponse:
-    """Update only the fields that the user changed, or only try the expressions."""
+    """Save the fields that the user changed, or only preview the filter and transformation."""
     id_ = read_id(subscription_id, "subscription")
     if "try" in request.form:
         return _preview_on_past_events(subscriptions.get_subscription(connection(), id_))
@@ -225,9 +226,8 @@ def change(subscription_id: str) -> BaseResponse:
         ops.subscriptions.update(ctx, id_, fields, review=_confirm_unknown_types)
     except InvalidInputError as error:
         return _render_form(subscriptions.get_subscription(connection(), id_), fault=error)
-    return redirect_after_post(
-        url_for(".show", subscription_id=id_, tab=None if is_portal() else "settings")
-    )
+    tab = None if is_portal() else "settings"
+    return redirect_after_post(url_for(".show", subscription_id=id_, tab=tab))
 
 
 def _confirm_unknown_types(terms: SubscriptionOptions, old: Subscription | None) -> None:
@@ -262,23 +262,27 @@ def _render_form(
     saved = form.saved_form_values(current) if current else {}
     if request.method == "POST":
         given = form.read_submitted_text()
+    elif saved:
+        given = saved
     else:
-        given = saved or form.default_form_values() | {"tenant": request.args.get("tenant", "")}
+        given = form.default_form_values() | {"tenant": request.args.get("tenant", "")}
+    hashes = ""
+    if current:
+        hashes = stale_forms.hidden_field_hashes(form.values_for_stale_check(current, saved))
+    schemes: Sequence[str] = signing.SCHEMES
+    if is_portal():
+        schemes = ops.subscriptions.customer_signature_schemes(ctx, current)
     return render_page_or_fragment(
         "subscriptions/form.html",
         status=422 if fault else 200,
         current=current,
         given=given,
-        was=stale_forms.hidden_field_hashes(form.values_for_stale_check(current, saved))
-        if current
-        else "",
+        was=hashes,
         inputs=form.list_input_names(),
         options_of=form.list_options,
         fixed_tenant=g.actor.tenant or (current and current.tenant),
         faults=form.error_by_input(fault) if fault else {},
-        schemes=ops.subscriptions.customer_signature_schemes(ctx, current)
-        if is_portal()
-        else signing.SCHEMES,
+        schemes=schemes,
         usual_scheme=ctx.settings.conventions.scheme,
         presets=list(PRESETS),
         usual_deadline=runtime().settings.deadline_seconds,
@@ -292,7 +296,7 @@ def _find_sample_event(patterns: Sequence[str]) -> Event | None:
     """Return a customer's newest event of these types, to write a filter against."""
     if not is_portal():
         return None
-    chosen = request.form.getlist("picked") + list(patterns) or ["*"]
+    chosen = [*request.form.getlist("picked"), *patterns] or ["*"]
     for logged in ops.event_log.list_page(ctx, EventFilter(), limit=_MAX_EVENTS_SAMPLED).rows:
         event = logged.event
         is_real = event.only_subscription_id is None and not event.erased_at

@@ -80,12 +80,12 @@ blueprint = Blueprint("subscriptions", __name__)
 _CURSOR_SCOPE: Final = "subscriptions"
 _SHOW_TEMPLATE: Final = "subscriptions/show.html"
 TABS: Final = ("activity", "deliveries", "settings")
-_MAX_TABLE_ROWS: Final = 100  # shown when sorting by a metric, worst first
+_MAX_TABLE_ROWS: Final = 100  # subscriptions listed in the sort orders that are not paged
 SORT_ORDERS: Final = ("failing", "waiting", "name", "retry_rate", "p95", "dlq")
 STATE_FILTER_CHOICES: Final = ("failing", "recovering", "degraded", "paused")
 NEWEST_FIRST_SORT: Final = "newest"  # the only order that supports pagination
-# Sorting by a metric considers only the first this many subscriptions by name, plus the worst
-# failing or waiting ones.
+# Sorting by a metric considers only this many subscriptions, taken in name order, plus those that
+# fail or wait the most.
 _MAX_SORTED_SUBSCRIPTIONS: Final = 1_000
 _MAX_RECENT_DELIVERIES: Final = 20
 _MAX_RECENT_INCIDENTS: Final = 5
@@ -99,11 +99,10 @@ _TEST_LATE_AFTER: Final = timedelta(minutes=1)
 @also_in_portal
 def index() -> Response:
     """List the top subscriptions by a metric, or page through all of them by age."""
-    context = (
-        _portal_list_context() | load_log_context(SHORT_LOG_ROWS, is_paged=False)
-        if is_portal()
-        else _list_context()
-    )
+    if is_portal():
+        context = _portal_list_context() | load_log_context(SHORT_LOG_ROWS, is_paged=False)
+    else:
+        context = _list_context()
     return render_list("subscriptions/list.html", url=context["here"], **context)
 
 
@@ -112,7 +111,7 @@ def index() -> Response:
 @also_in_portal
 @shared
 def list_region() -> Response:
-    """Refresh the table."""
+    """Refresh the table of subscriptions."""
     context = _portal_list_context() if is_portal() else _list_context()
     version = (context["table"], context["here"], str(g.actor.role))
     return render_refreshing_block("subscriptions/list.html", "rows", version=version, **context)
@@ -135,7 +134,7 @@ def show(subscription_id: str) -> Response:
 @also_in_portal
 @shared
 def state_region(subscription_id: str) -> Response:
-    """Refresh the settings and backlog."""
+    """Refresh a subscription's settings, status and backlog."""
     frame = _shared_context(subscription_id)
     context = read_status_context(frame["id"])
     version = (context, frame["params"], str(g.actor.role))
@@ -179,7 +178,7 @@ def _shared_context(subscription_id: str) -> dict[str, Any]:
     """Return the context that all regions of a subscription's page share."""
     id_ = read_id(subscription_id, "subscription")
     period = read_period(id_)
-    tab = None if is_portal() else read_query_choice("tab", TABS)  # the portal has one page
+    tab = None if is_portal() else read_query_choice("tab", TABS)  # the portal has no tabs
 
     def params(**other: str | None) -> dict[str, Any]:
         given = period.params(**{"sub": None, "tab": tab, **other})
@@ -193,14 +192,13 @@ def _shared_context(subscription_id: str) -> dict[str, Any]:
 
 
 def _list_context() -> dict[str, Any]:
-    """Load the template context for the list."""
+    """Load the template context for the operators' list of subscriptions."""
     period = read_period(allow_every=True)
     sort = read_query_choice("sort", (*SORT_ORDERS, NEWEST_FIRST_SORT))
     state = read_query_choice("state", ("", *STATE_FILTER_CHOICES)) or None
     name = filters.text("q", request.args.get("q", "").strip() or None)
-    if sort == NEWEST_FIRST_SORT and (
-        name or state
-    ):  # the "newest" order cannot filter by name or state
+    # The "newest" order cannot filter by name or state, so fall back to sorting by name.
+    if sort == NEWEST_FIRST_SORT and (name or state):
         sort = "name"
 
     def link(**other: str | None) -> str:
@@ -225,7 +223,7 @@ def _list_context() -> dict[str, Any]:
 
 
 def _portal_list_context() -> dict[str, Any]:
-    """Load the portal's list."""
+    """Load the template context for the portal's list of endpoints."""
     page, links = _read_page(g.actor.tenant, partial(url_for, ".index"))
     ids = [row.id for row in page.rows]
     answers = _add_unreplicated_status(
@@ -253,11 +251,9 @@ def _add_unreplicated_status(
 ) -> Mapping[UUID, backlog.SubscriptionHealth]:
     """Add the status of subscriptions that have not yet been replicated to their tenant's node."""
     missing = [id_ for id_ in ids if id_ not in healths]
-    return (
-        {**healths, **backlog.read_subscription_health(connection(), missing)}
-        if missing
-        else healths
-    )
+    if not missing:
+        return healths
+    return {**healths, **backlog.read_subscription_health(connection(), missing)}
 
 
 def _read_page(
@@ -295,10 +291,10 @@ class Row:
     certificate_expires_at: datetime | None
     is_failing: bool
     figures: Figures
-    per_minute: float  # successful deliveries
-    total: Percentiles | None  # end-to-end time
+    per_minute: float  # successful deliveries per minute
+    total: Percentiles | None  # percentiles of the end-to-end delivery time
     standing: backlog.SubscriptionBacklog
-    failure: backlog.LastFailure | None  # the most recent one
+    failure: backlog.LastFailure | None  # the subscription's most recent failure
     streak: backlog.FailureStreak
     away: str | None  # the name of its tenant's node, if that node is unreachable
     diagnosis: Diagnosis | None = None
@@ -347,7 +343,7 @@ def read_table(
                 ctx, backlog.count_due_by_subscription, tenant=g.actor.tenant
             )
         ]
-    # No filter drops any of the worst, so the first ``limit`` are enough.
+    # Keep only the ``limit`` worst subscriptions if no list filter can remove any of them.
     if sort == "failing" and not name and state != Health.PAUSED:
         worst = worst[:limit]
     if sort in {"failing", "waiting", "name"}:
@@ -429,7 +425,12 @@ def _sort_ids_by_metric(
             scores = {id_: each.dead for id_, each in standing.items()}
         case _:
             return ids
-    return sorted(ids, key=lambda id_: 1.0 if (score := scores.get(id_)) is None else -score)
+
+    def sort_key(id_: UUID) -> float:
+        score = scores.get(id_)
+        return 1.0 if score is None else -score
+
+    return sorted(ids, key=sort_key)
 
 
 def _read_rows(
@@ -546,7 +547,7 @@ def read_status_context(id_: UUID) -> dict[str, Any]:
 def _is_held_up_by_limits(
     subscription: Subscription, owner: models.Tenant | None, oldest_due_at: datetime | None
 ) -> bool:
-    """Return whether deliveries are late although workers run, and a limit can explain that."""
+    """Return whether ordering or a limit can explain why deliveries are late while workers run."""
     if oldest_due_at is None or g.now - oldest_due_at <= _LATE_DELIVERY_AGE:
         return False
     has_limits = subscription.ordered or any(
@@ -630,8 +631,8 @@ class ScheduledAttempt:
     """An attempt in the retry schedule."""
 
     number: int
-    after: timedelta | None  # the wait before it, without jitter
-    at: timedelta  # its latest time, relative to the first attempt
+    after: timedelta | None  # the wait before this attempt, without jitter
+    at: timedelta  # the latest time of this attempt, relative to the first attempt
 
 
 @dataclass(frozen=True, slots=True)
@@ -639,9 +640,9 @@ class RetrySchedule:
     """A retry schedule. Times are relative to the first attempt."""
 
     tries: Sequence[ScheduledAttempt]
-    left_out: int  # attempts beyond those in ``tries``
+    left_out: int  # the number of later attempts that ``tries`` omits
     ends_after: timedelta  # the latest time of the last attempt
-    horizon: timedelta | None  # no attempt is made after this
+    horizon: timedelta | None  # the retry preset's time limit, after which no attempt is made
     jitter: tuple[float, float]  # the range of factors applied to each wait
 
 
@@ -691,10 +692,11 @@ def test_result(subscription_id: str, event_id: str) -> Response:
     if delivery and (delivery.last_status or delivery.last_error or delivery.dead_at):
         context |= _read_test_outcome(delivery)
     else:
-        release = _find_wait_reason([delivery] if delivery else [])
-        delay = _test_delay_reason(sub, event.created_at, release.reason if release else "")
+        release = _find_wait_reason([delivery]) if delivery else None
+        wait_reason = release.reason if release else ""
+        delay = _test_delay_reason(sub, event.created_at, wait_reason)
         if is_htmx() and request.args.get("shown") == delay:
-            # Unchanged: replacing the text would make screen readers repeat it.
+            # The status is unchanged, so send nothing: screen readers would repeat replaced text.
             return Response(status=204)
         context |= {"outcome": "held" if delay else "pending", "delay": delay}
     return render_page_or_fragment("subscriptions/test.html", **context)
@@ -720,4 +722,6 @@ def _test_delay_reason(sub: Subscription, published_at: datetime, postponed: str
         return "paused"
     if not backlog.has_workers(connection()):
         return "stopped"
-    return postponed or ("late" if g.now - published_at > _TEST_LATE_AFTER else "")
+    if postponed:
+        return postponed
+    return "late" if g.now - published_at > _TEST_LATE_AFTER else ""

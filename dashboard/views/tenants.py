@@ -171,7 +171,7 @@ def _read_page_context(id_: str) -> dict[str, Any]:
     return {
         "tenant": tenant,
         "period": period,
-        # The page uses only the activity's timestamps.
+        # The page shows only two fields of the activity: its last success and ``failing_since``.
         "activity": reads.add(tenants.read_activity, tenant, standing)(),
         "diagnosis": ops.health.of_tenants(ctx, [tenant]).get(id_),
         "standing": standing,
@@ -182,7 +182,7 @@ def _read_page_context(id_: str) -> dict[str, Any]:
         "sections": arrange_groups_by_cause(grouped, (), dead, before=read_displayed_hashes()),
         "actions": actions.actions_for_tenant(tenant, g.actor),
         "is_away": tenant.node in fleet.away(),
-        # tenant.node is hidden from a tenant-bound actor.
+        # A bound user sees no moves, because ``tenant.node`` is hidden from them.
         "moves": list_moves(connection(), id_) if tenant.node else (),
     }
 
@@ -190,7 +190,7 @@ def _read_page_context(id_: str) -> dict[str, Any]:
 @blueprint.get("/tenants/<tenant:tenant>/confirm/<any(pause, resume):name>")
 @requires_role("operator")
 def confirm(tenant: str, name: str) -> Response:
-    """Ask for confirmation of an action."""
+    """Ask for confirmation before pausing or resuming a tenant."""
     return _render_action_form(tenant, name)
 
 
@@ -213,14 +213,14 @@ def act(tenant: str, name: str) -> BaseResponse:
 @blueprint.get("/tenants/<tenant:tenant>/confirm/update")
 @requires_role("admin")
 def edit(tenant: str) -> Response:
-    """Show the form for the limits."""
+    """Show the form for a tenant's rate and concurrency limits."""
     return _render_action_form(tenant, "update")
 
 
 @blueprint.post("/tenants/<tenant:tenant>/update")
 @requires_role("admin")
 def change(tenant: str) -> BaseResponse:
-    """Set the limits. An empty field removes its limit."""
+    """Set a tenant's limits. An empty field removes its limit."""
     limits = {
         name: to_api_value(name, request.form.get(name, "").strip()) for name in _LIMIT_FIELD_LABELS
     }
@@ -269,10 +269,11 @@ def end_sessions(tenant: str) -> Response:
 
 
 def _limit_form_values(tenant: Tenant) -> dict[str, str]:
-    return {
-        name: f"{value:.9g}" if (value := getattr(tenant, name)) else ""
-        for name in _LIMIT_FIELD_LABELS
-    }
+    values = {}
+    for name in _LIMIT_FIELD_LABELS:
+        limit = getattr(tenant, name)
+        values[name] = f"{limit:.9g}" if limit else ""
+    return values
 
 
 def _render_action_form(id_: str, name: str, *, fault: InvalidInputError | None = None) -> Response:

@@ -63,11 +63,9 @@ def revoke(token_id: str) -> BaseResponse:
     with ctx.acting("token.revoke", wanted) as (conn, actor):
         accounts.revoke_token(conn, wanted, actor=actor)
         children = accounts.list_descendant_tokens(conn, wanted)
-    return (
-        _render_token_list(children=children)
-        if children
-        else redirect_after_post(url_for(".index"))
-    )
+    if children:
+        return _render_token_list(children=children)
+    return redirect_after_post(url_for(".index"))
 
 
 def _parse_lifetime(days: str) -> timedelta | None:

@@ -30,7 +30,7 @@ def index() -> Response:
 @requires_role("viewer")
 @shared
 def table() -> Response:
-    """Refresh the tables."""
+    """Refresh the tables of workers and fenced writes."""
     context = _read_page_context(g.now)
     return render_refreshing_block("workers/index.html", "table", version=context, **context)
 

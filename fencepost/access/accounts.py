@@ -20,7 +20,7 @@ ROLES: Final = ("viewer", "operator", "admin")
 """Each role includes the permissions of those before it."""
 
 CUSTOMER_ROLE: Final = "customer"
-"""The role of a token that has the portal's powers for its tenant, and no others."""
+"""The role of a token that may do only what the portal allows, for one tenant."""
 CUSTOMER_SCOPES: Final = (
     "deliveries",
     "replays",
@@ -95,12 +95,13 @@ def password_matches(password: str, password_hash: str | None) -> bool:
 
     Pass None as the hash of an unknown account: the check then fails, but takes just as long.
     """
-    # Even for known accounts, so that its creation time reveals nothing.
+    # Get the decoy hash for known accounts too, so that the slow first call reveals nothing.
     decoy = _decoy_password_hash()
     too_long = len(_encode_password(password)) > _MAX_PASSWORD_BYTES
+    candidate = b"" if too_long else _encode_password(password)
     with _hold_hashing_slot():
         try:
-            _HASHER.verify(password_hash or decoy, b"" if too_long else _encode_password(password))
+            _HASHER.verify(password_hash or decoy, candidate)
         except (VerificationError, InvalidHashError):
             return False
     return not too_long and password_hash is not None

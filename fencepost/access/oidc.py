@@ -37,7 +37,7 @@ _ID_TOKEN_ALGORITHMS: Final = (
 )  # fmt: skip
 _REQUIRED_ENDPOINT_KEYS: Final = ("authorization_endpoint", "token_endpoint", "jwks_uri")
 _NAME_CLAIMS: Final = ("preferred_username", "email", "name")
-_MAX_SUBJECT_LENGTH: Final = 255  # OpenID Connect Core, section 2
+_MAX_SUBJECT_LENGTH: Final = 255  # the limit on ``sub`` in OpenID Connect Core, section 2
 _CHECK_CLIENT_HINT: Final = "; check the client id and secret, and FENCEPOST_OIDC_AUTH_METHOD"
 _PROVIDER_CALL_SEMAPHORE: Final = threading.BoundedSemaphore(16)
 """Limits calls to the provider, so that anonymous logins cannot occupy all server threads."""
@@ -68,7 +68,7 @@ class Identity:
     subject: str
     name: str
     role: str | None
-    values: tuple[str, ...]  # of the role claim
+    values: tuple[str, ...]  # the values of the claim that decides the role
 
 
 class _ProviderHttpSession(OAuth2Session):
@@ -96,12 +96,11 @@ def finish_login(
         token = client.fetch_access_token(redirect_uri, code=code, code_verifier=attempt.verifier)
         claims = _validate_id_token(client, token, attempt.nonce)
         lacks_role = settings.oidc_roles and not claim_values(claims, settings.oidc_role_claim)
-        if (lacks_role or not _name_from_claims(claims)) and client.server_metadata.get(
-            "userinfo_endpoint"
-        ):
+        needs_userinfo = lacks_role or not _name_from_claims(claims)
+        if needs_userinfo and client.server_metadata.get("userinfo_endpoint"):
             # Omit the expiry, or Authlib would try to refresh a token with under a minute left.
             bearer = {"access_token": token["access_token"], "token_type": "bearer"}
-            # Authlib checks that the subjects match.
+            # Pass the ID token's claims, so that Authlib checks that userinfo has the same subject.
             more = client.userinfo(token=bearer | {"userinfo": claims})
             claims = {**more, **claims}
     values = claim_values(claims, settings.oidc_role_claim)
@@ -124,7 +123,7 @@ def claim_values(claims: Mapping[str, Any], name: str) -> tuple[str, ...]:
     A dot in ``name`` descends into an object, unless it is part of a key, as in a URL.
     """
     if name == "email" and claims.get("email_verified") not in (True, "true"):
-        return ()  # many providers let people enter any address
+        return ()  # ignore an unverified email: many providers let people enter any address
     found = claims.get(name)
     if isinstance(found, str):
         return (found,)
@@ -151,9 +150,8 @@ def _validate_id_token(client: _Client, token: Mapping[str, Any], nonce: str) ->
     if claims is None:
         raise InvalidTokenError("it sent no ID token; allow this client the scope openid")
     subject = claims["sub"]
-    if not (isinstance(subject, str) and 0 < len(subject) <= _MAX_SUBJECT_LENGTH) or (
-        not subject.isprintable()
-    ):
+    is_short_text = isinstance(subject, str) and 0 < len(subject) <= _MAX_SUBJECT_LENGTH
+    if not (is_short_text and subject.isprintable()):
         raise InvalidTokenError("its ID token is not valid (the subject is malformed)")
     return dict(claims)
 
@@ -171,7 +169,7 @@ def _connect_to_provider(settings: Settings) -> Iterator[_Client]:
         raise ProviderError(message) from None
     except (ValueError, LookupError, TypeError, AttributeError, OverflowError):
         raise ProviderError("its answer is not OpenID Connect; check the issuer URL") from None
-    except OSError as error:  # includes the errors of requests
+    except OSError as error:  # the ``requests`` library's exceptions are OSErrors too
         raise ProviderError(_describe_request_error(error)) from None
     finally:
         _PROVIDER_CALL_SEMAPHORE.release()
@@ -188,9 +186,8 @@ def _discover_provider(settings: Settings) -> _Client:
         named = escape_and_truncate(metadata["issuer"], limit=200)
         raise ProviderError(f"it calls itself {named}; FENCEPOST_OIDC_ISSUER must match that")
     for name in (*_REQUIRED_ENDPOINT_KEYS, "userinfo_endpoint"):
-        if (name in _REQUIRED_ENDPOINT_KEYS or metadata.get(name)) and not is_https_or_loopback(
-            metadata[name]
-        ):
+        is_used = name in _REQUIRED_ENDPOINT_KEYS or metadata.get(name)
+        if is_used and not is_https_or_loopback(metadata[name]):
             raise ProviderError(f"its {name} is not an HTTPS URL")
     offered = metadata.get("id_token_signing_alg_values_supported") or ["RS256"]
     algorithms = [each for each in _ID_TOKEN_ALGORITHMS if each in offered]
@@ -224,7 +221,8 @@ def _describe_oauth_error(
     error: AuthlibBaseError | JoseError, settings: Settings | None = None
 ) -> str:
     text = ": ".join(str(part) for part in (error.error, error.description) if part)
-    if settings is not None and settings.oidc_client_secret:  # a provider may quote it
+    # Mask the client secret, because a provider may quote it in an error.
+    if settings is not None and settings.oidc_client_secret:
         text = text.replace(settings.oidc_client_secret, "…")
     return escape_and_truncate(text, limit=300)
 

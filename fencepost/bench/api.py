@@ -29,7 +29,7 @@ from fencepost.bench.results import (
 from fencepost.store.queries import load_sql_file
 
 _SQL: Final = load_sql_file("bench.sql")
-_WARM_UP_FRACTION: Final = 0.25  # as a fraction of the measured time
+_WARM_UP_FRACTION: Final = 0.25  # the warm-up's length, as a fraction of the measured time
 _DEFAULT_EVENTS_PER_SECOND: Final = 100.0
 
 
@@ -74,7 +74,8 @@ class _Run:
         took = time.monotonic() - began
         after = self._cpu_seconds()
         total = warm_up + count
-        expected = (total, 0 if part == "unsubscribed" else total)
+        delivered = 0 if part == "unsubscribed" else total
+        expected = (total, delivered)
         params = {"event_type": f"bench.{part}"}
         self._wait_for(
             f"the records of {total} events",
@@ -97,7 +98,9 @@ class _Run:
     def _publish(self, part: Part, seconds: float, *, start: int) -> tuple[int, Sequence[float]]:
         """Publish and wait for the workers. Return the number of events, and any latencies."""
         plan = self.plan
-        path = f"events/bench.{part}{'?tenant=bench' if plan.has_tenant else ''}"
+        path = f"events/bench.{part}"
+        if plan.has_tenant:
+            path += "?tenant=bench"
         if part == "latency":
             rate = plan.rate or _DEFAULT_EVENTS_PER_SECOND
             numbers = range(start, start + max(1, int(rate * seconds)))
@@ -115,7 +118,7 @@ class _Run:
         return count, ()
 
     def _wait_for(self, what: str, is_done: Callable[[], bool]) -> None:
-        # The longer the run, the further the workers may have fallen behind.
+        # The timeout grows with the run's length, since the workers may have fallen further behind.
         self.programs.wait_for(what, is_done, timeout=60 + 10 * self.plan.seconds)
 
     def _cpu_seconds(self) -> dict[str, float]:

@@ -46,10 +46,10 @@ def invoice_payload(number: int, size: int) -> dict[str, object]:
 
 @dataclass(frozen=True, slots=True)
 class Client:
-    """One connection. Plain SQL goes straight to libpq, for as little overhead as pgbench has."""
+    """One database client. It passes plain SQL straight to libpq, to be as light as pgbench."""
 
     conn: psycopg.Connection[Any]
-    place: int  # this client's index
+    place: int  # this client's index among all clients
     clients: int
     tenants: list[str]
     size: int
@@ -117,7 +117,7 @@ def _run_client_process(pipe: Pipe, place: int, terms: dict[str, Any]) -> None:
 
 
 def main() -> None:
-    """Start the clients, and pass each order on to all of them."""
+    """Start the client processes, and send each round's order from stdin to all of them."""
     terms = json.loads(sys.stdin.readline())
     context = multiprocessing.get_context("fork")
     pipes = []

@@ -19,7 +19,7 @@ from fencepost.errors import FencepostError
 _EVENT_NUMBER_PATTERN: Final = re.compile(rb'\r\n\r\n\{"number": (\d+)')
 _CONNECTION_CLOSE_PATTERN: Final = re.compile(rb"\r\n(?i:connection: *close)")
 _TIMEOUT_SECONDS: Final = 60.0
-_MAX_IDLE_SECONDS: Final = 1.0  # the server may be about to close a connection idle longer
+_MAX_IDLE_SECONDS: Final = 1.0  # do not reuse a connection idle for longer: the API may close it
 
 
 class CallError(FencepostError):
@@ -64,7 +64,7 @@ class Caller:
     def call_at_full_speed(
         self, calls: Iterator[bytes], seconds: float, *, connections: int
     ) -> int:
-        """Like ``saturate``, but take each request from ``calls``."""
+        """Keep one request from ``calls`` in flight per connection, and return the number sent."""
         count = 0
         until = time.perf_counter() + seconds
         while not count or time.perf_counter() < until:
@@ -82,7 +82,7 @@ class Caller:
         """
         began = time.perf_counter()
         for index in range(count):
-            self._poll(0)  # even when behind schedule
+            self._poll(0)  # handle responses and webhooks even when the calls are behind schedule
             while (left := began + index / rate - time.perf_counter()) > 0:
                 self._poll(left)
             self._send(next(calls))
@@ -104,7 +104,9 @@ class Caller:
 
     def request(self, path: str, body: bytes, *, key: str | None = None) -> bytes:
         """Return the raw bytes of an HTTP request, with ``key`` as its idempotency key."""
-        headers = self._headers + (f"Idempotency-Key: {key}\r\n" if key else "")
+        headers = self._headers
+        if key:
+            headers += f"Idempotency-Key: {key}\r\n"
         head = f"POST /api/v1/{path} HTTP/1.1\r\n{headers}Content-Length: {len(body)}\r\n\r\n"
         return head.encode() + body
 

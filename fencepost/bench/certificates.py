@@ -28,7 +28,7 @@ class Certificate:
 
     @property
     def key_pem(self) -> bytes:
-        """The private key."""
+        """The private key as PEM."""
         return self.key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
@@ -38,6 +38,7 @@ def issue(name: str, by: Certificate | None = None, addresses: Sequence[str] = (
     now = datetime.now(UTC)
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     signer = by.key if by else key
+    issuer_name = by.signed.subject if by else subject
     is_authority = not addresses
     usage = x509.KeyUsage(
         digital_signature=True, key_cert_sign=is_authority, crl_sign=False, key_agreement=False,
@@ -48,7 +49,7 @@ def issue(name: str, by: Certificate | None = None, addresses: Sequence[str] = (
     builder = (
         x509.CertificateBuilder()
         .subject_name(subject)
-        .issuer_name(by.signed.subject if by else subject)
+        .issuer_name(issuer_name)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - timedelta(hours=1))

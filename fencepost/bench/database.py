@@ -40,7 +40,7 @@ _INHERITED_SETTINGS: Final = (
 )  # fmt: skip
 """Settings inherited from the environment because they affect the results."""
 
-_PREALLOCATED_WAL_SEGMENTS: Final = 32  # WAL segments, enough for about 100,000 deliveries
+_PREALLOCATED_WAL_SEGMENTS: Final = 32  # enough WAL for about 100,000 deliveries
 _SQL: Final = load_sql_file("bench.sql")
 _START_TIMEOUT_SECONDS: Final = 60.0
 _SHUTDOWN_MARGIN_SECONDS: Final = 30.0
@@ -52,7 +52,7 @@ class Database:
 
     settings: Settings
     environ: Mapping[str, str] = field(repr=False)
-    folder: Path  # temporary, for logs and configuration files
+    folder: Path  # a temporary directory for logs and configuration files
     python: str = sys.executable  # the interpreter with the Fencepost release to measure
     admin_url: str = field(default="", repr=False)  # a login that may run CHECKPOINT
 
@@ -76,7 +76,7 @@ def temporary_database(
     configured = Settings.load()
     folder = Path(tempfile.mkdtemp(prefix="fencepost-bench-"))
     try:
-        folder.chmod(0o711)  # nginx and PostgreSQL may run as other users
+        folder.chmod(0o711)  # nginx and PostgreSQL may run as other users, and must enter it
         url = None if configured.is_embedded else configured.database_url
         if url is not None and not _may_create_database(url):
             say("this login may not create databases; using an embedded server instead")
@@ -89,7 +89,7 @@ def temporary_database(
                 migrate(database_url, settings.schema)
             else:
                 if "0.2.0" in run_command(python, os.environ, "--version"):
-                    # Version 0.2.0 lacks this setting, and rejects unknown ones.
+                    # Version 0.2.0 does not know TENANT_ALLOW_NETWORKS, and would refuse to start.
                     del environ["FENCEPOST_TENANT_ALLOW_NETWORKS"]
                 run_command(python, environ, "migrate")
             yield Database(settings, environ, folder, python, admin_url)
@@ -120,8 +120,10 @@ def preallocate_wal(url: str) -> None:
 def _create_on_server(url: str) -> Iterator[tuple[str, str]]:
     name = f"fencepost_bench_{secrets.token_hex(4)}"
     _execute(url, sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))
+    separator = "&" if "?" in url else "?"
     try:
-        yield f"{url}{'&' if '?' in url else '?'}dbname={name}", url  # the last dbname wins
+        # The appended dbname overrides the database that the URL already names.
+        yield f"{url}{separator}dbname={name}", url
     finally:
         _execute(url, sql.SQL("DROP DATABASE {} WITH (FORCE)").format(sql.Identifier(name)))
 

@@ -25,8 +25,8 @@ _CONTENT_LENGTH_PATTERN: Final = re.compile(rb"(?i)\r\ncontent-length: *(\d+)")
 _SUCCESS_RESPONSE_HEAD: Final = "HTTP/1.1 204 No Content\r\n"
 _FAILURE_RESPONSE_HEAD: Final = "HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n"
 _IDLE_SWEEP_SECONDS: Final = 0.25
-# An event's number times one of these, mod 1, acts as a repeatable random number. The two
-# sequences are evenly spread and independent of each other.
+# An event's number times a multiplier, mod 1, is a repeatable stand-in for a random number. The
+# two multipliers give evenly spread sequences that are independent of each other.
 _LATENCY_MULTIPLIER = 0.7548776662466927
 _FAILURE_MULTIPLIER = 0.5698402909980532
 
@@ -41,7 +41,7 @@ class Host:
 
 @dataclass(eq=False, slots=True)
 class ClientConnection:
-    """An open connection."""
+    """An open connection from a worker to one of the hosts."""
 
     sock: socket.socket
     host: Host
@@ -54,14 +54,15 @@ class ClientConnection:
 class Hosts:
     """Responds to each request after a latency, and fails a share of the first attempts."""
 
-    latency: Sequence[float]  # minimum and maximum, in seconds
+    latency: Sequence[float]  # the minimum and maximum response time, in seconds
     failing: float
     headers: str  # the response headers, in which "ID" is replaced by a request id
     selector: selectors.BaseSelector = field(default_factory=selectors.DefaultSelector)
     peers: set[ClientConnection] = field(default_factory=set)
     responses: list[tuple[float, int, ClientConnection, bytes]] = field(default_factory=list)
     order: itertools.count[int] = field(default_factory=itertools.count)
-    delays_ms: dict[int, float] = field(default_factory=dict)  # until first arrival, by event
+    # The time from each event's publication to its first webhook, by event number.
+    delays_ms: dict[int, float] = field(default_factory=dict)
     first_at: float = 0.0
     last_at: float = 0.0
     connections: int = 0
@@ -126,7 +127,10 @@ class Hosts:
         peer.unread += data
         head, _, body = peer.unread.partition(b"\r\n\r\n")
         length = _CONTENT_LENGTH_PATTERN.search(head)
-        if length and len(body) >= int(length[1]) and (event := _EVENT_BODY_PATTERN.match(body)):
+        is_complete = length and len(body) >= int(length[1])
+        if not is_complete:
+            return
+        if event := _EVENT_BODY_PATTERN.match(body):
             peer.unread = b""
             peer.idle_since = None
             self._handle_webhook(peer, int(event[1]), float(event[2]))

@@ -40,14 +40,14 @@ from fencepost.store.queries import load_sql_file as load_sql
 
 _SQL: Final = load_sql("bench.sql")
 _SAMPLE_INTERVAL_SECONDS: Final = 0.1
-_STALL_TIMEOUT_SECONDS: Final = 90.0  # seconds without a request
+_STALL_TIMEOUT_SECONDS: Final = 90.0  # a run fails if no webhook arrives for this long
 
 WORKER_CPU_KEY: Final = "worker"
 POSTGRES_CPU_KEY: Final = "store"
 RECEIVER_CPU_KEY: Final = "receiver"
 
 Watch = Callable[[str, int], AbstractContextManager[Callable[[int], None]]]
-"""Opens a progress display, given a label and a total."""
+"""A function that opens a progress display, given a label and a total."""
 
 
 def run_benchmark(db: Database, plan: Plan, to: Receivers, watch: Watch) -> BenchmarkResults:
@@ -71,7 +71,8 @@ def run_benchmark(db: Database, plan: Plan, to: Receivers, watch: Watch) -> Benc
             committed, relayed = measure_relay(db, plan)
             called |= committed
         producers = None
-        if "transaction" in plan.parts:  # runs last, because it leaves events in the outbox
+        # The "transaction" part runs last, because it leaves events in the outbox.
+        if "transaction" in plan.parts:
             committed, producers = measure_transaction(db, plan)
             called |= committed
         return BenchmarkResults(
@@ -164,11 +165,12 @@ class _Run:
                     sampler,
                 )
                 drained = self._drain_results(series, since)
-            # New events would queue behind a backlog that is due.
+            # Do not publish while a due backlog remains: new events would only queue behind it.
             if "published" in self.plan.parts and not self._has_due_backlog:
                 published = self._publish_and_deliver(follow)
             if "steady" in self.plan.parts and not self._has_due_backlog:
-                reached = published or (drained.per_second if drained else None) or 0.0
+                drain_rate = drained.per_second if drained else None
+                reached = published or drain_rate or 0.0
                 steady = self._deliver_steadily(follow, self.plan.rate or reached / 2)
             return drained, published, steady, pool.memory_mb(peak=True)
 
@@ -196,10 +198,8 @@ class _Run:
         since = self.now()
         count = max(1, int(rate * self.plan.seconds))
         self._publish("Delivering at a steady rate", count, rate, follow)
-        wait, ingest = results.queue_and_ingest_latency(self.conn, since, follow.well) or (
-            None,
-            None,
-        )
+        latencies = results.queue_and_ingest_latency(self.conn, since, follow.well)
+        wait, ingest = latencies or (None, None)
         return SteadyRateResults(rate=rate, queue_wait_ms=wait, ingest_ms=ingest)
 
     def _publish(self, what: str, count: int, rate: float | None, follow: CompletionWaiter) -> None:
@@ -225,11 +225,11 @@ class StalledError(FencepostError):
 
 @dataclass(slots=True)
 class Sampler:
-    """Samples one part of a run, starting when it is created."""
+    """Samples CPU time, memory and the webhook count during one part of the benchmark."""
 
     to: Receivers
     server: int | None  # the postmaster's pid, if it is local
-    pool: Processes | None = None  # None until the workers start
+    pool: Processes | None = None  # the worker processes, or None until they start
     samples: list[CounterSample] = field(init=False, default_factory=list)
     _arrivals: WebhookCounter = field(init=False)
 

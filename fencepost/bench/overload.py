@@ -57,11 +57,11 @@ def measure_overload(db: Database, plan: Plan) -> OverloadResults:
                 if delivered < _KEEP_UP_FRACTION * offered:
                     break
                 offered *= _RATE_STEP_FACTOR
-            # A much higher rate now means that a hiccup ended the search early, so try again.
-            while (
-                overloaded := source.measure_at_offered_rate(2 * best, programs)
-            ) > _RATE_STEP_FACTOR * best:
+            overloaded = source.measure_at_offered_rate(2 * best, programs)
+            # If overload delivers far more than ``best``, a stall ended the search early: retry.
+            while overloaded > _RATE_STEP_FACTOR * best:
                 best = overloaded
+                overloaded = source.measure_at_offered_rate(2 * best, programs)
             programs.wait_until_delivered(conn, _EVENT_TYPE, source.sealed)
     return OverloadResults(best_sustained=best, offered_twice=overloaded, from_backlog=backlog)
 
@@ -93,7 +93,7 @@ class _LoadGenerator:
         }
 
     def insert(self, batch: _Batch) -> None:
-        """Publish a batch."""
+        """Publish a batch of encrypted events."""
         fetch_rows_fast(self.conn, _SQL.publish_batch, batch, tuple_row)
 
     def measure_drain_rate(self, programs: Processes) -> float:

@@ -16,7 +16,7 @@ from fencepost.publish import NewEvent, Producer, publish_sealed_many
 from fencepost.settings import Settings
 from fencepost.store.connections import connect
 
-_PACING_SLEEP_SECONDS: Final = 0.01  # seconds between transactions at a fixed rate
+_PACING_SLEEP_SECONDS: Final = 0.01  # the pause between transactions at a fixed publishing rate
 
 
 def publish_many(

@@ -92,8 +92,8 @@ class WebhookCounter:
         self._not_ours = to.count()
 
     def __call__(self) -> int:
-        """Return the number received so far."""
-        self._not_ours += 1  # asking for the count is a request too
+        """Return the number of webhooks received since this counter was created."""
+        self._not_ours += 1  # the receiver also counts the request that asks for its count
         return self._to.count() - self._not_ours
 
 
@@ -184,7 +184,7 @@ def free_port() -> int:
 
 
 def measure_max_request_rate(port: int, *, payload: int, seconds: float = 0.3) -> float:
-    """Measure a receiver alone, as the median of three short runs.
+    """Return a receiver's requests per second without Fencepost: the median of three short runs.
 
     Each socket has one request in flight, like a worker's. The client shares the machine, so the
     result is a lower bound.

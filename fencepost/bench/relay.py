@@ -33,7 +33,7 @@ _BACKLOG_SLICE_COUNT: Final = 4
 
 
 def measure_relay(db: Database, plan: Plan) -> tuple[dict[str, PublishCallResults], RelayResults]:
-    """Publish with workers, drain a backlog, then publish without. No worker may be running."""
+    """Measure publishing with workers, a backlog, then publishing alone. No worker may run yet."""
     traffic = replace(HTTPS_TRAFFIC, tenants=plan.tenants or HTTPS_TRAFFIC.tenants)
     with (
         _running_source_database(db) as (url, source),

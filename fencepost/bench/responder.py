@@ -47,7 +47,8 @@ def split_messages(unread: bytes) -> tuple[list[bytes], bytes]:
     messages = []
     while (head := unread.find(_END_OF_HEADERS)) >= 0:
         length = _CONTENT_LENGTH_PATTERN.search(unread, 0, head + 2)
-        end = head + len(_END_OF_HEADERS) + (int(length[1]) if length else 0)
+        body_length = int(length[1]) if length else 0
+        end = head + len(_END_OF_HEADERS) + body_length
         if len(unread) < end:
             break
         messages.append(unread[:end])
@@ -58,7 +59,7 @@ def split_messages(unread: bytes) -> tuple[list[bytes], bytes]:
 class Responder(asyncio.Protocol):
     """Replies to each request on a connection with ``status``, or hangs if that is None."""
 
-    requests = 0  # across all connections
+    requests = 0  # the number of requests received, across all connections
 
     def __init__(self, status: bytes | None, body: bytes) -> None:
         self._status = status
@@ -66,7 +67,7 @@ class Responder(asyncio.Protocol):
         self._unread = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Keep the transport."""
+        """Store the transport, to write responses to it later."""
         self._transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
@@ -104,12 +105,14 @@ def main() -> None:
     args = parser.parse_args()
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
-    status = _SUCCESS_RESPONSE_HEAD
+    status: bytes | None = _SUCCESS_RESPONSE_HEAD
     if args.body:
         status = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n" % args.body
     if args.fail:
         status = _FAILURE_RESPONSE_HEAD
-    asyncio.run(serve(args.port, None if args.hang else status, b"x" * args.body))
+    if args.hang:
+        status = None
+    asyncio.run(serve(args.port, status, b"x" * args.body))
 
 
 if __name__ == "__main__":

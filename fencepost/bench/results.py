@@ -27,17 +27,18 @@ from fencepost.store.queries import load_sql_file
 
 _REPORTED_PACKAGES: Final = ("psycopg", "requests", "urllib3", "cryptography")
 _SQL: Final = load_sql_file("bench.sql")
-# How much faster the receiver must be not to affect the result.
+# The receiver must be this many times faster than the measured rate, or it may be the bottleneck.
 _RECEIVER_HEADROOM_FACTOR: Final = 2.0
-_WARM_UP_END_FRACTION: Final = 0.1  # fraction done when warm-up ends
-_COOL_DOWN_START_FRACTION: Final = 0.9  # fraction done when wind-down begins
+_WARM_UP_END_FRACTION: Final = 0.1  # the warm-up ends when this share of requests has arrived
+_COOL_DOWN_START_FRACTION: Final = 0.9  # the cool-down begins at this share of requests
 _PROC_DIR: Final = Path("/proc")
-_PARENT_PID_FIELD: Final = 1  # field indexes in /proc/PID/stat, counted after the process name
+# Indexes of fields in /proc/PID/stat, counted from after the process name.
+_PARENT_PID_FIELD: Final = 1
 _OWN_CPU_FIELDS: Final = slice(11, 13)
 _CHILDREN_CPU_FIELDS: Final = slice(13, 15)
 
 _GOLDEN_RATIO_CONJUGATE: Final = 0.6180339887498949
-"""Its multiples spread evenly mod 1, so any range of events gets the planned share of failures."""
+"""This number's multiples spread evenly mod 1, so failures spread evenly over the events."""
 
 Part = Literal[
     "drain", "published", "steady", "one-endpoint", "latency", "http", "unsubscribed",
@@ -76,7 +77,7 @@ class Plan:
     has_tenant: bool = False
     tenants: int | None = None
     tenant_payload: int = 2000
-    aged: int = 0  # events that exist before ``transaction`` begins
+    aged: int = 0  # the number of old events to insert before the ``transaction`` part
 
     @property
     def names(self) -> list[str]:
@@ -121,7 +122,7 @@ class Plan:
 class DrainResults:
     """Results of ``drain``, between 10% and 90% done. None means it could not be measured.
 
-    CPU times are per delivery. ``largest_rss_mb`` maps percent done to the largest worker's RSS.
+    CPU times are per delivery. ``memory_mb`` maps percent done to the largest worker's RSS.
     """
 
     per_second: float | None
@@ -146,24 +147,23 @@ class PublishCallResults:
     """Results of a part that publishes one event per HTTP call or transaction."""
 
     events: int
-    per_second: float  # from the first call to the last webhook, or else the last fan-out
-    latency_ms: (
-        LatencyPercentiles | None
-    )  # from the start of a call, or of a COMMIT, to its webhook's arrival
-    cpu_seconds_per_1000: Mapping[str, float]  # by program
-    rss_mb: float | None = None  # total of all worker and API processes, at the end
+    per_second: float  # events per second, from the first call to the last webhook or fan-out
+    # The time from the start of an API call, or of a COMMIT, to its webhook's arrival.
+    latency_ms: LatencyPercentiles | None
+    cpu_seconds_per_1000: Mapping[str, float]  # CPU time per 1,000 events, by program
+    rss_mb: float | None = None  # the total RSS of all worker and API processes at the end
     pss_mb: float | None = None  # like rss_mb, with shared pages divided among the processes
     worker_mb: float | None = None  # peak RSS of the largest worker
     connections_per_1000: float | None = None  # new connections at the receivers, per 1,000 events
-    wal_kb: float | None = None  # per event, the application's own row included
+    wal_kb: float | None = None  # WAL written per event, including the application's own row
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PublishMethodResults:
     """Results of ``transaction`` without a worker, keyed by publishing method."""
 
-    per_second: Mapping[str, float]  # commits; the key "outbox" is a plain table, as a baseline
-    added_ms: Mapping[str, float]  # what publishing adds to a transaction that runs alone
+    per_second: Mapping[str, float]  # commits per second; "outbox", a plain table, is the baseline
+    added_ms: Mapping[str, float]  # the time that publishing adds to a transaction that runs alone
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -180,7 +180,7 @@ class RelayResults:
     """Results of ``relay`` that do not fit into ``PublishCallResults``."""
 
     producers: PublishMethodResults
-    wal_kb: float  # at the source, for an event of 500 bytes
+    wal_kb: float  # WAL written at the source for an event of 500 bytes
     after_silence_ms: float  # the longest time from commit to webhook after an idle period
     idle_writes: int  # write transactions at the source while nothing is published
     idle_sessions: Sequence[str]  # the state of each of the relay's connections to the source
@@ -201,8 +201,8 @@ class SteadyRateResults:
     """Results of ``steady``. The waits are None if nothing was delivered."""
 
     rate: float  # events per second
-    queue_wait_ms: LatencyPercentiles | None  # from due to claimed
-    ingest_ms: LatencyPercentiles | None  # from the producer's statement to due
+    queue_wait_ms: LatencyPercentiles | None  # from when a delivery is due until it is claimed
+    ingest_ms: LatencyPercentiles | None  # from the producer's statement until the delivery is due
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -211,16 +211,16 @@ class BenchmarkResults:
 
     plan: Plan
     drained: DrainResults | None
-    published_to_delivered_per_second: float | None  # first commit to last outcome
+    published_to_delivered_per_second: float | None  # from the first commit to the last outcome
     steady: SteadyRateResults | None
     one_endpoint: DrainResults | None
     called: Mapping[str, PublishCallResults]
     producers: PublishMethodResults | None = None
     relayed: RelayResults | None = None
     overload: OverloadResults | None = None
-    worker_rss_mb: float | None  # peak of the largest worker
+    worker_rss_mb: float | None  # the peak RSS of the largest worker
     receiver: str
-    receiver_per_second: float  # without Fencepost running
+    receiver_per_second: float  # the receiver's own request rate, measured without Fencepost
     server: Mapping[str, str]  # PostgreSQL's version and durability settings
     broken: Mapping[str, Sequence[object]] = field(default_factory=dict)  # violations by invariant
     timeline: Sequence[str] = ()  # the timeline of a random delivery
@@ -244,15 +244,16 @@ class BenchmarkResults:
 
     def to_json(self) -> dict[str, Any]:
         """Return the output of ``--json``."""
-        steady = self.steady
+        queue_wait_ms = self.steady.queue_wait_ms if self.steady else None
+        ingest_ms = self.steady.ingest_ms if self.steady else None
         memory_mb = self.drained.memory_mb if self.drained else {}
         return {
             **{name: _round_to_tenth(value) for name, value in self._headline().items()},
             "memory_mb": {
                 str(share): _round_to_tenth(memory) for share, memory in memory_mb.items()
             },
-            "queue_wait_ms": _rounded_percentiles(steady.queue_wait_ms if steady else None),
-            "ingest_ms": _rounded_percentiles(steady.ingest_ms if steady else None),
+            "queue_wait_ms": _rounded_percentiles(queue_wait_ms),
+            "ingest_ms": _rounded_percentiles(ingest_ms),
             "parts": {
                 part: asdict(found) | {"cpu_seconds_per_1000": found.cpu_seconds_per_1000}
                 for part, found in self.parts.items()
@@ -286,12 +287,12 @@ class BenchmarkResults:
 
 def describe_machine() -> dict[str, Any]:
     """Describe the hardware and operating system."""
+    total_memory = _read_proc_field("/proc/meminfo", "MemTotal") or "0 kB"
     return {
         "system": platform.platform(terse=True),
         "processor": _read_proc_field("/proc/cpuinfo", "model name") or platform.processor(),
         "cores": os.cpu_count(),
-        "memory_mb": int((_read_proc_field("/proc/meminfo", "MemTotal") or "0 kB").split()[0])
-        // 1024,
+        "memory_mb": int(total_memory.split()[0]) // 1024,
     }
 
 
@@ -334,9 +335,9 @@ def _round_to_tenth(value: float | None) -> float | None:
 class CounterSample:
     """Cumulative counters at one point in a run."""
 
-    at: float  # monotonic seconds
+    at: float  # when the sample was taken, by time.monotonic()
     done: int  # requests received
-    cpu: Mapping[str, float]  # seconds by process
+    cpu: Mapping[str, float]  # CPU seconds used so far, by process
     memory_mb: float | None = None  # RSS of the largest worker
 
 
@@ -353,10 +354,11 @@ class SampleSeries:
         return next((sample for sample in self.samples if sample.done >= wanted), self.samples[-1])
 
     def steady(self) -> Self:
-        """Trim warm-up and wind-down, unless the run is too short."""
+        """Return the series without its warm-up and cool-down, unless the run is too short."""
         begins = self.sample_at_fraction(_WARM_UP_END_FRACTION)
         ends = self.sample_at_fraction(_COOL_DOWN_START_FRACTION)
-        if begins.done >= ends.done or ends.at - begins.at < 1:  # CPU time comes in 10 ms ticks
+        # Less than a second is too short to measure, because CPU time comes in 10 ms ticks.
+        if begins.done >= ends.done or ends.at - begins.at < 1:
             return self
         return type(self)((begins, ends), self.total)
 
@@ -405,9 +407,8 @@ def cpu_per_1000_events(
 
 def largest_rss_mb(pids: Iterable[int], *, peak: bool = False) -> float | None:
     """Return the largest current or peak RSS among these processes, or None if unknown."""
-    sizes = (
-        _read_proc_field(f"/proc/{pid}/status", "VmHWM:" if peak else "VmRSS:") for pid in pids
-    )
+    field_name = "VmHWM:" if peak else "VmRSS:"
+    sizes = (_read_proc_field(f"/proc/{pid}/status", field_name) for pid in pids)
     return max((int(size.split()[0]) / 1024 for size in sizes if size), default=None)
 
 

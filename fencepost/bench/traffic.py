@@ -32,7 +32,7 @@ from fencepost.bench.results import (
     PublishCallResults,
 )
 
-_WARM_UP_FRACTION: Final = 0.25  # as a fraction of the measured time
+_WARM_UP_FRACTION: Final = 0.25  # the warm-up's length, as a fraction of the measured time
 
 TRAFFIC_BY_PART: Final[Mapping[Part, TrafficProfile]] = {
     "https": HTTPS_TRAFFIC,
@@ -41,7 +41,8 @@ TRAFFIC_BY_PART: Final[Mapping[Part, TrafficProfile]] = {
         is_tls=True,
         latency=(0.02, 2),
         failing=0.02,
-        idle_seconds=(75, 5, 60, 2),  # nginx, Node and Apache, load balancers, gunicorn
+        # The default keep-alive timeouts of nginx, Node and Apache, load balancers, and gunicorn.
+        idle_seconds=(75, 5, 60, 2),
         is_zipf=True,
         rate=200,
     ),
@@ -57,9 +58,10 @@ def measure_traffic(db: Database, plan: Plan) -> dict[str, PublishCallResults]:
 
 def _measure_part(db: Database, plan: Plan, part: Part) -> PublishCallResults:
     usual = TRAFFIC_BY_PART[part]
-    traffic = replace(
-        usual, tenants=plan.tenants or usual.tenants, rate=usual.rate and (plan.rate or usual.rate)
-    )
+    rate = usual.rate
+    if rate and plan.rate:
+        rate = plan.rate
+    traffic = replace(usual, tenants=plan.tenants or usual.tenants, rate=rate)
     port = free_port()
     token = db.run("token", "create", part, "--role", "admin")
     with (
@@ -111,8 +113,10 @@ class _Run:
 
     def _generate_api_requests(self) -> Iterator[bytes]:
         """Yield the same calls in every run, each stamped with the time it is generated."""
-        tenants, rng = range(self.traffic.tenants), random.Random(0)  # noqa: S311
-        weights = list(accumulate(1 / (n + 1) if self.traffic.is_zipf else 1 for n in tenants))
+        tenants = range(self.traffic.tenants)
+        rng = random.Random(0)  # noqa: S311
+        shares = (1 / (n + 1) if self.traffic.is_zipf else 1 for n in tenants)
+        weights = list(accumulate(shares))
         for number in count():
             (tenant,) = rng.choices(tenants, cum_weights=weights)
             head = f'{{"n": {number}, "at": {time.monotonic():.6f}, "padding": "'

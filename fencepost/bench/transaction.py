@@ -34,7 +34,7 @@ from fencepost.store.connections import connect_without_role
 from fencepost.store.queries import load_sql_file
 
 _SQL: Final = load_sql_file("bench.sql")
-_WARM_UP_FRACTION: Final = 0.25  # as a fraction of the measured time
+_WARM_UP_FRACTION: Final = 0.25  # the warm-up's length, as a fraction of the measured time
 _DEFAULT_EVENTS_PER_SECOND: Final = 100.0
 _CLIENT_COUNT: Final = 16
 _MEASUREMENT_ROUNDS: Final = 5
@@ -52,7 +52,10 @@ _PUBLISH_METHODS: Final[tuple[Way, ...]] = ("sql", "python")
 def measure_transaction(
     db: Database, plan: Plan
 ) -> tuple[dict[str, PublishCallResults], PublishMethodResults]:
-    """Publish with workers, then without, which leaves events queued. No worker may be running."""
+    """Measure publishing with workers, then without, which leaves events in the outbox.
+
+    No worker may be running.
+    """
     traffic = replace(HTTPS_TRAFFIC, tenants=plan.tenants or HTTPS_TRAFFIC.tenants)
     with (
         running_customer_servers(db, "transaction", traffic) as to,
@@ -82,14 +85,14 @@ def measure_transaction(
 
 @dataclass(slots=True)
 class Application:
-    """The running application."""
+    """The running process of ``bench.application``, which commits invoices and events."""
 
     process: subprocess.Popen[str]
     event_type: str
     next_number: int = 0
 
     def tell(self, value: object) -> None:
-        """Send the application a line."""
+        """Send the application a line of JSON."""
         print(json.dumps(value), file=self.process.stdin, flush=True)
 
     def commit(self, way: Way, **order: object) -> dict[int, float]:
@@ -105,7 +108,7 @@ class Application:
     def commit_at_full_speed(
         self, way: Way, seconds: float, *, clients: int = _CLIENT_COUNT
     ) -> dict[int, float]:
-        """Like ``commit``, at full speed."""
+        """Run a round of commits at full speed for ``seconds``. Return what ``commit`` returns."""
         return self.commit(way, until=time.monotonic() + seconds, clients=clients)
 
 
@@ -169,7 +172,7 @@ class Run:
 
     @property
     def rate(self) -> float:
-        """The events per second of the ``paced`` measurements."""
+        """The events per second that ``measure_at_fixed_rate`` publishes."""
         return self.plan.rate or _DEFAULT_EVENTS_PER_SECOND
 
     def measure_at_fixed_rate(self, way: Way) -> PublishCallResults:
@@ -219,7 +222,8 @@ class Run:
             gaps = (rng.expovariate(rate) for _ in range(int(rate * seconds)))
             moments = [*accumulate(gaps, initial=time.monotonic())]
             committed = self.app.commit(way, moments=moments, **order)
-        self.published += 0 if way == "invoice" else len(committed)
+        if way != "invoice":
+            self.published += len(committed)
         self.to.wait_for(self.published, self.programs, seconds=seconds)
         return committed
 
@@ -236,5 +240,5 @@ class Run:
         if self.admin.info.host != self.conn.info.host:
             others["source"] = results.postmaster_pid(self.admin.info.backend_pid) or 0
         used = cpu_by_program(self.conn, self.programs, others)
-        used.pop("caller", None)  # this process only waits
+        used.pop("caller", None)  # omit the benchmark's own process, which only waits here
         return used

@@ -24,7 +24,7 @@ MAX_GROUP_LENGTH: Final = 100
 MAX_MISMATCHES_COUNTED: Final = 1000
 FEATURE_NAME_PATTERN: Final = r"^[A-Za-z0-9_.:-]{1,64}$"
 
-_MAX_JSON_BYTES: Final = 500_000  # of an example, and of a schema
+_MAX_JSON_BYTES: Final = 500_000  # the size limit of an event type's example, and of its schema
 _SURROGATE_PATTERN: Final = re.compile("[\ud800-\udfff]")
 _VALIDATION_KEYWORDS: Final = frozenset({
     "type", "properties", "required", "items", "prefixItems", "enum", "const", "allOf", "anyOf",
@@ -84,7 +84,7 @@ class EventType:
 
 @dataclass(frozen=True, slots=True)
 class Entry(EventType):
-    """A type that is described or was published, as operators see it."""
+    """An event type that is in the catalogue or was published, with its usage, for operators."""
 
     described: bool = True
     has_schema: bool = False
@@ -95,16 +95,16 @@ class Entry(EventType):
 
 @dataclass(frozen=True, slots=True)
 class ImportFileContents:
-    """The checked fields of a file's types by name. A missing field keeps its value."""
+    """An import file's validated fields, by event type. An omitted field keeps its saved value."""
 
     types: dict[str, dict[str, Any]]
     warnings: list[str]
-    removes_schemas: bool = True  # a type without a schema loses the one that is stored
+    removes_schemas: bool = True  # importing a type without a schema deletes its saved schema
 
 
 @dataclass(frozen=True, slots=True)
 class ImportResult:
-    """The names of a file's types, by what its import did or would do."""
+    """The names of the event types that an import added, updated or left unchanged, or would."""
 
     added: list[str]
     updated: list[str]
@@ -186,7 +186,8 @@ def _check_schema(value: object) -> object:
         return None
     value = repair(value)
     compile_schema(value)
-    # Unknown keywords are legal, so a payload pasted by mistake would pass and check nothing.
+    # Reject a payload pasted by mistake: unknown keywords are legal, so it would compile as a
+    # schema that checks nothing.
     if isinstance(value, dict) and _VALIDATION_KEYWORDS.isdisjoint(value):
         for key in value:
             if not key.startswith(_ANNOTATION_KEY_PREFIXES):
@@ -206,7 +207,8 @@ def _check_json(field: str, document: object) -> object:
         elif isinstance(value, float) and not math.isfinite(value):
             problem = "has NaN or an infinite number, which JSON cannot hold,"
         elif isinstance(value, dict | list):
-            for key, each in value.items() if isinstance(value, dict) else enumerate(value):
+            children = value.items() if isinstance(value, dict) else enumerate(value)
+            for key, each in children:
                 visit(each, (*path, str(key)))
         if problem:
             raise InvalidInputError(

@@ -14,7 +14,7 @@ from urllib.parse import unquote
 from fencepost.catalogue.json_schemas import compile_schema
 from fencepost.errors import InvalidInputError
 
-_MAX_DEPTH: Final = 8  # below this depth, only required fields are generated
+_MAX_DEPTH: Final = 8  # in objects nested deeper than this, only required fields are generated
 _MAX_GENERATION_STEPS: Final = 20_000  # limit on schemas visited plus characters generated
 _VARIANTS_TO_TRY: Final = 3  # alternatives tried in each anyOf and oneOf
 _EXAMPLE_BY_FORMAT: Final = {
@@ -32,7 +32,7 @@ def make_example(schema: object) -> object:
         return None
     for variant in range(_VARIANTS_TO_TRY):
         for depth in (_MAX_DEPTH, 2, 0):
-            # Schemas can contradict themselves, be endless, or use what is not supported here.
+            # Skip a failed try: a schema may be contradictory, endless or use unsupported keywords.
             with suppress(
                 InvalidInputError, ArithmeticError, LookupError, RecursionError, TypeError,
                 ValueError, re.error,
@@ -89,7 +89,9 @@ class _ExampleGenerator:
         listed = schema["examples"] if isinstance(schema.get("examples"), list) else []
         # The last try, at depth 0, ignores the schema's examples, which may be invalid.
         offered = [*listed, *own] if depth > 0 else []
-        if values := [schema["const"]] if "const" in schema else offered or schema.get("enum"):
+        if "const" in schema:
+            return schema["const"]
+        if values := offered or schema.get("enum"):
             return values[0]
         return self._make_value_of_type(_json_type_of(schema), schema, depth, name)
 
@@ -108,12 +110,16 @@ class _ExampleGenerator:
         if kind == "array":
             items = schema.get("items")
             first = items if isinstance(items, list) else schema.get("prefixItems", [])
-            count = min(max(schema.get("minItems", 0), depth > 0), schema.get("maxItems", math.inf))
+            default_count = 1 if depth > 0 else 0
+            count = max(schema.get("minItems", 0), default_count)
+            count = min(count, schema.get("maxItems", math.inf))
             rest = [items] * self._count_steps(max(0, int(count) - len(first)))
             return [self.make(each, depth - 1, name) for each in (*first, *rest)]
         if kind in {"integer", "number"}:
             return _make_number(schema, is_whole=kind == "integer")
-        return self._make_string(schema, name) if kind == "string" else {"boolean": True}.get(kind)
+        if kind == "string":
+            return self._make_string(schema, name)
+        return True if kind == "boolean" else None
 
     def _make_string(self, schema: dict[str, Any], name: str) -> str:
         shortest = self._count_steps(schema.get("minLength", 0))
@@ -143,19 +149,24 @@ class _ExampleGenerator:
                     text += self._make_regex_match(value[3], repeats)
                 case "MAX_REPEAT" | "MIN_REPEAT":
                     once = self._make_regex_match(value[2], repeats)
-                    count = max(value[0], min(repeats if len(once) == 1 else 0, value[1]))
+                    preferred_count = repeats if len(once) == 1 else 0
+                    count = max(value[0], min(preferred_count, value[1]))
                     self._count_steps(count * len(once))
                     text += once * count
-                case _:  # anchors and look-arounds
+                case _:  # anchors and look-arounds add no text
                     pass
         return text
 
 
 def _json_type_of(schema: dict[str, Any]) -> str:
-    kinds = schema.get("type") or ("array" if "items" in schema else None)
-    if kinds is None:
+    kinds = schema.get("type")
+    if not kinds:
+        if "items" in schema:
+            return "array"
         return "object" if schema.get("properties") or schema.get("required") else "string"
-    return str(min(kinds, key=lambda one: one == "null") if isinstance(kinds, list) else kinds)
+    if isinstance(kinds, list):
+        return str(min(kinds, key=lambda kind: kind == "null"))
+    return str(kinds)
 
 
 def _make_number(schema: dict[str, Any], *, is_whole: bool) -> float:
@@ -178,4 +189,6 @@ def _pick_char_from_class(parts: list[tuple[object, Any]]) -> str:
         return next(each for each in reversed(string.ascii_lowercase) if each not in listed)
     if str(operator) == "CATEGORY":
         return {"CATEGORY_DIGIT": "1", "CATEGORY_SPACE": " "}.get(str(value), "a")
-    return chr(value[0] if str(operator) == "RANGE" else value)
+    if str(operator) == "RANGE":
+        return chr(value[0])
+    return chr(value)

@@ -28,7 +28,8 @@ FILE_TOO_LARGE_MESSAGE: Final = (
     " they use (start with: yq 'del(.paths)' FILE), or split it."
 )
 _MAX_TYPES: Final = 5000
-_MAX_BUNDLED_SCHEMA_BYTES: Final = 30_000_000  # bytes; each type has its own copy of shared schemas
+# The total for all imported types. It can exceed the file's size: shared schemas are copied.
+_MAX_BUNDLED_SCHEMA_BYTES: Final = 30_000_000
 _DEFAULT_TYPE_FIELDS: Final = {
     "description": "", "group": "", "example": None, "schema": None, "deprecated": False,
 }  # fmt: skip
@@ -50,7 +51,7 @@ def read_file(
     name_from: str | None = None,
     path: Path | None = None,
 ) -> ImportFileContents:
-    """Read all of a file, or raise InvalidInputError.
+    """Read all event types in a file, or raise InvalidInputError.
 
     Args:
         data: the file's contents.
@@ -180,7 +181,8 @@ def _read_openapi_types(root: Node, names: _TypeNameChooser, warnings: list[str]
             yield link, fields
     for link in _openapi_callbacks(root, warnings):
         for fields in _read_webhook_fields(link, names, warnings):
-            first = seen.setdefault(str(fields["name"]), fields)  # operations share callbacks
+            # Several operations may share a callback, so yield each name only once.
+            first = seen.setdefault(str(fields["name"]), fields)
             if first is fields:
                 yield link, fields
             elif first["schema"] != fields["schema"]:
@@ -217,7 +219,8 @@ def _read_webhook_fields(
         content = body["content"]
         media_types = (each for each in content.mapping() if "json" in each or each == "*/*")
         media = content["application/json"] or content[next(media_types, "")]
-        if (schema := bundle_schema(media["schema"])) is None:
+        schema = bundle_schema(media["schema"])
+        if schema is None:
             why = "is not JSON" if content and not media else "has no schema in a requestBody"
             warnings.append(f"{link}: {why}, so it gets no schema")
         keys = [link.name.strip("/"), operation["operationId"].text()]
@@ -241,10 +244,12 @@ def _read_webhook_fields(
 
 def _openapi_path_items(link: Node) -> list[Node]:
     """Return the path item itself, or those of a callback. Each has an operation."""
-    if _openapi_operations(item := link.followed()):
+    item = link.followed()
+    if _openapi_operations(item):
         return [item]
     urls = (each for each in item.children() if isinstance(each.value, dict))
-    items = [each for url in urls if _openapi_operations(each := url.followed())]
+    targets = (url.followed() for url in urls)
+    items = [target for target in targets if _openapi_operations(target)]
     if not items:
         raise link.error("has no operation, such as `post`")
     return items
@@ -257,7 +262,7 @@ class _AsyncApiOperation:
     node: Node
     channel: Node
     channel_name: str
-    address: str  # empty if the channel has several messages
+    address: str  # the channel's address, or "" if the channel has several messages
     messages: list[Node]
     is_sending: bool
 
@@ -269,7 +274,7 @@ def _read_asyncapi_types(root: Node, names: _TypeNameChooser, warnings: list[str
     if read is None:
         raise root["asyncapi"].error("only versions 2 and 3 are supported")
     operations = list(read(root))
-    # A document in which nothing is sent was written from the receiver's side.
+    # If no operation sends, the document is from the receiver's side, so import all operations.
     sends = any(each.is_sending for each in operations)
     seen = set()
     for operation in operations:
@@ -290,9 +295,8 @@ def _read_message_types(
     for link in operation.messages:
         message = _merge_message_traits(link.followed())
         fields = _message_fields(message, operation, warnings)
-        if name := names.choose(
-            message, _message_name_candidates(link, message, operation), fields["schema"]
-        ):
+        candidates = _message_name_candidates(link, message, operation)
+        if name := names.choose(message, candidates, fields["schema"]):
             yield message, {"name": name, **fields}
         else:
             unnamed.append((message, fields))
@@ -300,7 +304,8 @@ def _read_message_types(
         return
     (message, fields), *others = unnamed
     keys = (operation.node["operationId"].text(), operation.channel_name.strip("/"))
-    if not (name := next((key for key in keys if re.fullmatch(EVENT_TYPE_PATTERN, key)), None)):
+    name = next((key for key in keys if re.fullmatch(EVENT_TYPE_PATTERN, key)), None)
+    if not name:
         raise message.error(f"{_NO_NAME_MESSAGE}; give it a `name`")
     if others:
         warnings.append(
@@ -314,7 +319,7 @@ def _read_message_types(
 
 
 def _with_schema_id(schema: object, number: int) -> object:
-    """Give a schema an id, so that its references stay valid inside another."""
+    """Give a schema an id, so that its references stay valid inside another schema."""
     return {"$id": f"urn:message:{number}", **schema} if isinstance(schema, dict) else schema
 
 
@@ -337,7 +342,7 @@ def _asyncapi_v3_operations(root: Node) -> Iterator[_AsyncApiOperation]:
         address = channel["address"].text() if len(messages) == 1 else ""
         if operations and node["messages"]:
             links = node["messages"].children()
-            messages = [each.target() if each["$ref"] else each for each in links]
+            messages = [link.target() if link["$ref"] else link for link in links]
         yield _AsyncApiOperation(
             node, channel, channel.name, address, messages, node["action"].text() == "send"
         )
@@ -411,7 +416,7 @@ def _given_or_built_example(given: Node, schema: object) -> object:
     """Return the file's example, or else a valid one built from the properties' examples."""
     if (example := given_example(given.value, schema)) is not None:
         return example
-    with suppress(InvalidInputError):  # a wrong schema is reported later
+    with suppress(InvalidInputError):  # an invalid schema is reported later, by check_fields
         if (made := build_example(schema)) is not None:
             fields = check_fields({"example": made, "schema": repair(schema, lambda _: None)})
             return None if example_mismatch_warning(made, fields["schema"]) else made
