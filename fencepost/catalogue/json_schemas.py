@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from jsonschema_rs import ValidationError, Validator
 
 _BACKTRACK_LIMIT: Final = 100_000  # only patterns with look-around or back references backtrack
-_MAX_PATH_LENGTH: Final = 120  # characters of a path, and of an explanation
+_MAX_PATH_LENGTH: Final = 120  # characters of the JSON path or the reason in an error message
 _RULES_THAT_QUOTE_KEYS: Final = frozenset(
     {"additionalProperties", "unevaluatedProperties", "propertyNames"}
 )
@@ -46,7 +46,7 @@ def compile_schema(schema: object) -> Validator:
 
 @lru_cache(maxsize=4096)
 def compile_stored_schema(schema: str) -> Validator:
-    """Like ``compile_schema``, for a stored schema. Each is compiled once."""
+    """Like ``compile_schema``, for a schema stored as JSON text. The validator is cached."""
     return compile_schema(json.loads(schema))
 
 
@@ -92,7 +92,8 @@ def _masked_error_path(error: ValidationError, value: Any) -> Iterator[str | int
 
 
 def _format_json_path(steps: Iterable[str | int]) -> str:
-    return "$" + "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in steps)
+    segments = (f"[{step}]" if isinstance(step, int) else f".{step}" for step in steps)
+    return "$" + "".join(segments)
 
 
 def _truncate_as_ascii(text: str, longest: int = _MAX_PATH_LENGTH) -> str:

@@ -1,6 +1,6 @@
 """Rewrites valid JSON Schema constructs that the validator cannot compile.
 
-This is done before a schema is stored, so that producers and workers of any version can use it.
+A schema is repaired before it is stored, so that producers and workers of any version can use it.
 """
 
 from __future__ import annotations
@@ -51,12 +51,13 @@ def repair(schema: object, on_dropped: Callable[[str], None] | None = None) -> o
         raise InvalidInputError("schema", "schema is nested too deeply") from None
     for part in list(_walk_schemas(repaired)):
         if _OPENAPI_DIALECT_PATTERN.fullmatch(str(part.get("$schema"))):
-            part["$schema"] = _DRAFT_2020_URI  # the dialect only adds annotations
+            part["$schema"] = _DRAFT_2020_URI  # OpenAPI's dialect only adds annotations to 2020-12
         if isinstance(named := part.get("patternProperties"), dict):
             part["patternProperties"] = {
                 _escape_literals(key): value for key, value in named.items()
             }
-        if isinstance(pattern := part.get("pattern"), str) and not _repair_pattern(part):
+        pattern = part.get("pattern")
+        if isinstance(pattern, str) and not _repair_pattern(part):
             if on_dropped is None:
                 raise InvalidInputError(
                     "schema",
@@ -88,7 +89,8 @@ def _repair_pattern(schema: dict[str, Any]) -> bool:
     pattern = schema["pattern"] = _escape_literals(schema["pattern"])
     # The validator expands a counted repetition such as [a-z]{1,5000} and hits its size limit, so
     # move the counts to minLength and maxLength.
-    if not _pattern_compiles(pattern) and (counted := _COUNTED_REPETITION.fullmatch(pattern)):
+    counted = None if _pattern_compiles(pattern) else _COUNTED_REPETITION.fullmatch(pattern)
+    if counted:
         one, least, comma, maximum = counted.groups()
         lengths = {"minLength": int(least)}
         if maximum or not comma:
@@ -96,7 +98,7 @@ def _repair_pattern(schema: dict[str, Any]) -> bool:
         schema["pattern"] = f"^{one}*$"
         for key, length in lengths.items():
             known = schema[key] if isinstance(schema.get(key), int) else length
-            schema[key] = (max if key == "minLength" else min)(known, length)
+            schema[key] = max(known, length) if key == "minLength" else min(known, length)
     return _pattern_compiles(schema["pattern"])
 
 

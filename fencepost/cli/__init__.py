@@ -20,7 +20,8 @@ def main() -> None:
     """Run the command line, or name the missing package if the server extra is not installed."""
     memory.reduce_garbage_collection()
     if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors="backslashreplace")  # stderr does this by default
+        # Escape characters that stdout cannot encode instead of failing, as stderr does.
+        sys.stdout.reconfigure(errors="backslashreplace")
     logs.install_stderr_logging(logging.WARNING)
     try:
         from fencepost.cli.root import cli  # noqa: PLC0415 - needs the server extra

@@ -199,7 +199,8 @@ def logout(name: str) -> None:
         user = accounts.find_user(db.conn, name)
         with db.acting("user.end_sessions", user.id) as (conn, actor):
             ended = end_sessions(conn, user.id, actor=actor)
-    click.echo(f"{ended} session{'' if ended == 1 else 's'} of {user.name} ended.")
+    noun = "session" if ended == 1 else "sessions"
+    click.echo(f"{ended} {noun} of {user.name} ended.")
 
 
 def _read_password(*, from_stdin: bool) -> str:
@@ -301,11 +302,12 @@ def revoke(which: str, tenant: str | None) -> None:
         for token in tokens:
             revoke_token(conn, token.id, actor=actor)
         children = {
-            one.id: one
-            for each in tokens
-            for one in accounts.list_descendant_tokens(db.conn, each.id)
+            child.id: child
+            for parent in tokens
+            for child in accounts.list_descendant_tokens(db.conn, parent.id)
         }
-    click.echo(f"Revoked {len(tokens)} token{'' if len(tokens) == 1 else 's'} of {tokens[0].name}.")
+    noun = "token" if len(tokens) == 1 else "tokens"
+    click.echo(f"Revoked {len(tokens)} {noun} of {tokens[0].name}.")
     if children:
         click.echo("These tokens were made with it, and are still valid:")
         _print_tokens(list(children.values()))

@@ -38,11 +38,8 @@ from fencepost.cli.terminal import (
 
 _MAX_UNHEALTHY_FRACTION: Final = 0.9
 _FRACTION_OPTION_TYPE: Final = click.FloatRange(0, _MAX_UNHEALTHY_FRACTION)
-_DEFAULT_DELIVERY_COUNTS: Final = {
-    "native": 80_000,
-    "requests": 20_000,
-    "curl": 80_000,
-}  # about ten seconds of work
+# The number of deliveries that each HTTP transport sends in about ten seconds.
+_DEFAULT_DELIVERY_COUNTS: Final = {"native": 80_000, "requests": 20_000, "curl": 80_000}
 
 
 @click.command(
@@ -168,9 +165,8 @@ def bench_command(
     count = deliveries or _DEFAULT_DELIVERY_COUNTS[options["transport"]]
     if click.get_current_context().get_parameter_source("payload") is not ParameterSource.DEFAULT:
         options["tenant_payload"] = options["payload"]
-    plan = Plan(
-        is_sleeping=sleeping, deliveries=count, aged=AGED_DATABASE_EVENT_COUNT * aged, **options
-    )
+    aged_events = AGED_DATABASE_EVENT_COUNT if aged else 0
+    plan = Plan(is_sleeping=sleeping, deliveries=count, aged=aged_events, **options)
     _check_option_conflicts(plan)
     with temporary_database(plan, say=print_status) as db, running_receivers(plan, db.folder) as to:
         print_status(
@@ -198,9 +194,10 @@ def _check_option_conflicts(plan: Plan) -> None:
     if plan.is_sleeping and not plan.backlog:
         raise click.UsageError("--sleeping: needs --backlog")
     has_other_work = plan.failing or plan.hanging or (plan.backlog and not plan.is_sleeping)
-    if has_other_work and (others := parts.difference(DEFAULT_PARTS)):
+    extra_parts = parts.difference(DEFAULT_PARTS)
+    if has_other_work and extra_parts:
         raise click.UsageError(
-            f"--part {min(others)}: cannot run with --failing, --hanging or a due --backlog"
+            f"--part {min(extra_parts)}: cannot run with --failing, --hanging or a due --backlog"
         )
     _check_options_of_parts(plan)
 

@@ -1,4 +1,4 @@
-"""Refuses blank options. ``--from "$UNSET"`` must not select more than was meant."""
+"""Refuses blank option values, so that ``--from "$UNSET"`` cannot silently drop a list filter."""
 
 from __future__ import annotations
 

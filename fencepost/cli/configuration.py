@@ -95,7 +95,8 @@ def apply_command(
             warn_of_types_and_filters(db, plan.new_terms)
             if dry_run:
                 raise RollbackError
-    (_print_plan_json if as_json else _print_plan)(plan, dry_run=dry_run)
+    print_plan = _print_plan_json if as_json else _print_plan
+    print_plan(plan, dry_run=dry_run)
     for added, twin in plan.twins:
         print_status(
             escape_to_one_line(
@@ -121,7 +122,8 @@ def _print_plan(plan: Plan, *, dry_run: bool) -> None:
     done = ", ".join(
         f"{counts[action]} {word}" for action, word in zip(_DIFF_SIGN_BY_ACTION, words, strict=True)
     )
-    click.echo(f"{done}, {plan.unchanged} unchanged.{' Nothing was saved.' * dry_run}")
+    note = " Nothing was saved." if dry_run else ""
+    click.echo(f"{done}, {plan.unchanged} unchanged.{note}")
 
 
 def _print_plan_json(plan: Plan, *, dry_run: bool) -> None:

@@ -1,4 +1,4 @@
-"""``fencepost database-url``: where an application connects in order to publish."""
+"""``fencepost database-url``: print the URL that an application connects to for publishing."""
 
 from __future__ import annotations
 
@@ -44,10 +44,12 @@ def _to_jdbc_url(url: str) -> str:
     host = parts.get("host", "/")
     if host.startswith("/") or "," in host:
         raise click.ClickException("--jdbc needs a database with one host and a TCP port")
-    where = f"{f'[{host}]' if ':' in host else host}:{parts.get('port', 5432)}"
+    if ":" in host:
+        host = f"[{host}]"
+    address = f"{host}:{parts.get('port', 5432)}"
     query: dict[str, str] = {
         name: parts[name]
         for name in ("user", "password", "sslmode", "sslrootcert")
         if name in parts
     }
-    return f"jdbc:postgresql://{where}/{quote(parts.get('dbname', ''))}?{urlencode(query)}"
+    return f"jdbc:postgresql://{address}/{quote(parts.get('dbname', ''))}?{urlencode(query)}"

@@ -58,12 +58,12 @@ def search_command(text: str, tenant: str | None, *, all_nodes: bool, as_json: b
     Also finds events that have no delivery. A reference must match in full.
     """
     with open_session(require=("keys",)) as db:
-        choose_nodes_to_query(
-            db, [] if tenant is None else [check_tenant(tenant)], all_nodes=all_nodes
-        )
+        tenants = [] if tenant is None else [check_tenant(tenant)]
+        choose_nodes_to_query(db, tenants, all_nodes=all_nodes)
         hits = ops.deliveries.search(db, text, tenant=tenant).hits
-        if not hits and (why := ops.sources.explain_missing_event(db, text)):
-            print_status(why)
+        explanation = None if hits else ops.sources.explain_missing_event(db, text)
+        if explanation:
+            print_status(explanation)
     if as_json:
         print_json({"data": [to_shape(shapes.Found, hit) for hit in hits]})
         return
@@ -123,7 +123,7 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
         {
             "delivery": delivery.id,
             "event": f"{delivery.event_id} ({delivery.event_type})",
-            **({"tenant": delivery.tenant} if delivery.tenant else {}),
+            "tenant": delivery.tenant or None,
             "to": f"{subscription.name} ({subscription.endpoint_masked})",
             "state": _describe_state(delivery),
             "received": next(
@@ -161,9 +161,9 @@ def _resolve_to_delivery_id(conn: Connection[Any], id_: UUID) -> UUID:
 
 
 def _describe_state(delivery: Delivery) -> str:
-    used = f"{delivery.attempt_count} attempt{'' if delivery.attempt_count == 1 else 's'}"
-    why = f", {delivery.dead_reason}" if delivery.dead_reason else ""
-    return f"{delivery.current_state} after {used}{why}"
+    noun = "attempt" if delivery.attempt_count == 1 else "attempts"
+    reason = f", {delivery.dead_reason}" if delivery.dead_reason else ""
+    return f"{delivery.current_state} after {delivery.attempt_count} {noun}{reason}"
 
 
 def _format_time_breakdown(timeline: Timeline) -> str:

@@ -57,7 +57,7 @@ _DEFAULT_ENV_VARS: Final = {
     "FENCEPOST_TENANT_ALLOW_NETWORKS": "127.0.0.0/8",
     "FENCEPOST_ALLOW_HTTP": "1",
     "FENCEPOST_PORTAL_NAME": "Demo Shop",
-    "FENCEPOST_LEASE_SECONDS": "6",  # a takeover that is short enough to watch
+    "FENCEPOST_LEASE_SECONDS": "6",  # short, so that a frozen worker's lease is soon taken over
 }
 
 
@@ -83,7 +83,8 @@ def demo_command(seconds: float | None) -> None:
     home = Settings.load(os.environ).home
     with run_receivers(home / "demo.json") as targets:
         port = PortFile(home / "shop_port").choose(_free_port())
-        # The shop shares the dashboard's host, since WebKit stores no cookies in cross-site frames.
+        # The example shop embeds the portal in a frame. Both must be on the same host, since
+        # WebKit stores no cookies in cross-site frames.
         environ = _child_environ(targets, f"http://127.0.0.1:{port},http://localhost:{port}")
         logs = home / "logs"
         with run_services(environ, logs=logs, fill=partial(_seed_database, targets)) as services:
@@ -123,7 +124,7 @@ def _child_environ(targets: Receivers, shop_origins: str) -> dict[str, str]:
 
 
 def _free_address(settings: Settings) -> str:
-    """Return the configured address, with a free port if the configured one is in use."""
+    """Return the configured address, with a free port if the configured port is in use."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -217,7 +218,7 @@ class LiveDemo:
         ]
 
     def step(self) -> None:
-        """Advance every scene, and stop the demo when its time is up."""
+        """Run each of the demo's generators to its next yield, or stop the demo if time is up."""
         if self._until is not None and time.monotonic() >= self._until:
             self._services.stop.set()
             return
@@ -225,19 +226,19 @@ class LiveDemo:
             try:
                 with translate_database_errors():
                     next(scene, None)
-            except DatabaseUnavailableError as error:  # the error has ended that scene's generator
+            except DatabaseUnavailableError as error:  # a generator that raised cannot be resumed
                 print_status(f"{error} Trying again.")
                 self._disconnect()
                 self._scenes[0] = self._publish_traffic()
 
     def close(self) -> None:
-        """End the scenes, which wakes a frozen worker."""
+        """Close the demo's generators and connections. A worker that is still frozen is resumed."""
         for scene in self._scenes:
             scene.close()
         self._disconnect()
 
     def sum_up(self) -> bool:
-        """Print the counts, and return whether this run had a retry and a dead letter."""
+        """Print delivery counts, and return whether this run had a retry and a dead letter."""
         with translate_database_errors(), closing(self._conn()) as conn:
             states = count_by_state(conn).items()
             counts = ", ".join(f"{count} {state}" for state, count in states if count)
@@ -267,10 +268,10 @@ class LiveDemo:
             self._publish(DOWN_ENDPOINT.tenant)
 
     def _show_first_retry(self) -> Generator[None, None, None]:
-        while (
-            not (delivery := self._find_recent_delivery(State.DELIVERED, 2))
-            or delivery.tenant == SLOW_ENDPOINT.tenant
-        ):
+        while True:
+            delivery = self._find_recent_delivery(State.DELIVERED, 2)
+            if delivery and delivery.tenant != SLOW_ENDPOINT.tenant:
+                break
             yield
         self._print_delivery_link("A delivery failed, waited and then arrived:", delivery)
 
@@ -284,12 +285,17 @@ class LiveDemo:
         supervisor.add(Program(_SECOND_WORKER_NAME, argv, environ, log))
         while not (new := {worker.worker_id for worker in read_workers(self._conn())} - before):
             yield
+
+        def pid_of_worker(worker_id: str) -> int:
+            process_name = _SECOND_WORKER_NAME if worker_id in new else "worker"
+            return supervisor.pid(process_name)
+
         delivery = None
         while delivery is None:
             delivery = yield from takeover.run_takeover_scenario(
                 self._conn,
                 publish=partial(self._publish, SLOW_ENDPOINT.tenant),
-                pid_of=lambda id_: supervisor.pid(_SECOND_WORKER_NAME if id_ in new else "worker"),
+                pid_of=pid_of_worker,
                 tell=lambda text: click.echo(f"\n{text}"),
             )
         self._print_delivery_link(

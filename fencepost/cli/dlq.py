@@ -68,7 +68,8 @@ def _confirm_and_start(
         action = draft()
         if dry_run or not action.eligible:
             raise RollbackError
-    print_status(describe(action) + " This is a dry run, so nothing is changed." * dry_run)
+    note = " This is a dry run, so nothing is changed." if dry_run else ""
+    print_status(describe(action) + note)
     if dry_run or not action.eligible:
         return action
     kind = type(action)
@@ -253,12 +254,13 @@ def _bulk_action_progress(action: BulkAction, what: str) -> Iterator[Show]:
         with show_progress(what, action.eligible) as show:
             yield show
     except KeyboardInterrupt:
-        how = (
-            f"run: fencepost replay cancel {action.id}"
-            if isinstance(action, Replay)
-            else f"cancel it on the dashboard's page /discards/{action.id}, or with"
-            f" POST /api/v1/discards/{action.id}/cancel."
-        )
+        if isinstance(action, Replay):
+            how = f"run: fencepost replay cancel {action.id}"
+        else:
+            how = (
+                f"cancel it on the dashboard's page /discards/{action.id}, or with"
+                f" POST /api/v1/discards/{action.id}/cancel."
+            )
         message = f"{_bulk_action_label(action)} continues on the workers. To stop it, {how}"
         raise click.ClickException(message) from None
 
@@ -283,18 +285,17 @@ def _watch_replay(db: Session, started: Replay) -> Replay:
     tick = threading.Event()
     seen = started.state
     with _bulk_action_progress(started, f"Sending{_again_unless_backfill(started)}") as show:
-        while (action := ops.bulk.find_action(db, Replay, started.id)).state in (
-            "RUNNING",
-            "PAUSED",
-        ):
+        while True:
+            action = ops.bulk.find_action(db, Replay, started.id)
+            if action.state not in ("RUNNING", "PAUSED"):
+                break
             show(action.requeued + action.skipped)
             if action.paused_reason is not None:
                 raise ConflictError(explain_auto_pause(action))
             if action.state != seen:
                 seen = action.state
-                print_status(
-                    f"Replay {action.id} was {'paused' if seen == 'PAUSED' else 'resumed'}."
-                )
+                verb = "paused" if seen == "PAUSED" else "resumed"
+                print_status(f"Replay {action.id} was {verb}.")
             if ops.bulk.awaits_worker(db, action):
                 print_status(
                     f"No worker is alive: replay {action.id} will continue when one starts."
@@ -346,7 +347,7 @@ def _describe_discard_draft(draft: Discard) -> str:
 
 
 def _finish_discard(db: Session, started: Discard) -> Discard:
-    """Process batches until the discard is done. Workers may take some of them."""
+    """Process batches until the bulk discard is done. Workers may process batches too."""
     action = started
     tick = threading.Event()
     with _bulk_action_progress(started, "Discarding") as show:
@@ -354,7 +355,8 @@ def _finish_discard(db: Session, started: Discard) -> Discard:
             before = action
             action = ops.bulk.run_discard_batch(db, action)
             show(action.discarded + action.skipped)
-            if action.state == "RUNNING" and action == before:  # waiting for locked deliveries
+            # A batch makes no progress while other transactions lock the remaining deliveries.
+            if action.state == "RUNNING" and action == before:
                 tick.wait(_POLL_SECONDS)
     return _raise_if_action_failed(action)
 

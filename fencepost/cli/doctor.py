@@ -69,11 +69,11 @@ from fencepost.store.sending.workers import (
 from fencepost.subscriptions.urls import check_url
 from fencepost.text import format_timestamp
 
-_MAX_CLOCK_SKEW_SECONDS: Final = 5.0  # seconds, like the next three
+_MAX_CLOCK_SKEW_SECONDS: Final = 5.0
 _STUCK_SECONDS: Final = 60.0
 _LONG_TRANSACTION_SECONDS: Final = 600.0
 _MAX_NODE_SKEW_SECONDS: Final = 1.0
-_KEY_CHECK_SAMPLE_SIZE: Final = 1000  # URLs and payloads whose keys are checked
+_KEY_CHECK_SAMPLE_SIZE: Final = 1000  # check the encryption keys of this many URLs and payloads
 _MIN_POSTGRES_VERSION: Final = 150000
 _MAX_NAMES_SHOWN: Final = 3
 _REQUIRED_SECRETS: Final = ("keys", "endpoint_keys", "secret_key")
@@ -137,7 +137,7 @@ def _catch_errors(findings: Iterator[Finding]) -> Iterator[Finding]:
 def _examine_databases(settings: Settings) -> Iterator[Finding]:
     with database(settings) as resolved, open_connection(resolved, "dashboard") as conn:
         fleet = Fleet()
-        # An old schema and lost rights are reported below.
+        # Ignore an outdated schema or missing privileges here: _examine_database reports both.
         with suppress(psycopg.errors.UndefinedTable, psycopg.errors.InsufficientPrivilege):
             fleet = read_fleet(conn)
         if not fleet:
@@ -164,9 +164,11 @@ def _examine_node(reached: NodeConnections, node: Node, settings: Settings) -> I
         message = f"it is at {current}, and this version needs {head_revision()}"
         yield Finding("problem", "schema", message, "fencepost migrate --all-nodes")
         return
+    if not node.is_here:
+        settings = replace(settings, replica_url=None)
     yield from _examine_database(
         conn,
-        settings if node.is_here else replace(settings, replica_url=None),
+        settings,
         our_slots=[replication_slot_name(each) for each in reached.fleet],
         with_configuration=node.is_here,
         owner=reached.conns.get(reached.fleet.owner.name),
@@ -194,8 +196,8 @@ def _examine_database(
     found = environment.read_accepted(conn, settings.environment)
     yield from check_environment(found)
     if found is None or (found.mismatch and not found.is_sending):
-        # This may be a copy: further checks would only report symptoms, and ask for the original
-        # database's keys.
+        # The database may be a clone from another environment. Further checks would only report
+        # symptoms of that, and ask for the original database's keys.
         return
     yield from check_keys(conn, settings, is_detached=found.is_detached)
     yield from check_workers_and_queue(conn)
@@ -344,7 +346,7 @@ def check_publishing_limits(conn: Connection[Any], settings: Settings) -> Iterat
 
 
 def check_schema(conn: Connection[Any]) -> Iterator[Finding]:
-    """Check the triggers. The revision is already known to be compatible."""
+    """Report disabled triggers, and a schema that is compatible but newer than this version."""
     current = current_revision(conn) or ""
     needed = head_revision()
     if current > needed:
@@ -403,7 +405,7 @@ def check_refused_rows(conn: Connection[Any]) -> Iterator[Finding]:
 def check_delivery_health(
     conn: Connection[Any], *, with_pauses: bool = True, owner: Connection[Any] | None = None
 ) -> Iterator[Finding]:
-    """Report why deliveries fail or wait. Reasons outside the sender are only warnings."""
+    """Report why deliveries fail or wait. Causes that are not our fault are only warnings."""
     survey = diagnoses.survey_subscription_health(conn, maximum=None)
     totals = diagnoses.count_subscriptions(conn)
     if owner is not None and owner is not conn:
@@ -413,21 +415,20 @@ def check_delivery_health(
         named = ", ".join(
             f"{each.full_name} is {each.health}" for each, _ in hit[:_MAX_NAMES_SHOWN]
         )
-        others = (
-            f", and {len(hit) - _MAX_NAMES_SHOWN:,} more have this"
-            if hit[_MAX_NAMES_SHOWN:]
-            else ""
-        )
+        unnamed_count = len(hit) - _MAX_NAMES_SHOWN
+        others = f", and {unnamed_count:,} more have this" if unnamed_count > 0 else ""
         see = f" (see: fencepost delivery show {problem.example_id})" if problem.example_id else ""
         is_ours = reason.whose is ResponsibleParty.SENDER and reason.stops
         message = f"{named}{others}: {problem.detail}{see}"
         advice = reason.operators_advice
         yield Finding("problem" if is_ours else "warning", "subscriptions", message, advice)
-    for code in ("paused", "tenant_paused") if with_pauses else ():
-        if count := getattr(totals, code):
-            reason = REASONS[code]
-            message = f"{count:,} {'is' if count == 1 else 'are'} paused: {reason.detail}"
-            yield Finding("warning", "subscriptions", message, reason.advice)
+    if with_pauses:
+        for code in ("paused", "tenant_paused"):
+            if count := getattr(totals, code):
+                reason = REASONS[code]
+                verb = "is" if count == 1 else "are"
+                message = f"{count:,} {verb} paused: {reason.detail}"
+                yield Finding("warning", "subscriptions", message, reason.advice)
     if not survey.found:
         yield Finding("ok", "subscriptions", "none is failing or late")
 
@@ -476,14 +477,12 @@ def check_workers_and_queue(conn: Connection[Any]) -> Iterator[Finding]:
             )
     waited = database_checks.oldest_outbox_event_age(conn)
     if waited is not None and waited > _STUCK_SECONDS:
-        yield Finding(
-            "problem",
-            "outbox",
-            f"an event has waited {format_duration(waited * 1000)} for its fan-out",
-            REASONS["node_behind"].advice
-            if diagnoses.is_awaiting_replication(conn)
-            else "start a worker, or check the log of the running one",
-        )
+        message = f"an event has waited {format_duration(waited * 1000)} for its fan-out"
+        if diagnoses.is_awaiting_replication(conn):
+            fix = REASONS["node_behind"].advice
+        else:
+            fix = "start a worker, or check the log of the running one"
+        yield Finding("problem", "outbox", message, fix)
     else:
         yield Finding("ok", "outbox", "no event is stuck")
     expired = database_checks.oldest_expired_lease_age(conn)
@@ -502,7 +501,7 @@ def check_workers_and_queue(conn: Connection[Any]) -> Iterator[Finding]:
 def check_keys(
     conn: Connection[Any], settings: Settings, *, is_detached: bool = False
 ) -> Iterator[Finding]:
-    """Check that the configured keys decrypt the stored data, and report the active ones."""
+    """Check that the configured keys decrypt the stored data, and report which keys encrypt."""
     key_store = DatabaseKeyStore(settings, "dashboard", is_for_looking=True)
     try:
         keyring = settings.keyring(key_store)
@@ -513,22 +512,16 @@ def check_keys(
     rings = {"FENCEPOST_KEYS": keyring, "FENCEPOST_ENDPOINT_KEYS": endpoint_keyring}
     problems = [problem for name, ring in rings.items() if (problem := _kms_problem(name, ring))]
     if not problems:
-        # A detached copy is not meant to have the original database's payload keys.
+        # After `fencepost environment detach`, a cloned database lacks the original's payload keys.
         if not is_detached:
             problems += _missing_payload_keys(conn, keyring)
         problems += _missing_endpoint_keys(conn, endpoint_keyring)
     problems += _check_worker_keys(conn, {"payloads": keyring, "endpoints": endpoint_keyring})
-    problems += [
-        Finding(
-            "problem",
-            "keys",
-            f"{'about ' * (waiting.count > MAX_ROWS_COUNTED)}{waiting.count:,} deliveries wait for"
-            " a key"
-            f" since {format_timestamp(waiting.since)}",
-            waiting.why,
-        )
-        for waiting in read_missing_keys(conn)
-    ]
+    for waiting in read_missing_keys(conn):
+        about = "about " if waiting.count > MAX_ROWS_COUNTED else ""
+        since = format_timestamp(waiting.since)
+        message = f"{about}{waiting.count:,} deliveries wait for a key since {since}"
+        problems.append(Finding("problem", "keys", message, waiting.why))
     yield from problems or [
         Finding("ok", "keys", "endpoints, and pending and recent payloads decrypt")
     ]
@@ -588,18 +581,16 @@ def _missing_payload_keys(conn: Connection[Any], keyring: Keyring) -> Iterator[F
 
 def _missing_endpoint_keys(conn: Connection[Any], endpoint_keyring: Keyring) -> Iterator[Finding]:
     unreadable = []
-    for endpoint in (
-        endpoints := database_checks.read_sealed_endpoints(conn, maximum=_KEY_CHECK_SAMPLE_SIZE)
-    ):
+    endpoints = database_checks.read_sealed_endpoints(conn, maximum=_KEY_CHECK_SAMPLE_SIZE)
+    for endpoint in endpoints:
         try:
             endpoint_keyring.open(endpoint.endpoint_sealed, context=("endpoint", str(endpoint.id)))
         except (KeyUnavailableError, UndecryptableError):
             unreadable.append(endpoint.name)
     if unreadable:
         more = f" and {len(unreadable) - 1} more" if len(unreadable) > 1 else ""
-        more += f" of the oldest {_KEY_CHECK_SAMPLE_SIZE:,}" * (
-            len(endpoints) == _KEY_CHECK_SAMPLE_SIZE
-        )
+        if len(endpoints) == _KEY_CHECK_SAMPLE_SIZE:
+            more += f" of the oldest {_KEY_CHECK_SAMPLE_SIZE:,}"
         yield Finding(
             "problem",
             "keys",
@@ -713,7 +704,7 @@ def _check_bloat(conn: Connection[Any]) -> Iterator[Finding]:
 
 
 def check_replication(conn: Connection[Any], our_slots: Collection[str] = ()) -> Iterator[Finding]:
-    """Check that this is the primary and that no missing standby holds it up."""
+    """Check that the server is a primary, and that no absent standby blocks commits or pins WAL."""
     replication = database_checks.read_replication(conn)
     if replication.is_standby:
         yield Finding(
@@ -730,7 +721,7 @@ def check_replication(conn: Connection[Any], our_slots: Collection[str] = ()) ->
             "start it, or set synchronous_standby_names to '' and reload",
         )
     for slot in database_checks.list_stalled_slots(conn):
-        if slot.name in our_slots:  # check_fleet has the right fix for these
+        if slot.name in our_slots:  # check_fleet reports the slots of the fleet's nodes
             continue
         yield Finding(
             "warning",
@@ -784,11 +775,11 @@ def check_certificates(conn: Connection[Any]) -> Iterator[Finding]:
     """Warn of client certificates that have expired, or will within 30 days."""
     for name, tenant, expires_at, is_past in database_checks.expiring_certificates(conn):
         owner = name if tenant is None else f"{name} (tenant {tenant})"
+        verb = "expired" if is_past else "expires"
         yield Finding(
             "warning",
             "certificates",
-            f"the client certificate of {owner} {'expired' if is_past else 'expires'} at"
-            f" {format_timestamp(expires_at)}",
+            f"the client certificate of {owner} {verb} at {format_timestamp(expires_at)}",
             "give the subscription a renewed certificate and its key",
         )
 
@@ -797,10 +788,11 @@ def check_unsent_mail(conn: Connection[Any]) -> Iterator[Finding]:
     """Warn of e-mail that the mail server has not accepted."""
     count, error = mail.read_failure_summary(conn)
     if count:
+        noun_and_verb = "e-mail was" if count == 1 else "e-mails were"
         yield Finding(
             "warning",
             "mail",
-            f"{count} e-mail{' was' if count == 1 else 's were'} not sent: {error}",
+            f"{count} {noun_and_verb} not sent: {error}",
             "check FENCEPOST_SMTP_URL and the address, then run: fencepost mail test ADDRESS;"
             f" workers try for {mail.RETRY_PERIOD.days} days, unless the address is unknown",
         )
@@ -824,7 +816,10 @@ def check_egress(conn: Connection[Any]) -> Iterator[Finding]:
         yield Finding("ok", "egress", "receivers answer")
     for way in ways:
         if way.error == ErrorClass.ADDRESS_FORBIDDEN:
-            setting = f"FENCEPOST_{'TENANT_' if way.is_blocked_for_tenants else ''}ALLOW_NETWORKS"
+            if way.is_blocked_for_tenants:
+                setting = "FENCEPOST_TENANT_ALLOW_NETWORKS"
+            else:
+                setting = "FENCEPOST_ALLOW_NETWORKS"
             yield Finding(
                 "warning",
                 "egress",
@@ -848,11 +843,12 @@ def check_egress(conn: Connection[Any]) -> Iterator[Finding]:
 def check_node(conn: Connection[Any], node: Node, fleet: Fleet) -> Iterator[Finding]:
     """Check a node's triggers. On the owner, also check tenant moves and the WAL limit."""
     if missing := nodes.missing_triggers(conn, node):
+        node_to_rejoin = fleet.nodes[-1] if node.is_owner else node
         yield Finding(
             "problem",
             "schema",
             f"triggers are missing or off, so it may accept what it must not: {', '.join(missing)}",
-            _rejoin_advice(fleet.nodes[-1].name if node.is_owner else node.name),
+            _rejoin_advice(node_to_rejoin.name),
         )
     if node.is_owner and database_checks.has_no_wal_retention_limit(conn):
         yield Finding(
@@ -861,17 +857,18 @@ def check_node(conn: Connection[Any], node: Node, fleet: Fleet) -> Iterator[Find
             "max_slot_wal_keep_size is not set: a node that is away can fill this disk",
             "ALTER SYSTEM SET max_slot_wal_keep_size = '10GB' (what it can spare), and reload",
         )
-    for move in list_moves(conn) if node.is_owner else ():
-        yield Finding("ok" if move.is_running else "problem", "tenants", move.summary)
+    if node.is_owner:
+        for move in list_moves(conn):
+            yield Finding("ok" if move.is_running else "problem", "tenants", move.summary)
 
 
 def check_fleet(reached: NodeConnections, settings: Settings) -> Iterator[Finding]:
     """Check replication, and compare each node with the owner or else the first reachable node."""
     owner = reached.conns.get(reached.fleet.owner.name)
     mark = None if owner is None else write_replication_mark(owner)
-    behind = (
-        [] if mark is None else reached.wait_for_replication(mark, seconds=REPLICATION_WAIT_SECONDS)
-    )
+    behind: Collection[str] = []
+    if mark is not None:
+        behind = reached.wait_for_replication(mark, seconds=REPLICATION_WAIT_SECONDS)
     for one in reached.read_health()[1:]:
         for finding in _check_node_replication(one, is_behind=one.node.name in behind):
             yield replace(finding, node=one.node.name)
@@ -916,10 +913,11 @@ def _compare_nodes(
     theirs = current_revision(other) or ""
     if ours != theirs:
         is_stalling = is_owner and ours < theirs
+        risk = ": copies may stall" if is_stalling else ""
         yield Finding(
             "problem" if is_stalling else "warning",
             "schema",
-            f"it is at {ours}, and node {name} at {theirs}{': copies may stall' * is_stalling}",
+            f"it is at {ours}, and node {name} at {theirs}{risk}",
             "fencepost migrate --all-nodes",
         )
     if publish.read_settings(conn) != publish.read_settings(other):
@@ -929,10 +927,11 @@ def _compare_nodes(
             f"its limits differ from those of node {name}, so they accept different events",
             "run: fencepost migrate --all-nodes, with the intended settings",
         )
-    before, clock, after = (
-        database_checks.read_server_info(each).clock for each in (other, conn, other)
-    )
-    if (skew := max(before - clock, clock - after)) > _MAX_NODE_SKEW_SECONDS:
+    before = database_checks.read_server_info(other).clock
+    clock = database_checks.read_server_info(conn).clock
+    after = database_checks.read_server_info(other).clock
+    skew = max(before - clock, clock - after)
+    if skew > _MAX_NODE_SKEW_SECONDS:
         yield Finding(
             "warning",
             "clock",

@@ -20,10 +20,9 @@ _MIGRATE_COMMAND: Final = "fencepost migrate"
 
 
 def check_rights(conn: Connection[Any], schema: str) -> Iterator[Finding]:
-    """Check owners and grants from the system catalogue alone, as other rights may be lost."""
-    if (
-        revision_from_catalogue(conn) != head_revision()
-    ):  # grants.toml only describes the current revision
+    """Check owners and grants. Reads only the system catalogue, since our tables may be denied."""
+    # Skip the check on any other schema revision: grants.toml describes only the newest.
+    if revision_from_catalogue(conn) != head_revision():
         return
     objects = list_objects(conn, schema, head_revision())
     comparison = grants.compare_with_declared(conn, objects)
@@ -34,9 +33,8 @@ def check_rights(conn: Connection[Any], schema: str) -> Iterator[Finding]:
     yield from differences or [Finding("ok", "rights", "owners and grants are as declared")]
     for role in sorted({grant.role for grant in comparison.foreign}):
         granted = [grant for grant in comparison.foreign if grant.role == role]
-        yield _direct_grant_finding(
-            role, granted, is_shared=schema == "public" or bool(list_unrelated_tables(conn))
-        )
+        is_shared = schema == "public" or bool(list_unrelated_tables(conn))
+        yield _direct_grant_finding(role, granted, is_shared=is_shared)
     for role in grants.list_locked_out_readers(conn, objects):
         yield Finding(
             "warning",
@@ -100,5 +98,6 @@ def _revoke_target_sql(kind: str, addresses: Collection[str], *, is_shared: bool
 
 def _format_first_names(names: Iterable[str]) -> str:
     listed = sorted(set(names))
-    more = f" and {len(listed) - _MAX_NAMES_SHOWN:,} more" if listed[_MAX_NAMES_SHOWN:] else ""
+    unnamed_count = len(listed) - _MAX_NAMES_SHOWN
+    more = f" and {unnamed_count:,} more" if unnamed_count > 0 else ""
     return ", ".join(listed[:_MAX_NAMES_SHOWN]) + more

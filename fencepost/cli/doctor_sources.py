@@ -1,4 +1,4 @@
-"""``fencepost doctor``'s checks of sources, based on workers' reports, without connecting."""
+"""``fencepost doctor``'s checks of sources. They read workers' reports, not the sources."""
 
 from __future__ import annotations
 

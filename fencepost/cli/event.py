@@ -108,7 +108,7 @@ def show(event_id: UUID, *, as_json: bool) -> None:
 def _read_refs_or_empty(db: Session, event_id: UUID) -> dict[str, str]:
     try:
         return read_refs(db.conn, db.keyring, event_id)
-    except SettingsError:  # the rest of an event can be shown without keys
+    except SettingsError:  # no keys are configured: show the event without its references
         return {}
     except (KeyUnavailableError, UndecryptableError) as error:
         click.echo(f"Warning: its references cannot be read: {error}", err=True)
@@ -232,7 +232,8 @@ def _publish_ndjson_batch(file: BinaryIO, address: EventEnvelope, *, as_json: bo
     except TooLargeError as error:
         why = f"{error}; split it, or raise FENCEPOST_MAX_BATCH_BYTES"
         raise click.BadParameter(why, param_hint="--ndjson") from None
-    if not (entries := parse_event_lines(body, limits.max_payload_bytes, _MAX_BATCH_LINES)):
+    entries = parse_event_lines(body, limits.max_payload_bytes, _MAX_BATCH_LINES)
+    if not entries:
         raise click.BadParameter("it is empty; write one event a line", param_hint="--ndjson")
     with open_session(require=("keys",), role="producer") as db:
         try:
@@ -252,12 +253,11 @@ def _publish_ndjson_batch(file: BinaryIO, address: EventEnvelope, *, as_json: bo
 def _read_payload(data: str, content_type: str, limit: int) -> bytes:
     is_json = events.is_any_json_media_type(content_type)
     try:
-        # Read more than the limit for JSON: UTF-16 with a byte order mark shrinks as UTF-8.
-        payload = (
-            _as_utf8(_read_data_option(data, 2 * limit + 2))
-            if is_json
-            else _read_data_option(data, limit)
-        )
+        if is_json:
+            # Read up to twice the limit: UTF-16 input can shrink by half when converted to UTF-8.
+            payload = _as_utf8(_read_data_option(data, 2 * limit + 2))
+        else:
+            payload = _read_data_option(data, limit)
     except TooLargeError:
         message = f"the payload is too large: the limit is {limit} bytes"
         raise events.PayloadTooLargeError("payload", message) from None
@@ -270,9 +270,9 @@ def _read_payload(data: str, content_type: str, limit: int) -> bytes:
 
 
 def _as_utf8(payload: bytes) -> bytes:
-    """Return JSON as UTF-8 without a byte order mark, however Windows saved it."""
+    """Convert UTF-16 to UTF-8 and strip a byte order mark. Windows tools write both."""
     if payload.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        with suppress(UnicodeDecodeError):  # publishing reports the invalid encoding
+        with suppress(UnicodeDecodeError):  # publishing will reject the undecodable payload
             return payload.decode("utf-16").encode()
     return payload.removeprefix(codecs.BOM_UTF8)
 
@@ -288,4 +288,4 @@ def _read_data_option(data: str, limit: int) -> bytes:
             raise click.BadParameter(
                 f"cannot read {data[1:]}: {error.strerror}", param_hint="--data"
             ) from None
-    return os.fsencode(data)  # the argument's original bytes
+    return os.fsencode(data)  # recover the exact bytes of the command-line argument

@@ -40,11 +40,15 @@ def _make_filter_option(parameter: Parameter) -> Callable[[Any], Any]:
     flag, *aliases = _option_flags(parameter)
     choices = _CHOICES_BY_FILTER.get(parameter.name)
     text = parameter.help[0].upper() + parameter.help[1:]
-    text += f": {', '.join(choices.choices)}." if choices else "."
+    if choices:
+        text += f": {', '.join(choices.choices)}"
+    text += "."
     if parameter.value == "0|1":
         return click.option(
             f"{flag}/--no-{flag[2:]}", parameter.filter_field_name, default=None, help=text
         )
+    if parameter.is_repeatable:
+        text += " Repeatable."
     return click.option(
         flag,
         *aliases,
@@ -52,7 +56,7 @@ def _make_filter_option(parameter: Parameter) -> Callable[[Any], Any]:
         multiple=parameter.is_repeatable,
         type=choices,
         metavar=parameter.value,
-        help=f"{text} Repeatable." if parameter.is_repeatable else text,
+        help=text,
     )
 
 
@@ -74,7 +78,7 @@ page_options = combine_options(
 _COMMON_TABLE_COLUMNS: Final = ("subscription", "event type", "attempts", "last answer")
 
 _CURSOR_SIGNING_KEY: Final = b"a place in a list of the command line"
-"""Not a secret: CLI users can read the database anyway, and may not have the dashboard's key."""
+"""Signs page cursors. No secret: CLI users read the database, but may lack the dashboard's key."""
 
 
 def read_delivery_filter(
@@ -82,16 +86,16 @@ def read_delivery_filter(
 ) -> DeliveryFilter:
     """Build a filter from ``filter_options``, and limit the session to the relevant nodes.
 
-    An unknown tenant only gets a note. With ``is_strict``, it is an error if all are unknown.
+    An unknown tenant prints a note. With ``is_strict``, raise if every named tenant is unknown.
     """
     subs = [find_subscription(db.conn, text, *options["tenant"]) for text in options["sub"]]
     params: dict[str, list[str]] = {}
     for name, parameter in PARAMETERS.items():
-        value = (
-            tuple(sub.id for sub in subs)
-            if name == "sub"
-            else options.get(parameter.filter_field_name)
-        )
+        value: Any
+        if name == "sub":
+            value = tuple(sub.id for sub in subs)
+        else:
+            value = options.get(parameter.filter_field_name)
         if texts := parameter.write(value):
             params[name] = texts
     try:
@@ -142,7 +146,8 @@ def subscription_names(db: Session, deliveries: Iterable[Delivery]) -> dict[UUID
 
 def print_deliveries(db: Session, scope: DeliveryFilter, options: Mapping[str, Any]) -> None:
     """Print the page that ``page_options`` and ``json_option`` ask for, and the next cursor."""
-    after, before = options["after"], options["before"]
+    after = options["after"]
+    before = options["before"]
     if after is not None and before is not None:
         raise click.UsageError("use --after or --before, not both")
     cursors = CursorCodec(_CURSOR_SIGNING_KEY)
@@ -165,11 +170,11 @@ def print_deliveries(db: Session, scope: DeliveryFilter, options: Mapping[str, A
         print_json({"data": objects, "next": following, "prev": preceding})
         return
     names = subscription_names(db, page.rows)
-    columns = (
-        (*_COMMON_TABLE_COLUMNS, "reason", "entered")
-        if scope.is_by_entry
-        else ("state", *_COMMON_TABLE_COLUMNS, "due", "updated")
-    )
+    columns: tuple[str, ...]
+    if scope.is_by_entry:
+        columns = (*_COMMON_TABLE_COLUMNS, "reason", "entered")
+    else:
+        columns = ("state", *_COMMON_TABLE_COLUMNS, "due", "updated")
     rows = [
         _delivery_table_row(row, names[row.subscription_id], is_dlq=scope.is_by_entry)
         for row in page.rows

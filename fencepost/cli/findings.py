@@ -18,5 +18,5 @@ class Finding:
 
     @property
     def json(self) -> dict[str, object]:
-        """The fields, with ``node`` only for a finding about a node of a fleet."""
+        """The finding as a JSON object. ``node`` is left out unless it names a fleet's node."""
         return {name: value for name, value in asdict(self).items() if value or name != "node"}

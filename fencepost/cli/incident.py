@@ -87,10 +87,9 @@ def show(incident_id: UUID, *, as_json: bool) -> None:
         print_json(detailed_incident_json(story, for_customer=False))
         return
     click.echo(f"{format_cell(headline(story, for_customer=False))}.\n")
-    counts = {
-        name: f"over {MAX_DELIVERIES_COUNTED}" if count > MAX_DELIVERIES_COUNTED else count
-        for name, count in story.account._asdict().items()
-    }
+    counts: dict[str, object] = {}
+    for name, count in story.account._asdict().items():
+        counts[name] = f"over {MAX_DELIVERIES_COUNTED}" if count > MAX_DELIVERIES_COUNTED else count
     print_name_value_lines(
         {"stage": story.incident.stage, "cause": _format_cause(story.incident), **counts}
     )

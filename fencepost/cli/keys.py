@@ -204,9 +204,9 @@ def _require_workers_keys(conns: _Conns, rings: Mapping[str, Keyring]) -> None:
 
 def _wait_for_replication(db: Session, reached: NodeConnections) -> None:
     mark = write_replication_mark(db.conn)
-    if mark and (
-        behind := reached.wait_for_replication(mark, seconds=5 * REPLICATION_WAIT_SECONDS)
-    ):
+    if not mark:
+        return
+    if behind := reached.wait_for_replication(mark, seconds=5 * REPLICATION_WAIT_SECONDS):
         raise ConflictError(
             f"changes do not reach node {behind[0]}, so it still needs the old keys;"
             " see: fencepost doctor, then run this again"
@@ -238,9 +238,12 @@ def _key_table_rows(conns: _Conns, setting: str, ring: Keyring) -> Iterator[_Key
     counts = {kind.name: _count_rows_by_key(conns, kind, ring) for kind in kinds}
     used = {key for of_kind in counts.values() for key in of_kind}
     seals = ring.sealing_id if ring.can_seal else None
-    for key in dict.fromkeys((*ring.key_ids, *sorted(key for key in used if key is not None))):
+    used_ids = sorted(key for key in used if key is not None)
+    for key in dict.fromkeys((*ring.key_ids, *used_ids)):
         role: Literal["seals", "opens", "missing"] = "opens" if ring.has(key) else "missing"
-        yield _KeyRow(setting, key, "seals" if key == seals else role, _counts_for_key(counts, key))
+        if key == seals:
+            role = "seals"
+        yield _KeyRow(setting, key, role, _counts_for_key(counts, key))
     if None in used:
         yield _KeyRow(setting, "?", "damaged", _counts_for_key(counts, None))
 
@@ -254,7 +257,7 @@ def _format_counts(wraps: Mapping[str, int]) -> list[str]:
 
 
 def _renew_kms_key(db: Session, ring: Keyring, counts: Iterable[Counter[str | None]]) -> None:
-    """Create a new key if KMS holds the active one, unless resuming an interrupted rotation."""
+    """Create a new key if KMS holds the active key, unless resuming an interrupted rotation."""
     if ring.wrapped is None or not ring.is_kms_first:
         return
     current = ring.sealing_id

@@ -69,11 +69,14 @@ def _read_headers(
 ) -> dict[str, str]:
     if not all(":" in line for line in given):
         raise click.BadParameter("expected 'Name: value'")
-    headers = {name.strip(): value.strip() for name, value in (one.split(":", 1) for one in given)}
-    # Rename the proxy headers for the check, so that only their values are validated.
-    check_headers(
-        {f"-{k}" if _PROXY_HEADER_PATTERN.fullmatch(k) else k: v for k, v in headers.items()}
-    )
+    pairs = (line.split(":", 1) for line in given)
+    headers = {name.strip(): value.strip() for name, value in pairs}
+    # check_headers forbids proxy headers such as Host. Rename them, so only their values count.
+    renamed: dict[str, str] = {}
+    for name, value in headers.items():
+        checked_name = f"-{name}" if _PROXY_HEADER_PATTERN.fullmatch(name) else name
+        renamed[checked_name] = value
+    check_headers(renamed)
     return headers
 
 
@@ -164,7 +167,7 @@ def listen_command(
             if print_secret:
                 click.echo(forwarder.verification_key(first))
             else:
-                # A shell starts its background jobs with SIGINT ignored.
+                # Let SIGINT stop the listener: a shell starts background jobs with SIGINT ignored.
                 signal.signal(signal.SIGINT, signal.default_int_handler)
                 _listen(client, terms, first, forwarder)
         except (ApiError, NoAnswerError) as error:
@@ -179,7 +182,9 @@ def _listen(
     shown = forwarder.verification_key(first)
     _print_ready_message(first, forwarder)
     for heard in _poll_forever(client, terms, first):
-        if shown != (shown := forwarder.verification_key(heard)):
+        key = forwarder.verification_key(heard)
+        if key != shown:
+            shown = key
             print_status(f"The signature scheme changed. Verify with {shown}")
         for event in heard["data"]:
             forwarder.handle(event, heard)
@@ -197,7 +202,9 @@ def _print_ready_message(first: shapes.PollResult, forwarder: Forwarder) -> None
     print_status(escape_to_one_line(f"Forwarding {what} to {mask_url(forwarder.url)}"))
     if sub:
         given = {name.lower() for name in forwarder.headers}
-        names = [*sub["headers"], *(["Authorization"] if sub["oauth2"] else [])]
+        names = list(sub["headers"])
+        if sub["oauth2"]:
+            names.append("Authorization")
         if missing := ", ".join(name for name in names if name.lower() not in given):
             print_status(
                 escape_to_one_line(
@@ -211,10 +218,11 @@ def _print_ready_message(first: shapes.PollResult, forwarder: Forwarder) -> None
 def _poll_forever(
     client: Fencepost, terms: shapes.ListenRequest, heard: shapes.PollResult
 ) -> Iterator[shapes.PollResult]:
-    """Poll forever. After an outage, continue from the last response."""
+    """Poll the API for new events forever. After an outage, resume from the last cursor."""
     terms = terms | {"cursor": heard["cursor"]}
     if heard["subscription"]:
-        terms["subscription"] = heard["subscription"]["id"]  # the id survives a rename
+        # Poll by the subscription's id, so that renaming the subscription does not end the polling.
+        terms["subscription"] = heard["subscription"]["id"]
     trouble = None
     while True:
         try:
@@ -228,7 +236,9 @@ def _poll_forever(
                 continue
             if isinstance(error, ApiError) and not _is_temporary_error(error):
                 raise
-            if trouble != (trouble := _describe_error(error)):
+            description = _describe_error(error)
+            if description != trouble:
+                trouble = description
                 print_status(f"Waiting for Fencepost: {trouble}")
             threading.Event().wait(RETRY_SECONDS)
             continue
@@ -252,18 +262,15 @@ def _is_temporary_error(error: ApiError) -> bool:
 
 def _describe_error(error: ApiError | NoAnswerError) -> str:
     if isinstance(error, ApiError):
-        return (
-            _NO_ACCESS_MESSAGE
-            if error.status == HTTPStatus.UNAUTHORIZED
-            else escape_to_one_line(str(error))
-        )
+        if error.status == HTTPStatus.UNAUTHORIZED:
+            return _NO_ACCESS_MESSAGE
+        return escape_to_one_line(str(error))
     inner: BaseException = error
     while cause := inner.__cause__ or inner.__context__:
         inner = cause
-    is_refused = isinstance(inner, ConnectionRefusedError)
-    return (
-        _REFUSED_MESSAGE if is_refused else escape_to_one_line(str(inner) or type(inner).__name__)
-    )
+    if isinstance(inner, ConnectionRefusedError):
+        return _REFUSED_MESSAGE
+    return escape_to_one_line(str(inner) or type(inner).__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -315,7 +322,8 @@ class Forwarder:
             "response": text or None,
         }
         if self.as_json:
-            click.echo(json.dumps(line).replace("\x7f", "\\u007f"))  # json.dumps leaves DEL as is
+            # Keep the control character DEL away from the terminal, by escaping it in the JSON.
+            click.echo(json.dumps(line).replace("\x7f", "\\u007f"))
         else:
             _print_outcome(at, line)
 
@@ -327,7 +335,7 @@ class Forwarder:
         now = int(time.time())
         secrets = [self._secret(signature.scheme)]
         signed = signature.sign(secrets, message_id=event["event_id"], timestamp=now, body=body)
-        # A server of version 0.4.0 returns fewer fields, hence the defaults.
+        # Use defaults for the response fields that a Fencepost 0.4.0 server does not return.
         options: Mapping[str, Any] = sub or heard.get("signature", {})
         templated = templates.render(
             options.get("header_templates", ()),
@@ -374,9 +382,8 @@ def _classify_response(
     if sub:
         texts = sub["success_text"], sub["failure_text"]
         is_chat = sub["transform"] in chat.BODY_TEMPLATES and not any(texts)
-        rules = SuccessCriteria(
-            sub["success_statuses"], *texts, chat.body_reports_failure if is_chat else None
-        )
+        body_check = chat.body_reports_failure if is_chat else None
+        rules = SuccessCriteria(sub["success_statuses"], *texts, body_check)
     if reply.status not in {*SUCCESS_STATUSES, *rules.statuses}:
         return False, None
     objection = rules.why_not_successful(reply)
@@ -389,11 +396,12 @@ def _print_outcome(at: datetime, line: Mapping[str, Any]) -> None:
     if outcome == "filtered":
         message = f"{message} is false"
     colour = {"delivered": "green", "filtered": "yellow"}.get(outcome, "red")
+    latency = "" if line["latency_ms"] is None else f"{line['latency_ms']} ms"
     parts = [
         f"{at.astimezone():%H:%M:%S}",
         escape_to_one_line(f"{line['event_type']}  {line['event_id']}"),
         click.style(escape_to_one_line(str(line["status"] or outcome)), fg=colour),
-        "" if line["latency_ms"] is None else f"{line['latency_ms']} ms",
+        latency,
         escape_to_one_line(message or ""),
     ]
     click.echo("  ".join(filter(None, parts)))

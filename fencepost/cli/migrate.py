@@ -67,7 +67,7 @@ def _read_fleet_revisions(
     """Return the fleet, its nodes' revisions and connection errors. Works on old schemas too."""
     try:
         with (
-            suppress(SchemaError, UndefinedTable),  # not migrated yet, or older than fleets
+            suppress(SchemaError, UndefinedTable),  # the schema is missing, or has no fleet tables
             open_connection(settings, "owner") as conn,
             closing(Session(conn, settings, "owner")) as db,
         ):
@@ -75,7 +75,7 @@ def _read_fleet_revisions(
             revisions = {name: current_revision(each) or "" for name, each in reached.conns.items()}
             return reached.fleet, revisions, reached.away
     except (SettingsError, InsufficientPrivilege):
-        # The migration grants the missing rights, or explains why it cannot.
+        # Missing privileges can be ignored here: the migration grants them, or says why it cannot.
         if is_required:
             raise
     return Fleet(), {}, {}
@@ -86,7 +86,8 @@ def _migrate_all_nodes(
 ) -> None:
     """Migrate the owner last, since a node cannot replicate a column that it lacks."""
     if not fleet.here.is_owner and fleet.owner.name not in away:
-        settings = settings_for_node(settings, fleet.owner)  # a stale copy may not know every node
+        # Read the list of nodes from the owner, since this node's replica of the list may be stale.
+        settings = settings_for_node(settings, fleet.owner)
         fleet, _, away = _read_fleet_revisions(settings, is_required=True)
     for node in sorted(fleet, key=lambda node: (node.is_owner, node.name in away)):
         try:

@@ -27,7 +27,7 @@ from fencepost.store.fleet.nodes import NodeHealth, Status
 def _check_database_url(text: str) -> str:
     try:
         given = psycopg.conninfo.conninfo_to_dict(text)
-    except psycopg.ProgrammingError:  # its message may quote a password
+    except psycopg.ProgrammingError:  # hide the error, whose message may quote a password
         given = {}
     if "dbname" not in given or not given.keys() & {"host", "hostaddr"}:
         raise click.BadParameter("must name a host and a database, as in postgresql://db2/app")
@@ -119,8 +119,10 @@ def list_nodes(*, as_json: bool) -> None:
 
 
 def _node_table_row(one: NodeHealth) -> tuple[object, ...]:
-    node, status = one.node, one.status
-    named = node.name, "owner" if node.is_owner else "copy", node.address
+    node = one.node
+    status = one.status
+    role = "owner" if node.is_owner else "copy"
+    named = node.name, role, node.address
     if status is None:
         return *named, None, None, None, None, one.verdict
     copied = None if status.mark_age is None else f"{format_duration(status.mark_age * 1000)} ago"
@@ -130,11 +132,12 @@ def _node_table_row(one: NodeHealth) -> tuple[object, ...]:
 
 def _node_as_json(one: NodeHealth) -> dict[str, object]:
     unknown = dict.fromkeys(field.name for field in fields(Status))
+    status = asdict(one.status) if one.status else unknown
     return {
         "name": one.node.name,
         "address": one.node.address,
         "is_owner": one.node.is_owner,
-        **(asdict(one.status) if one.status else unknown),
+        **status,
         "slot": one.slot and asdict(one.slot),
         "problems": list(one.problems),
         "verdict": one.verdict,

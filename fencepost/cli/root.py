@@ -79,7 +79,7 @@ class Command(click.Command):
         return super().invoke(ctx)
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the examples below everything else."""
+        """Write the example command lines at the end of the help text."""
         del ctx
         if self.examples:
             with formatter.section("Examples"):
@@ -102,7 +102,7 @@ class RootGroup(Group):
         return list(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Import the module of one command."""
+        """Import a command's module and return the command, or None for an unknown name."""
         del ctx
         if cmd_name not in COMMANDS:
             return None
@@ -110,7 +110,7 @@ class RootGroup(Group):
         return cast("click.Command", getattr(module, f"{cmd_name.replace('-', '_')}_command"))
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the list of commands without importing any."""
+        """Write the help's list of commands without importing their modules."""
         del ctx
         with formatter.section("Commands"):
             formatter.write_dl([(name, line) for name, (_, line) in COMMANDS.items()])
@@ -118,7 +118,8 @@ class RootGroup(Group):
     def main(self, *args: Any, **options: Any) -> NoReturn:  # noqa: ANN401 - click's
         """Run a command and exit with 0, ``EXIT_CODE_FAILURE`` or ``EXIT_CODE_USAGE``."""
         options["standalone_mode"] = False
-        # Silence psycopg: after a signal it warns of a failed rollback, but the server rolls back.
+        # Silence psycopg's log. After Ctrl-C it warns of a failed rollback, which is harmless: the
+        # server rolls back when the connection closes.
         logging.getLogger("psycopg").addHandler(_NULL_HANDLER)
         try:
             sys.exit(super().main(*args, **options) or 0)
@@ -132,7 +133,7 @@ class RootGroup(Group):
             _exit_with_error(error.format_message(), error.exit_code)
         except click.Abort:
             _exit_with_error("interrupted; completed steps were not undone", EXIT_CODE_FAILURE)
-        except SettingsError as error:  # one line per invalid setting
+        except SettingsError as error:  # keep the line breaks: each invalid setting has a line
             _exit_with_error(str(error), EXIT_CODE_USAGE)
         except InvalidInputError as error:
             _exit_with_error(_error_as_one_line(error), EXIT_CODE_USAGE)

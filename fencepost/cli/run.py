@@ -47,7 +47,7 @@ from fencepost.store.installation.checks import read_workers
 from fencepost.subscriptions.options import MAX_DEADLINE_SECONDS
 
 DRAIN_MARGIN_SECONDS: Final = 30.0
-"""Seconds a process gets after the last request's deadline before it is killed."""
+"""At shutdown, a process is killed this long after the latest possible request deadline."""
 
 _START_TIMEOUT_SECONDS: Final = 60.0
 _POLL_SECONDS: Final = 0.1
@@ -56,7 +56,7 @@ _TOKEN_LIFETIME: Final = timedelta(days=1)
 
 
 class StartError(FencepostError):
-    """A process failed to start, and the others were stopped."""
+    """The dashboard or the worker failed to start, so all services were stopped."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +91,8 @@ def pasteable_command(command: str, environ: Mapping[str, str]) -> str:
     elif shutil.which("fencepost") == shutil.which(program):
         program = "fencepost"
     home = environ.get("FENCEPOST_HOME")
-    return f"{f'FENCEPOST_HOME={shlex.quote(home)} ' if home else ''}{program} {command}"
+    prefix = f"FENCEPOST_HOME={shlex.quote(home)} " if home else ""
+    return f"{prefix}{program} {command}"
 
 
 @contextmanager
@@ -120,7 +121,8 @@ def run_services(
         with ExitStack() as started:
             started.callback(_stop_gracefully, supervisor, stop, settings)
             services = RunningServices(settings, supervisor, stop, logs, started.close)
-            yield services if _start_services(services, fill) else None
+            is_ready = _start_services(services, fill)
+            yield services if is_ready else None
 
 
 def _drain_timeout_seconds(settings: Settings) -> float:
@@ -229,7 +231,7 @@ def up_command(*, show_logs: bool | None) -> None:
     from any shell with the same settings.
     """
     if show_logs is None:
-        show_logs = not sys.stderr.isatty()  # a script or service manager collects them
+        show_logs = not sys.stderr.isatty()  # a script or service manager collects printed logs
     settings = Settings.load(os.environ)
     logs = None if show_logs else settings.home / "logs"
     _check_address_free(settings)
@@ -248,7 +250,7 @@ def _with_practice_receiver(settings: Settings) -> Iterator[Mapping[str, str]]:
     """Run the practice receiver, and yield the environment that lets workers reach it."""
     name = "FENCEPOST_PRACTICE_PORT"
     is_off = name in os.environ and not settings.practice_port
-    if is_off or settings.outgoing_proxy:  # a proxy cannot reach our loopback
+    if is_off or settings.outgoing_proxy:  # a proxy cannot reach a receiver on our loopback
         yield os.environ
         return
     with practice.run_receiver(settings.home, settings.practice_port) as port:
@@ -284,7 +286,8 @@ def worker_command(processes: int, transport: str | None, name: str | None) -> N
     if transport is not None:
         environ["FENCEPOST_TRANSPORT"] = transport
     settings = Settings.load(environ, require=("keys", "endpoint_keys"), program="worker")
-    argv = module_argv("fencepost.worker", *(() if name is None else ("--name", name)))
+    name_arguments = [] if name is None else ["--name", name]
+    argv = module_argv("fencepost.worker", *name_arguments)
     if processes > 1:
         plan = {
             "argv": argv,
@@ -331,7 +334,8 @@ def print_login_details(services: RunningServices, *, token_name: str, opens: st
     with open_connection(services.settings, "dashboard") as conn:
         db = Session(conn, services.settings, "dashboard")
         fleet = read_fleet(conn)
-        # Only the owner issues a token: doing so here would revoke the one that its run printed.
+        # Only the fleet's owner issues credentials. A token issued on another node would revoke
+        # the token that the owner printed at its start.
         if fleet and not fleet.here.is_owner:
             click.echo(
                 f"\nDashboard  {services.url}\n"
@@ -358,9 +362,10 @@ def _print_new_credentials(db: Session, url: str, token_name: str, opens: str, m
                 revoke_token(conn, old.id, actor=who)
         _, token = create_token(conn, token_name, role="admin", life=_TOKEN_LIFETIME, actor=who)
     life = format_duration(LOGIN_LINK_LIFETIME.total_seconds() * 1000)
-    query = opens and f"?next={quote(opens)}"
+    query = f"?next={quote(opens)}" if opens else ""
     link_command = f"user link {ADMIN_USERNAME} --base-url {shlex.quote(url)}"
-    click.echo(  # in one write, so that no log line splits the block
+    # Print the credentials in one write, so that no log line appears between them.
+    click.echo(
         f"\nDashboard  {url}\n"
         f"Log in     {url}/login/{link}{query}  (once, within {life})\n"
         f"New link   {pasteable_command(link_command, os.environ)}\n"
@@ -387,11 +392,10 @@ def units_command(root: Path) -> None:
     """
     program = Path(sysconfig.get_path("scripts")) / "fencepost"
     for unit in sorted(resource_path("deploy/systemd").iterdir()):
-        target = (
-            "etc/sysusers.d/fencepost.conf"
-            if unit.suffix == ".sysusers"
-            else f"etc/systemd/system/{unit.name}"
-        )
+        if unit.suffix == ".sysusers":
+            target = "etc/sysusers.d/fencepost.conf"
+        else:
+            target = f"etc/systemd/system/{unit.name}"
         text = unit.read_text(encoding="utf-8").replace(
             "/opt/fencepost/bin/fencepost", str(program)
         )

@@ -45,11 +45,11 @@ T = TypeVar("T")
 
 
 class RollbackError(Exception):
-    """Raise it inside ``Session.undoable`` to roll back."""
+    """Raised to roll back a transaction on purpose, as a dry run does."""
 
 
 class Session(Context):
-    """Starts on the database that the settings name, and connects to other nodes when needed.
+    """A command's database connections: the configured database, and other nodes on demand.
 
     All connections are in autocommit mode, use ``role``, and have no statement timeout.
     """
@@ -59,7 +59,7 @@ class Session(Context):
         self._settings = settings
         self._here = conn
         self._node: Node | None = None
-        # The producer role may not read the list of nodes.
+        # A producer gets an empty fleet, since its database role cannot read the list of nodes.
         self._fleet: Fleet | None = Fleet() if role == "producer" else None
         self._covered: Sequence[Node] | None = None
         self._others: dict[str, Connection[Any]] = {}
@@ -136,14 +136,16 @@ class Session(Context):
 
     @property
     def node(self) -> Node | None:
-        return self._node or (self.fleet.here if self.fleet else None)
+        if self._node:
+            return self._node
+        return self.fleet.here if self.fleet else None
 
     @property
     def missing(self) -> set[str]:
         return self._missing
 
     def limit_to_nodes(self, nodes: Iterable[Node]) -> None:
-        """Limit ``nodes()`` to these."""
+        """Restrict the session's fleet-wide queries to the given nodes."""
         self._covered = list(dict.fromkeys(nodes))
 
     def nodes(self, tenant: str | None = None) -> Sequence[Node]:
@@ -200,11 +202,10 @@ class Session(Context):
 
     def report_lag(self, outcome: edits.PropagationResult) -> None:
         for name in outcome.behind:
-            effect = (
-                "so it is not in force there"
-                if name in outcome.not_in_force
-                else "and holds back whatever that concerns"
-            )
+            if name in outcome.not_in_force:
+                effect = "so it is not in force there"
+            else:
+                effect = "and holds back whatever that concerns"
             print_status(
                 f"Node {name} does not have this change yet, {effect}; see: fencepost node list"
             )
@@ -225,13 +226,14 @@ class Session(Context):
         return self._here if node.is_here else self._others[node.name]
 
     def _connect(self, nodes: Iterable[Node]) -> None:
-        """Connect to those of the nodes that were not tried yet."""
+        """Connect to each given node, unless it is already connected or known to be unreachable."""
 
         def open_(node: Node) -> Connection[Any]:
             return open_connection(settings_for_node(self._settings, node), self.role)
 
         tried = self._others.keys() | self._away
-        if new := tuple(node for node in nodes if not node.is_here and node.name not in tried):
+        new = tuple(node for node in nodes if not node.is_here and node.name not in tried)
+        if new:
             opening = reach(Fleet(new), self._here, open_, is_producer=self.role == "producer")
             reached = self._open.enter_context(opening)
             self._others |= reached.conns
@@ -259,7 +261,7 @@ def open_session(*, require: Collection[str] = (), role: Role = "dashboard") -> 
 
 
 def require_database(settings: Settings) -> None:
-    """Refuse to make an embedded database in whatever folder a command happens to run."""
+    """Raise if the embedded database does not exist, rather than create one in a wrong folder."""
     if settings.is_embedded and not has_embedded_database(settings.home):
         raise NotFoundError(
             f"there is no database in {settings.home} yet; {wrong_home_advice(settings.home)};"
@@ -283,7 +285,7 @@ def require_header_prefix(db: Session) -> None:
 
 @contextmanager
 def open_snapshot_session(*, require: Collection[str] = ()) -> Iterator[Session]:
-    """Like ``connected``, in one snapshot."""
+    """Like ``open_session``, but all reads of the current node see one snapshot."""
     with open_session(require=require) as db, db.snapshot():
         yield db
 
@@ -307,5 +309,5 @@ def audit_actor_name() -> str:
     """Return the current user's name for the audit log."""
     try:
         return f"cli {getpass.getuser()}"
-    except (KeyError, OSError):  # a container's user without a name
+    except (KeyError, OSError):  # in a container, the user id may have no name
         return f"cli {os.getuid()}"

@@ -130,7 +130,8 @@ def edit(
         raise click.UsageError("give at least one option to change")
     with open_session(require=("endpoint_keys",)) as db:
         spec = ops.sources.spec_with_changes(db, name, changes)
-        _test_connection(spec, is_wanted=not no_check and changes.keys() != {"keep_seconds"})
+        affects_connection = changes.keys() != {"keep_seconds"}
+        _test_connection(spec, is_wanted=affects_connection and not no_check)
         ops.sources.update(db, spec)
     click.echo(f"Changed source {name}.")
 

@@ -37,7 +37,7 @@ _COUNT_FIELD_BY_LABEL: Final = {
     "lease expiries": "lease_expiries",
     "fenced writes": "fenced",
 }
-"""Maps each printed label to its attribute."""
+"""For each label that ``fencepost stats`` prints, the attribute of ``Stats.figures`` to show."""
 
 
 @click.command(
@@ -104,7 +104,7 @@ def _print(stats: Stats) -> None:
         waits = [
             replace(one, kind=f"waiting for {one.kind}")
             for one in figures.waits()
-            if one.kind != WaitReason.PAUSED  # already listed as "held"
+            if one.kind != WaitReason.PAUSED  # the segment "held" already shows paused time
         ]
         click.echo()
         print_table(

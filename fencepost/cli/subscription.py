@@ -174,7 +174,7 @@ def edit(
     fields = read_fields({**options, "tenant": set_tenant})
     cleared = {name.replace("-", "_").replace("oauth2_", "oauth2.") for name in clear}
     for name in sorted(cleared):
-        # Skip a part, such as oauth2.scope, if its whole field is cleared too.
+        # Skip a subfield, such as oauth2.scope, if its parent field is cleared too.
         if name not in _CLEARABLE_FIELDS or name.rpartition(".")[0] not in cleared:
             _clear_field(fields, name)
     if not fields and not remove_header:
@@ -266,11 +266,10 @@ def try_(
         if not any((given.get(name) or "").strip() for name in ("filter", "transform")):
             raise click.UsageError("nothing to try; give --filter or --transform")
         trials = ops.subscriptions.try_expressions(db, given | {"tenant": tenant, "limit": limit})
-    rows = [
-        (each.event_id, each.event_type, each.outcome,
-         each.body.data.decode(errors="replace") if each.body else each.message)
-        for each in trials
-    ]  # fmt: skip
+    rows = []
+    for trial in trials:
+        result = trial.body.data.decode(errors="replace") if trial.body else trial.message
+        rows.append((trial.event_id, trial.event_type, trial.outcome, result))
     if as_json:
         data = [
             {**expression_trial_json(each), "result": row[-1]}
@@ -288,14 +287,15 @@ def _warn_certificate_expiry(subs: Iterable[Subscription]) -> None:
     for sub in subs:
         at = sub.certificate_expires_at
         if at and not sub.removed_at and at < now + CERTIFICATE_WARNING_PERIOD:
+            verb = "expires" if at > now else "expired"
             print_status(
-                f"Warning: the client certificate of {sub.name!r} expire{'s' if at > now else 'd'}"
+                f"Warning: the client certificate of {sub.name!r} {verb}"
                 f" at {format_timestamp(at)}. Replace it with `fencepost subscription edit`."
             )
 
 
 def _as_json(db: Session, sub: Subscription) -> Mapping[str, object]:
-    """Return the API's object. The URL stays masked, since scripts log what commands print."""
+    """Return the subscription as the API shows it, with its URL masked since scripts log output."""
     diagnosis = ops.health.try_read_listed_health(db, [sub]).get(sub.id)
     warnings = unknown_type_warnings(db.conn, sub.event_types)
     return {**subscription_json(sub, diagnosis=diagnosis), "warnings": list(warnings.values())}
@@ -535,7 +535,8 @@ def revoke(which: str, tenant: str | None) -> None:
         sub = store.find_subscription(db.conn, which, tenant)
         with db.acting("subscription.revoke_secret", sub.id) as (conn, actor):
             ended = revoke_old_secrets(conn, sub.id, actor=actor)
-    click.echo(f"Revoked {ended} older secret{'' if ended == 1 else 's'} of {sub.name}.")
+    noun = "secret" if ended == 1 else "secrets"
+    click.echo(f"Revoked {ended} older {noun} of {sub.name}.")
 
 
 @subscription_command.command("test", examples=("fencepost subscription test shop",))

@@ -37,7 +37,7 @@ from fencepost.subscriptions.options import (
 )
 
 _BINARY_FILE_TYPE: Final = click.File("rb")
-# Subscriptions tried per command; each trial scans recent events.
+# A command tests the expressions of at most this many subscriptions: each test scans recent events.
 _MAX_EXPRESSION_TRIALS: Final = 20
 
 
@@ -57,11 +57,11 @@ def read_text_or_file(_ctx: click.Context, option: click.Parameter, text: str | 
 def read_file_option(
     ctx: click.Context, option: click.Parameter, file: BinaryIO | None
 ) -> str | None:
-    """Return the text of an option's file."""
+    """Return the text of the file that an option names. This is a click callback."""
     try:
         return None if file is None else _read_nonempty_file(file, option.opts[0])
     except click.BadParameter:
-        ctx.close()  # click closes files only once a command runs
+        ctx.close()  # close the opened file: click does so only if the command gets to run
         raise
 
 
@@ -97,7 +97,9 @@ def _parse_headers(ctx: click.Context, option: click.Parameter, given: Sequence[
     headers: dict[str, str] = {}
     for text in given:
         lines = str(read_text_or_file(ctx, option, text)).split("\n") if text[:1] == "@" else [text]
-        for line in lines if len(lines) == 1 else filter(str.strip, lines):
+        if len(lines) > 1:
+            lines = [line for line in lines if line.strip()]
+        for line in lines:
             name, colon, value = line.partition(":")
             if not colon or name in headers:
                 raise click.BadParameter("each must be one NAME: VALUE, each name once")
@@ -132,7 +134,8 @@ def _make_secret_options(flag: str, what: str) -> Callable[[F], F]:
 
 
 def _make_field_option(option: Option) -> Callable[[F], F]:
-    kind, flag = option.kind, option.flag
+    kind = option.kind
+    flag = option.flag
     match kind:
         case Flag():
             flag = f"{flag}/--no-{flag[2:]}"

@@ -208,7 +208,7 @@ def csv(
 
 
 def _check_output_path(output: str, *, force: bool) -> None:
-    """Check the output path now, so that it does not fail after a long import."""
+    """Check the output path up front, so that writing does not fail after a long import."""
     if output == "-":
         return
     if Path(output).exists() and not force:
@@ -221,7 +221,8 @@ def _write_file_and_summary(draft: Draft, output: str, recipient: Recipient | No
     left_out = draft.sections[NOT_IMPORTED_SECTION]
     if not any(draft.sections.values()):
         raise click.ClickException("there is nothing to import. Nothing was written.")
-    _write(draft.write(recipient.seal if recipient else None), output)
+    seal = recipient.seal if recipient else None
+    _write(draft.write(seal), output)
     for signature, count in draft.signatures.most_common():
         print_status(f"{count:,} will be signed as {signature.in_words()}.")
     for note, count in (+draft.notes).items():
@@ -231,7 +232,8 @@ def _write_file_and_summary(draft: Draft, output: str, recipient: Recipient | No
         print_status(escape_to_one_line(f"Left out {entry['from']}{whose}: {entry['why']}"))
     kinds = {"subscriptions": "endpoints", "event_types": "event types"}
     counts = ", ".join(f"{word}: {len(draft.sections[name]):,}" for name, word in kinds.items())
-    print_status(f"Wrote {'the file' if output == '-' else output} with {counts}.")
+    destination = "the file" if output == "-" else output
+    print_status(f"Wrote {destination} with {counts}.")
     if left_out:
         print_status(
             f"Left out: {len(left_out):,}, all listed in the file under {NOT_IMPORTED_SECTION}."
@@ -245,7 +247,8 @@ def _write(pieces: Iterable[bytes], output: str) -> None:
         sys.stdout.buffer.writelines(pieces)
         return
     with tempfile.TemporaryDirectory(dir=Path(output).parent) as folder:
-        (path := Path(folder, "file")).touch(mode=0o600)
+        path = Path(folder, "file")
+        path.touch(mode=0o600)
         with path.open("wb") as file:
             file.writelines(pieces)
         path.replace(output)

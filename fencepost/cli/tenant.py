@@ -121,7 +121,8 @@ def list_(*, with_removed: bool, as_json: bool) -> None:
         print_json({"data": data, "next": None, "prev": None})
         return
     columns = ["tenant", "health", "max in flight", "per second"]
-    columns += ["node"] if any(each.node for each in tenants) else []
+    if any(each.node for each in tenants):
+        columns.append("node")
     words = {each.id: health_words.health_label(each, healths.get(each.id)) for each in tenants}
     rows = [(t.id, words[t.id], t.max_in_flight, t.rate_limit_per_second, t.node) for t in tenants]
     print_table(columns, [row[: len(columns)] for row in rows])
@@ -219,11 +220,13 @@ def _warn_of_unknown_features(conn: Connection[Any], limits: Mapping[str, Any]) 
 
 
 def _given_options(limits: Mapping[str, object]) -> dict[str, object]:
-    return {
-        name: None if value in (_NO_LIMIT_KEYWORD, (_NO_LIMIT_KEYWORD,)) else value
-        for name, value in limits.items()
-        if value not in (None, ())
-    }
+    changes: dict[str, object] = {}
+    for name, value in limits.items():
+        if value in (_NO_LIMIT_KEYWORD, (_NO_LIMIT_KEYWORD,)):
+            changes[name] = None
+        elif value not in (None, ()):
+            changes[name] = value
+    return changes
 
 
 def _format_for_display(facts: Mapping[str, Any], diagnosis: Diagnosis | None) -> dict[str, Any]:
@@ -367,7 +370,9 @@ def move(tenants: Sequence[str], to: str, file: BinaryIO | None, all_from: str |
         raise click.UsageError("name a tenant, or use --file or --all-from")
     if all_from == to:
         raise click.UsageError("--all-from and --to name the same node")
-    ids = [*tenants, *(_read_ids(file) if file else ())]
+    ids = list(tenants)
+    if file:
+        ids += _read_ids(file)
     settings = Settings.load(program="migrate")
     if settings.database_url is None:
         raise SettingsError("FENCEPOST_DATABASE_URL: is not set; only a fleet has nodes")

@@ -16,16 +16,16 @@ import click
 from fencepost.text import escape_keeping_lines, escape_to_one_line, format_timestamp
 
 F = TypeVar("F", bound=Callable[..., Any])
-Show = Callable[[int], None]  # called with the number of items done so far
+Show = Callable[[int], None]  # a progress callback; takes the number of items done so far
 
-_PROGRESS_SECONDS: Final = 5.0  # between progress lines when there is no terminal
+_PROGRESS_SECONDS: Final = 5.0  # without a terminal, print a progress line this often
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 yes_option = click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 
 
 def tenant_option(help_text: str) -> Callable[[F], F]:
-    """Return a ``--tenant`` that refuses a second value, where click would keep the last."""
+    """Return a ``--tenant`` option that may be given only once. Click would keep the last value."""
 
     def only(_ctx: click.Context, _option: click.Parameter, given: tuple[str, ...]) -> str | None:
         if len(given) > 1:
@@ -78,7 +78,7 @@ def print_table_with_tenants(
     tenants: Sequence[str | None],
     **more: Sequence[object],
 ) -> None:
-    """Print a table, and add the tenants and each column of ``more`` if any row has a value."""
+    """Print a table, plus a tenant column and the keyword columns, each only if it has a value."""
     for name, values in {"tenant": tenants, **more}.items():
         if any(values):
             columns = (*columns, name)
@@ -147,6 +147,7 @@ def _plain_text_progress(what: str, total: int) -> Show:
         if done != total and now - printed_at < _PROGRESS_SECONDS:
             return
         printed_at = now
-        print_status(f"{what}: {done}" if done > total else f"{what}: {done} of {total}")
+        of_total = "" if done > total else f" of {total}"
+        print_status(f"{what}: {done}{of_total}")
 
     return show

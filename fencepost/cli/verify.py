@@ -27,7 +27,7 @@ from fencepost.store.schema import check_revision
 from fencepost.text import format_timestamp
 
 _DEFAULT_SAMPLE_SIZE: Final = 200_000  # larger tables are sampled, so a run takes seconds
-_MAX_VIOLATIONS_PRINTED: Final = 10  # violations printed per rule; --json has more
+_MAX_VIOLATIONS_PRINTED: Final = 10  # violating rows printed per rule; --json prints more
 _PAUSE_TO_WORK_RATIO: Final = 0.5  # pause after each statement, as a fraction of its duration
 
 
@@ -73,9 +73,8 @@ def verify_command(
     with open_session() as db:
         check_revision(db.conn)
         start = read_database_time(db.conn) - bound if isinstance(bound, timedelta) else bound
-        check = partial(
-            _verify_node, since=start, maximum=None if wants_all else _DEFAULT_SAMPLE_SIZE
-        )
+        sample_size = None if wants_all else _DEFAULT_SAMPLE_SIZE
+        check = partial(_verify_node, since=start, maximum=sample_size)
         fleet = read_fleet(db.conn)
         nodes = []
         if node is not None:
@@ -86,20 +85,19 @@ def verify_command(
         elif fleet:
             result, nodes = _verify_nodes(db.reach(), check)
             # Every fleet rule except "nodes" compares with the owner, so it needs the owner.
-            rules |= (
-                FLEET_INVARIANTS
-                if fleet.owner.name in nodes
-                else {"nodes": FLEET_INVARIANTS["nodes"]}
-            )
+            has_owner = fleet.owner.name in nodes
+            rules |= FLEET_INVARIANTS if has_owner else {"nodes": FLEET_INVARIANTS["nodes"]}
         else:
             result = check(db.conn, None)
     if as_json:
-        print_json(_as_json(result, rules, start) | ({"nodes": nodes} if fleet else {}))
+        report = _as_json(result, rules, start)
+        if fleet:
+            report["nodes"] = nodes
+        print_json(report)
     else:
         _print(result, rules)
-        click.echo(
-            _describe_coverage(result, start) + (f" Nodes: {', '.join(nodes)}." if nodes else "")
-        )
+        node_list = f" Nodes: {', '.join(nodes)}." if nodes else ""
+        click.echo(_describe_coverage(result, start) + node_list)
     if result.broken:
         ctx.exit(EXIT_CODE_FAILURE)
 
@@ -144,7 +142,8 @@ def _print(result: VerificationResult, rules: Mapping[str, str]) -> None:
     width = max(map(len, rules))
     for rule, says in rules.items():
         broken = result.broken[rule]
-        click.echo(f"{'broken' if broken else 'ok':<6}  {rule:<{width}}  {says}")
+        status = "broken" if broken else "ok"
+        click.echo(f"{status:<6}  {rule:<{width}}  {says}")
         for row in result.rows.get(rule, ())[:_MAX_VIOLATIONS_PRINTED]:
             click.echo(
                 " " * 8 + "  ".join(f"{name} {format_cell(value)}" for name, value in row.items())

@@ -33,7 +33,7 @@ def wants_discard(db: Session, scope: DeliveryFilter, given: str | None) -> bool
 
 
 def print_resumed_message(name: str, *, has_discarded: bool) -> None:
-    """Say that a pause has ended."""
+    """Print that a subscription or tenant is active again, and if its backlog was discarded."""
     if has_discarded:
         print_status("What had waited is discarded.")
     click.echo(f"{name} is active.")

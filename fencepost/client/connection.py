@@ -31,13 +31,13 @@ Shape = TypeVar("Shape")
 
 PREFIX: Final = "/api/v1"
 
-_CONNECT_READ_SECONDS: Final = (5.0, 30.0)  # seconds to connect, and for each read
+_CONNECT_READ_SECONDS: Final = (5.0, 30.0)  # timeouts for connecting and for each read
 _LOOPBACK_HOST_PATTERN: Final = re.compile(r"(.+\.)?localhost|127(\.\d+){3}|::1")
 _MAX_PAGE_SIZE: Final = 100
 _MAX_RETRY_WAIT: Final = timedelta(minutes=1)
 _RETRYABLE_STATUSES: Final = frozenset({429, 502, 503, 504})
 _NOT_PROCESSED_STATUSES: Final = frozenset({429, 503})
-_IDEMPOTENT_PARAMETER: Final = "idempotent"  # the query parameter
+_IDEMPOTENT_PARAMETER: Final = "idempotent"
 
 
 class Connection:
@@ -46,14 +46,14 @@ class Connection:
     def __init__(self, url: str, token: str, *, retries: int) -> None:
         self._url = url.strip().rstrip("/")
         self._token = token.strip()
-        # Check here, because the error from requests would include the token.
+        # Reject a malformed token here, because the error that requests raises would quote it.
         if not (self._token.isascii() and self._token.isprintable()):
             raise ValueError("the token contains a line end or another character that no token has")
         self._policy = RetryPolicy(retries + 1, timedelta(seconds=0.25), timedelta(seconds=10))
         self._random = SystemRandom()
         self._session = requests.Session()
         self._session.mount("https://", SystemTrustAdapter())
-        # Set as auth, not as a header, so that a .netrc entry cannot override the token.
+        # Pass the token as auth, not as a header, so that a .netrc entry cannot override it.
         self._session.auth = self._authorize
         self._session.headers["User-Agent"] = f"fencepost-client/{__version__}"
 
@@ -91,9 +91,8 @@ class Connection:
                     _warn_if_incomplete(method, path, response)
                     return response
                 refusal = error_of(response)
-                if is_last or refusal.status not in (
-                    _RETRYABLE_STATUSES if is_safe else _NOT_PROCESSED_STATUSES
-                ):
+                retry_statuses = _RETRYABLE_STATUSES if is_safe else _NOT_PROCESSED_STATUSES
+                if is_last or refusal.status not in retry_statuses:
                     raise refusal
                 retry_after = parse_retry_after(
                     response.headers.get("Retry-After"), datetime.now(UTC)
@@ -110,15 +109,17 @@ class Connection:
             if not (value.isascii() and value.isprintable()):
                 raise InvalidInputError(name, f"{name} must be printable ASCII")
         options = {"timeout": _CONNECT_READ_SECONDS, "allow_redirects": False, **options}
-        if _LOOPBACK_HOST_PATTERN.fullmatch(host := urlsplit(self._url).hostname or ""):
-            options["proxies"] = {"no_proxy": host}  # a proxy would reach its own loopback
+        host = urlsplit(self._url).hostname or ""
+        if _LOOPBACK_HOST_PATTERN.fullmatch(host):
+            # Use no HTTP proxy for localhost: the proxy would connect to its own machine.
+            options["proxies"] = {"no_proxy": host}
         response = self._session.request(method, f"{self._url}{path}", **options)
         if response.status_code == HTTPStatus.OK and not response.content:
             raise requests.ConnectionError("the answer was cut off")
         return response
 
-    # ``_shape`` only types the result. Responses are not validated, because newer servers return
-    # more fields and older ones fewer.
+    # In the methods below, ``_shape`` only gives the result its static type. Responses are not
+    # validated, because newer servers return more fields and older servers fewer.
 
     def get(self, _shape: type[Shape], *segments: object, **params: object) -> Shape:
         """GET the path made of ``segments``, such as ``"deliveries", id, "timeline"``."""

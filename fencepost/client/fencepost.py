@@ -85,8 +85,8 @@ class Fencepost:
         event = new_event(
             event_type, body, content_type, idempotency_key, tenant, refs, subscription
         )
-        # Use the batch route to keep these out of the URL: a type such as customers/erase would
-        # match the erase route, and proxies would log the refs.
+        # Use the batch route to keep refs, and a type with a slash, out of the URL: proxies would
+        # log the refs, and a type such as customers/erase would match the erase route.
         if "/" in event.event_type or refs:
             return self.publish_many([event])[0]
         headers = {
@@ -216,7 +216,7 @@ def _idempotency_key(event: NewEvent) -> str:
 
 
 def _routing_fields(event: NewEvent) -> dict[str, object]:
-    """Return the tenant, refs and subscription, omitting unset ones, which a 0.2 server rejects."""
+    """Return the tenant, refs and subscription, if set. A 0.2 server rejects these fields."""
     subscription = str(event.subscription or "")
     fields = {"tenant": event.tenant, "refs": event.refs, "subscription": subscription}
     return {name: value for name, value in fields.items() if value}

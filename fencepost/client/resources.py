@@ -31,7 +31,7 @@ from fencepost.text import tenant_path_segment
 
 Id: TypeAlias = UUID | str
 Bound: TypeAlias = datetime | timedelta | str | None
-"""A time, a duration before now, or a string in the API's format."""
+"""One end of a time range: a time, a duration before now, or a string in the API's format."""
 
 _FINISHED_STATES: Final = frozenset({"CANCELLED", "DONE", "FAILED"})
 _POLL_SECONDS: Final = 0.5
@@ -42,11 +42,10 @@ def scope(
 ) -> dict[str, object]:
     """Build the API's filter parameters."""
     bounds = {"from": since, "to": until}
-    texts = {
-        name: bound if isinstance(bound, str) else format_time_bound(bound)[0]
-        for name, bound in bounds.items()
-        if bound is not None
-    }
+    texts: dict[str, object] = {}
+    for name, bound in bounds.items():
+        if bound is not None:
+            texts[name] = bound if isinstance(bound, str) else format_time_bound(bound)[0]
     return {**texts, **(traits or {})}
 
 
@@ -261,7 +260,9 @@ class Replays(_Resource):
         idempotency_key: str | None = None,
     ) -> shapes.DetailedReplay:
         """Count the events that a subscription missed. ``start`` sends them."""
-        period = scope(since, "-0s" if until is None else until)
+        if until is None:
+            until = "-0s"
+        period = scope(since, until)
         return self._api.create(
             shapes.DetailedReplay,
             "subscriptions",

@@ -49,7 +49,8 @@ class Svix:
             raise_on_status=False,
         )
         self._session = requests.Session()
-        self._session.auth = self._authorize  # so that a .netrc entry cannot override the token
+        # Pass the token as auth, not as a header, so that a .netrc entry cannot override it.
+        self._session.auth = self._authorize
         for scheme in ("https://", "http://"):
             self._session.mount(
                 scheme, SystemTrustAdapter(max_retries=retry, pool_maxsize=CONNECTIONS)
@@ -64,7 +65,7 @@ class Svix:
         return request
 
     def get(self, *segments: str, **params: str | int) -> dict[str, Any]:
-        """Return the object at a path below ``/api/v1``."""
+        """GET a path below ``/api/v1``, and return the JSON object in the response."""
         path = "/api/v1/" + "/".join(quote(each, safe="") for each in segments)
         where = f"{mask_url(self._url)}, GET {path}"
         try:
@@ -95,7 +96,7 @@ class Svix:
         raise SvixError(escape_to_one_line(f"{where}: {why}"), status, code)
 
     def pages(self, *segments: str, **params: str | int) -> Iterator[list[dict[str, Any]]]:
-        """Yield a list page by page, oldest first."""
+        """Yield each page of one of Svix's paginated lists, oldest items first."""
         params |= {"limit": _PAGE_SIZE, "order": "ascending"}
         while True:
             page = self.get(*segments, **params)

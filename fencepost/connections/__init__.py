@@ -75,7 +75,7 @@ def join(connection: AnyConnection, *, advice: str = "", in_transaction: bool = 
 async def join_async(
     connection: AnyConnection, *, advice: str = "", in_transaction: bool = True
 ) -> AsyncRun:
-    """Like ``join``, for an asynchronous connection."""
+    """Return a coroutine function that runs statements in the caller's async transaction."""
     library, connection = _library_and_connection(connection, advice)
     match library:
         case "async psycopg":
@@ -132,7 +132,8 @@ def database_of(connection: AnyConnection) -> object:
             info = connection.info
             return info.host, info.port, info.dbname
         case _:
-            libpq = connection.pgconn  # `info` would decode each value, on every publish
+            # Read libpq's raw bytes: connection.info would decode each value on every publish.
+            libpq = connection.pgconn
             return libpq.host, libpq.port, libpq.db
 
 

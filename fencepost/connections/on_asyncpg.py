@@ -37,14 +37,14 @@ def join_transaction(connection: AnyConnection, *, in_transaction: bool) -> Asyn
     return run
 
 
-# asyncpg has no public API for a connection's address, so these functions read private attributes.
+# asyncpg has no public API for a connection's address, so the functions below read private fields.
 
 
 def database_identity(connection: AnyConnection) -> object:
     """Return a hashable value that identifies the connection's database."""
     try:
         return connection._addr, connection._params.database  # noqa: SLF001
-    # Asyncpg's internals have changed: fall back to caching keys per connection.
+    # If asyncpg's private attributes have changed, treat each connection as a separate database.
     except AttributeError:
         return connection.get_settings()
 
@@ -53,7 +53,7 @@ def connection_string(connection: AnyConnection) -> str:
     """Return the connection string, including the password."""
     server = connection._addr  # noqa: SLF001
     login = connection._params  # noqa: SLF001
-    if isinstance(server, str):  # such as /run/postgresql/.s.PGSQL.5432
+    if isinstance(server, str):  # a Unix socket, such as /run/postgresql/.s.PGSQL.5432
         path = PurePath(server)
         server = str(path.parent), path.suffix.removeprefix(".")
     host, port = server

@@ -77,8 +77,7 @@ def _require_transaction(connection: AnyConnection) -> None:
 
 
 def _has_only_test_transaction(connection: AnyConnection) -> bool:
-    # Django marks a TestCase's atomic blocks with _from_testcase, for its atomic(durable=True)
-    # check.
+    # Django sets the private flag _from_testcase on the atomic blocks that a TestCase opens.
     blocks = getattr(connection, "atomic_blocks", ())
     is_of_test = blocks and getattr(blocks[-1], "_from_testcase", False)
     return bool(is_of_test and connection.settings_dict["AUTOCOMMIT"])

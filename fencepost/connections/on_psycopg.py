@@ -28,7 +28,7 @@ def join_transaction(connection: psycopg.Connection[Any], *, in_transaction: boo
         _require_transaction(connection, "with")
 
     def run(statement: str, parameters: Parameters) -> Rows:
-        # Not connection.cursor(): the caller may have set other cursor and row factories.
+        # Avoid connection.cursor(): the caller may have set its own cursor and row factories.
         with psycopg.Cursor(connection, row_factory=tuple_row) as cursor:
             _force_text_as_str(cursor)
             return cursor.execute(statement.encode(), parameters, prepare=False).fetchall()
@@ -39,7 +39,7 @@ def join_transaction(connection: psycopg.Connection[Any], *, in_transaction: boo
 def join_transaction_async(
     connection: psycopg.AsyncConnection[Any], *, in_transaction: bool
 ) -> AsyncRun:
-    """Like ``join``, for an asynchronous connection."""
+    """Like ``join_transaction``, for an asynchronous connection."""
     if in_transaction:
         _require_transaction(connection, "async with")
 

@@ -27,7 +27,7 @@ def join_transaction(connection: AnyConnection, *, in_transaction: bool) -> Run:
             return rows
 
     if in_transaction and connection.autocommit and _is_idle(connection):
-        run("SELECT 1", {})  # inside `with conn:`, the first statement sends BEGIN
+        run("SELECT 1", {})  # inside `with conn:`, psycopg2 sends BEGIN with the first statement
         if _is_idle(connection):
             raise NotInTransactionError(
                 "the connection is in autocommit: call this inside `with conn:`"

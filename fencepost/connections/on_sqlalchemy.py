@@ -52,7 +52,7 @@ def join_transaction(bound: AnyConnection, advice: str, *, in_transaction: bool)
 async def join_transaction_async(
     bound: AnyConnection, advice: str, *, in_transaction: bool
 ) -> AsyncRun:
-    """Like ``join``, for an AsyncSession or AsyncConnection."""
+    """Like ``join_transaction``, for an AsyncSession or AsyncConnection."""
     run = await bound.run_sync(join_transaction, advice, in_transaction=in_transaction)
 
     async def run_bridged(statement: str, parameters: Parameters) -> Rows:
@@ -87,8 +87,8 @@ def _require_transaction(connection: AnyConnection) -> None:
         raise NotInTransactionError(
             "the engine is in AUTOCOMMIT: use a connection with another isolation level"
         )
-    # Outside begin(), SQLAlchemy 1.4 autocommits writes. It would not see our SELECT as a write,
-    # and never commit it.
+    # Outside begin(), SQLAlchemy 1.4 autocommits only statements that look like writes. We write
+    # through a SELECT, which would never be committed.
     if not hasattr(connection, "commit") and not connection.in_transaction():
         raise NotInTransactionError(
             "there is no transaction: call this inside `with conn.begin():`"

@@ -14,19 +14,19 @@ class ServerError(NamedTuple):
     message: str
     detail: str | None
     context: str | None
-    """Set if the error arose inside a function, or while reading a parameter."""
+    """PostgreSQL's CONTEXT: set if the error arose in a function or in reading a parameter."""
 
 
 def server_error(error: BaseException) -> ServerError | None:
     """Return the PostgreSQL error inside a driver's, SQLAlchemy's or Django's exception, if any."""
     cause: Any = error
     while cause is not None:
-        diag: Any = getattr(cause, "diag", None)  # psycopg and psycopg2
+        diag: Any = getattr(cause, "diag", None)  # psycopg and psycopg2 keep the fields in .diag
         if getattr(diag, "sqlstate", None):
             return ServerError(
                 diag.sqlstate, diag.message_primary, diag.message_detail, diag.context
             )
-        if hasattr(cause, "sqlstate") and hasattr(cause, "context"):  # asyncpg
+        if hasattr(cause, "sqlstate") and hasattr(cause, "context"):  # an asyncpg exception
             return ServerError(cause.sqlstate, cause.message, cause.detail, cause.context)
         cause = getattr(cause, "orig", None) or cause.__cause__
     return None

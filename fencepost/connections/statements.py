@@ -12,7 +12,7 @@ from datetime import timedelta
 from functools import cache
 from typing import Any, Final, TypeAlias, TypeVar, cast
 
-AnyConnection: TypeAlias = Any  # may come from a library that we do not import
+AnyConnection: TypeAlias = Any  # untyped, since the connection's library may not be installed
 Parameters: TypeAlias = Mapping[str, object]
 Rows: TypeAlias = Sequence[Sequence[Any]]
 Run: TypeAlias = Callable[[str, Parameters], Rows]
@@ -35,7 +35,7 @@ def follow(steps: Steps[_T], run: Run) -> _T:
 
 
 async def follow_async(steps: Steps[_T], run: AsyncRun) -> _T:
-    """Like ``follow``, for an asynchronous connection."""
+    """Await the statements that ``steps`` yields, and return its result."""
     try:
         call = next(steps)
         while True:

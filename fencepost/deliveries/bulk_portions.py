@@ -26,7 +26,7 @@ def merge_portions(found: Mapping[str, B], fleet: Container[str]) -> B:
     """
     nodes = next((each.nodes for each in found.values() if each.nodes), None)
     counts = nodes or {name: each.eligible for name, each in found.items()}
-    # Ignore a node that has no recorded count: it may have drafted its portion too late.
+    # Ignore the portion of a node without a recorded count: it may have been drafted too late.
     parts = [each for name, each in sorted(found.items()) if counts.get(name) is not None]
     portions = _portions_with_work(found, counts, fleet)
     unread = sum(counts[name] or 0 for name, portion in portions.items() if portion is None)
@@ -54,13 +54,14 @@ def _portions_with_work(
 def _overall_state(portions: Iterable[B | None], parts: Sequence[B]) -> str:
     states = {each.state if each else "UNKNOWN" for each in portions}
     if "DRAFT" in states and any(each.started_at for each in parts):
-        states.add("PAUSED")  # the start did not reach every node
+        states.add("PAUSED")  # the bulk action was started on some nodes, but not on all
     return min(states, key=_STATE_PRECEDENCE.index)
 
 
 def _sum_portions(parts: Sequence[B]) -> B:
     """Return a portion whose counts, filters and times are combined from all portions."""
-    # A tenant can read the reason only on the node that logged the start.
+    # Prefer a started portion with a reason: a tenant can read the bulk action's reason only on
+    # the node that logged the start.
     first = min(parts, key=lambda each: (each.started_at is None, each.reason is None))
 
     def values(name: str) -> list[Any]:
@@ -95,7 +96,7 @@ def _merge_replay_fields(parts: Sequence[Replay]) -> dict[str, Any]:
 def merge_subscription_parts(
     of_nodes: Sequence[Sequence[SubscriptionReplayProgress]], limit: int
 ) -> Sequence[SubscriptionReplayProgress]:
-    """Add up a replay's parts by subscription, and return the largest."""
+    """Sum a replay's progress per subscription over all nodes, and return the ``limit`` largest."""
     if len(of_nodes) == 1:
         return of_nodes[0]
     sums: dict[UUID, SubscriptionReplayProgress] = {}
@@ -119,6 +120,6 @@ def _sum_replay_parts(
 def node_subscription_shares(
     own: Mapping[UUID, int], of_nodes: Iterable[Mapping[UUID, int]]
 ) -> dict[UUID, float]:
-    """Return a node's fraction of each subscription that has deliveries on other nodes too."""
+    """Return one node's fraction of the deliveries of each subscription that spans nodes."""
     totals = sum(map(Counter, of_nodes), Counter[UUID]())
     return {id_: count / totals[id_] for id_, count in own.items() if count < totals[id_]}

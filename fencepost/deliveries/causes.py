@@ -53,13 +53,13 @@ class SharedCause:
     """Failed deliveries with the same error class and status, of any subscription."""
 
     error: str
-    status: int  # 0 if there was no response
+    status: int  # the HTTP status, or 0 if there was no response
     dead: int
     retrying: int
     subscription_ids: frozenset[UUID]
     began: Mapping[str | None, datetime]  # when each host began to fail
     last_at: datetime
-    is_replayable: bool  # some of the dead letters can be sent again
+    is_replayable: bool  # whether any of the dead letters can be sent again
 
     @property
     def subscriptions(self) -> int:
@@ -73,7 +73,7 @@ class SharedCause:
 
     @property
     def hosts_failing_together(self) -> int:
-        """The most hosts that began to fail within one ``FAILURE_ONSET_WINDOW``."""
+        """The largest number of hosts that began to fail within one ``FAILURE_ONSET_WINDOW``."""
         starts = sorted(self.began.values())
         return max(bisect(starts, at + FAILURE_ONSET_WINDOW) - n for n, at in enumerate(starts))
 
@@ -84,7 +84,7 @@ class SharedCause:
 
     @property
     def verdict(self) -> tuple[str, str]:
-        """Whose fault it looks like, and why or what to check."""
+        """Who is probably at fault for these failures, and why or what to check."""
         if self.error in _LOCAL_FAULT_HINTS:
             return "Us", _LOCAL_FAULT_HINTS[self.error]
         if self.error in _CONFIG_ERROR_HINTS:
@@ -98,11 +98,12 @@ class SharedCause:
         if self.status:
             return "Likely them", "The request arrived, and this was the response."
         if self.hosts < MIN_HOSTS_FOR_OUR_FAULT:
-            return "Likely them", f"Only {'one host' if self.hosts == 1 else 'two hosts'} so far."
+            hosts = "one host" if self.hosts == 1 else "two hosts"
+            return "Likely them", f"Only {hosts} so far."
         return "Likely them", "The hosts began to fail at different times."
 
     def scope(self, chosen: DeliveryFilter) -> DeliveryFilter:
-        """Narrow ``chosen`` to this cause."""
+        """Narrow a list filter to the deliveries with this cause's error class and status."""
         return replace(
             chosen, err=(ErrorClass(self.error),), code=(StatusCodeRange(self.status, self.status),)
         )
@@ -122,7 +123,7 @@ def causes_from_tallies(
     origins: Mapping[UUID, str],
     removed: Container[UUID] = (),
 ) -> list[SharedCause]:
-    """Add up tallies by cause, leaving out the subscriptions that are not in ``origins``."""
+    """Sum failure counts by cause, leaving out the subscriptions that are not in ``origins``."""
     dead_by_cause = _group_tallies_by_cause(dead, origins)
     retrying_by_cause = _group_tallies_by_cause(retrying, origins)
     hosts = {origin: urlsplit(origin).hostname for origin in set(origins.values())}
@@ -182,7 +183,8 @@ def _most_widespread_first(causes: Iterable[SharedCause]) -> list[SharedCause]:
 def _earliest_start_by_host(
     starts: Iterable[tuple[str | None, datetime]],
 ) -> dict[str | None, datetime]:
-    return dict(sorted(starts, key=lambda start: start[1], reverse=True))  # earliest wins
+    # Sort the latest first: dict() keeps a host's last entry, which is then its earliest time.
+    return dict(sorted(starts, key=lambda start: start[1], reverse=True))
 
 
 def _combine_causes(same: Sequence[SharedCause]) -> SharedCause:

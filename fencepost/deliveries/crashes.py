@@ -13,18 +13,18 @@ from typing import Final
 from fencepost.deliveries.retry import DEFAULT_MAX_ATTEMPTS, PRESETS, RetryPolicy
 
 EXPIRIES_UNTIL_SUSPECT: Final = 2
-"""After this many expiries in a row, a delivery is a suspect. Workers claim suspects in groups."""
+"""After this many expired leases in a row, a delivery is claimed in a group of suspects."""
 
 EXPIRIES_UNTIL_ISOLATED: Final = 8
-"""A suspect's group halves with each expiry. After this many in a row, it is claimed alone."""
+"""Each expired lease halves a suspect's group. After this many, the suspect is claimed alone."""
 
 MAX_SUSPECTS_PER_CLAIM: Final = 2 ** (EXPIRIES_UNTIL_ISOLATED - EXPIRIES_UNTIL_SUSPECT)
 
 FREE_CRASHES: Final = 5
-"""For up to this many crashes in a row, a delivery is retried without delay."""
+"""For up to this many worker crashes in a row, a delivery is retried without delay."""
 
 EXPIRIES_WITHOUT_BACKOFF: Final = 20
-"""Like ``FREE_CRASHES``, but counts all expired leases, even if their worker was still alive."""
+"""For up to this many expired leases in a row, crash or not, a delivery is retried at once."""
 
 
 def wait_after_expiry(
@@ -44,7 +44,7 @@ def wait_after_expiry(
 
 
 def _is_over(policy: RetryPolicy, step: int) -> bool:
-    """Return whether the schedule is used up. Sum its delays, since downtime must not count."""
+    """Return whether the retry schedule is used up, by its planned delays, not by elapsed time."""
     if step > max(policy.max_attempts, DEFAULT_MAX_ATTEMPTS):
         return True
     horizon = None if policy.preset is None else PRESETS[policy.preset].horizon

@@ -1,4 +1,4 @@
-"""Describes a delivery to its receiver's owner. Tenants see this instead of ``explanation``."""
+"""Describes a delivery in words for customers. The module ``explanation`` does so for operators."""
 
 from __future__ import annotations
 
@@ -164,8 +164,9 @@ _ANONYMOUS_OPERATOR: Final = "an operator"  # tenants' views show this instead o
 def describe_attempt_outcome(status: int | None, error: str | None) -> str:
     """Describe an attempt's outcome without a full stop, or return "" if it has none."""
     if status:
-        but = ", but that answer does not count as a success" * (error == ErrorClass.BAD_RESPONSE)
-        return f"Your server answered {status}{but}"
+        if error == ErrorClass.BAD_RESPONSE:
+            return f"Your server answered {status}, but that answer does not count as a success"
+        return f"Your server answered {status}"
     return _TEXTS_BY_ERROR_CLASS.get(error, _OUR_FAULT_TEXTS)[0] if error else ""
 
 
@@ -182,15 +183,14 @@ def suggest_fix(
         ErrorClass.BAD_RESPONSE,
     }
     message = (said or "").replace("self-", "self ") if is_telling else ""
-    if known := next((text for part, text in _MESSAGE_HINTS.items() if part in message), None):
-        return known
+    for substring, hint in _MESSAGE_HINTS.items():
+        if substring in message:
+            return hint
     if status and error == ErrorClass.BAD_RESPONSE:
         return "Compare its status and body with what the endpoint counts as success."
-    return (
-        _STATUS_HINTS.get(status) or _TEXTS_BY_ERROR_CLASS.get(error, _OUR_FAULT_TEXTS)[1]
-        if error
-        else ""
-    )
+    if not error:
+        return ""
+    return _STATUS_HINTS.get(status) or _TEXTS_BY_ERROR_CLASS.get(error, _OUR_FAULT_TEXTS)[1]
 
 
 def failed_filter_condition(row: TrailRow) -> str | None:
@@ -202,21 +202,22 @@ def failed_filter_condition(row: TrailRow) -> str | None:
 def status_and_error_of(row: TrailRow) -> tuple[int | None, str | None]:
     """Return the status and error class of a row that ended an attempt."""
     error = str((row.detail or {}).get("class", ErrorClass.LOCAL_ERROR))
-    return row.http_status_code, None if row.state == State.DELIVERED else error
+    if row.state == State.DELIVERED:
+        return row.http_status_code, None
+    return row.http_status_code, error
 
 
 def _describe_row_outcome(row: TrailRow) -> str:
     status, error = status_and_error_of(row)
     if error == ErrorClass.TIMEOUT and REQUEST_UNREAD_MESSAGE in (row.error_message or ""):
         return "Your server answered, but did not read the whole request in time"
+    outcome = describe_attempt_outcome(status, error)
     if row.is_closed_early:
-        outcome = describe_attempt_outcome(status, error)
         return f"{outcome}, and hung up without reading the whole request"
-    is_chosen = not error and (status or 0) >= HTTPStatus.MULTIPLE_CHOICES
-    return (
-        describe_attempt_outcome(status, error)
-        + ", which counts as a success for this endpoint" * is_chosen
-    )
+    is_custom_success = not error and (status or 0) >= HTTPStatus.MULTIPLE_CHOICES
+    if is_custom_success:
+        return f"{outcome}, which counts as a success for this endpoint"
+    return outcome
 
 
 def describe_trail_row(row: TrailRow) -> str:
@@ -243,14 +244,15 @@ def describe_trail_row(row: TrailRow) -> str:
             text = "Nothing was sent"
         case Fact.REPLAYED | Fact.DISCARDED:
             who = "We" if detail.get("operator") == _ANONYMOUS_OPERATOR else "You"
-            text = f"{who} {'replayed' if row.state == Fact.REPLAYED else 'cancelled'} it"
+            verb = "replayed" if row.state == Fact.REPLAYED else "cancelled"
+            text = f"{who} {verb} it"
         case _:
             text = _TEXT_BY_TRAIL_STATE[row.state]
     return escape_to_one_line(text)
 
 
 def describe_with_message(row: TrailRow) -> str:
-    """Describe a trail row, and quote its message unless that says the same."""
+    """Describe a trail row, and append its error message unless that would repeat the text."""
     if not row.error_message or REQUEST_UNREAD_MESSAGE in row.error_message:
         return describe_trail_row(row)
     return f"{describe_trail_row(row)} ({row.error_message})"
@@ -266,7 +268,8 @@ def explain_delivery(
     if delivery.current_state in HELD:
         state = "It is being sent"
         advice = ""
-    elif last is None or timeline.rows[-1].seq < delivery.seq:  # no outcome yet, or an older page
+    elif last is None or timeline.rows[-1].seq < delivery.seq:
+        # The trail has no outcome yet, or this page of the timeline lacks the newest rows.
         state = describe_attempt_outcome(*result) or "It has not been sent yet"
         advice = suggest_fix(*result)
     else:
@@ -288,7 +291,7 @@ def _state_and_advice(last: TrailRow) -> tuple[str, str]:
     elif last.state == Fact.RELEASED:
         _, advice = FIXABLE_WAIT_TEXTS.get((last.detail or {}).get("reason"), ("", ""))
     state = describe_trail_row(last)
-    # These messages are safe to quote: a tenant's view shows only those about its own endpoint.
+    # Error messages are safe to quote: a tenant's view shows only those about its own endpoint.
     explained = {*EXPRESSION_ERRORS, ErrorClass.TOKEN_UNAVAILABLE}
     if last.error_message and (last.state == Fact.RELEASED or error in explained):
         state = f"{state}: {escape_to_one_line(last.error_message)}"
@@ -313,8 +316,9 @@ def _describe_next_step(
         (context.tenant_paused_reason, "We have paused your deliveries. It waits until we resume."),
         (context.is_paused, "The endpoint is paused. It is sent when you resume the endpoint."),
     )
-    if text := next((text for applies, text in certain if applies), None):
-        return text, None
+    for applies, text in certain:
+        if applies:
+            return text, None
     if due is not None and due > context.now:
         return f"Next attempt at {format_timestamp(due)}.", due
     if not context.workers:

@@ -1,4 +1,4 @@
-"""The file that is imported, and the files beside it that it refers to."""
+"""Loads the file that event types are imported from, and the files that its ``$ref``s name."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class ParsedFile:
 
 
 class ReferencedFileLoader:
-    """Loads and caches the files that ``$ref``s name. This needs the imported file's ``path``.
+    """Loads and caches the files that ``$ref``s name, relative to the imported file's ``path``.
 
     The imported file may be untrusted, and what it refers to may be published. So referenced files
     must be under its folder or the working directory.
@@ -49,8 +49,9 @@ class ReferencedFileLoader:
             )
         folder = self._path.parent
         try:
-            path = ((folder / referrer.name).parent if referrer.name else folder) / address
-            if (path := path.resolve()) not in self._known:
+            referrer_folder = (folder / referrer.name).parent if referrer.name else folder
+            path = (referrer_folder / address).resolve()
+            if path not in self._known:
                 name = os.path.relpath(path, folder)
                 self._known[path] = ParsedFile(self._load(path, folder), name, self)
         except (OSError, RuntimeError) as error:  # RuntimeError means a symlink loop

@@ -16,7 +16,7 @@ import yaml
 
 _MAX_DEPTH: Final = 100
 _TOO_DEEP_MESSAGE: Final = f"nested more than {_MAX_DEPTH} levels deep"
-_MAX_ALIAS_EXPANSION_CHARS: Final = 5_000_000  # characters that aliases may add
+_MAX_ALIAS_EXPANSION_CHARS: Final = 5_000_000  # how much YAML aliases may add to a document
 _NODE_OVERHEAD_CHARS: Final = 10
 _YAML_CORE_TAG_PREFIX: Final = "tag:yaml.org,2002:"
 _NULL_AND_BOOL_LITERALS: Final = {
@@ -41,13 +41,14 @@ class ParseError(ValueError):
     """A problem at a line of a file."""
 
     def __init__(self, line: int, problem: str, column: int | None = None) -> None:
-        super().__init__(f"line {line}{f', column {column}' if column else ''}: {problem}")
+        place = f"line {line}, column {column}" if column else f"line {line}"
+        super().__init__(f"{place}: {problem}")
         self.line = line
         self.problem = problem
 
 
 class LocatedScalar(str):
-    """A key or value as it was written, with its line. A plain one has no quotes."""
+    """A YAML key or value as written, with its line number. ``is_plain`` means unquoted."""
 
     __slots__ = ("is_plain", "line")
     line: int
@@ -73,30 +74,26 @@ def decode_unicode(data: bytes) -> str:
 def parse_json_or_yaml(text: str) -> object:
     """Parse one document, or raise a ValueError that says where it is wrong."""
     with _raise_as_parse_errors(text):
-        return (
-            _parse_json(text)
-            if text.lstrip()[:1] in {"{", "["}
-            else _YamlValueBuilder(text).document()
-        )
+        if text.lstrip()[:1] in {"{", "["}:
+            return _parse_json(text)
+        return _YamlValueBuilder(text).document()
 
 
 def parse_with_line_numbers(text: str, report: Callable[[int, str], None]) -> object:
-    """Like ``parse``, but keys and values have line numbers, and duplicate keys are reported."""
+    """Parse YAML into scalars that know their line numbers. Duplicate keys go to ``report``."""
     with _raise_as_parse_errors(text):
         return _YamlValueBuilder(text, report).document()
 
 
 def to_plain_values(value: object) -> object:
-    """Turn a result of ``parse_with_line_numbers`` into that of ``parse``."""
+    """Convert a result of ``parse_with_line_numbers`` to ordinary JSON values."""
     if isinstance(value, dict):
         return {str(key): to_plain_values(each) for key, each in value.items()}
     if isinstance(value, list):
         return [to_plain_values(each) for each in value]
-    return (
-        _parse_scalar(str(value))
-        if isinstance(value, LocatedScalar) and value.is_plain
-        else str(value)
-    )
+    if isinstance(value, LocatedScalar) and value.is_plain:
+        return _parse_scalar(str(value))
+    return str(value)
 
 
 @contextmanager
@@ -124,7 +121,7 @@ def _parse_json(text: str) -> object:
         raise ValueError(_TOO_DEEP_MESSAGE) from None
     except _DuplicateKeyError:
         with suppress(yaml.YAMLError):
-            _YamlValueBuilder(text).document()  # raises the same error, with its line
+            _YamlValueBuilder(text).document()  # YAML's parser can name the duplicate's line
         raise
 
 
@@ -142,29 +139,26 @@ def _parse_error_at(mark: Any, problem: str) -> ParseError:  # noqa: ANN401 - ea
 
 
 class _YamlValueBuilder:
-    """Builds values from the parser's events. With ``report``, it keeps their line numbers."""
+    """Builds values from the YAML parser's events. Given ``report``, scalars keep line numbers."""
 
     def __init__(self, text: str, report: Callable[[int, str], None] | None = None) -> None:
         self._report = report
         self._parser: Any = getattr(yaml, "CBaseLoader", yaml.BaseLoader)(text)
         self._anchors: dict[str, tuple[object, int]] = {}
-        self._size = 0  # of everything so far, with aliases expanded
+        self._size = 0  # characters parsed so far, counting each alias at its expanded size
         self._repeated = 0
 
     def document(self) -> object:
         document = None
         while event := self._parser.get_event():
-            if isinstance(event, yaml.DocumentStartEvent) and (
-                value := self._read_value(0)
-            ) not in (
-                None,
-                "",
-            ):
-                if document is not None:
-                    raise _parse_error_at(
-                        event.start_mark, "a second document; keep one in each file"
-                    )
-                document = value
+            if not isinstance(event, yaml.DocumentStartEvent):
+                continue
+            value = self._read_value(0)
+            if value in (None, ""):
+                continue
+            if document is not None:
+                raise _parse_error_at(event.start_mark, "a second document; keep one in each file")
+            document = value
         return document
 
     def _read_value(self, depth: int, *, is_key: bool = False) -> object:
@@ -177,7 +171,7 @@ class _YamlValueBuilder:
         tag = (event.tag or "").removeprefix(_YAML_CORE_TAG_PREFIX)
         if tag not in {"", "!", "str", "timestamp", "int", "float", "bool", "null", "seq", "map"}:
             raise _parse_error_at(event.start_mark, f"the tag {tag[:60]!r} is not supported")
-        # YAML would read an expression's leading ! as a tag, and drop it.
+        # YAML reads the leading ! of an unquoted filter expression as a tag, and drops the !.
         if tag == "!" and self._report:
             raise _parse_error_at(event.start_mark, "put quotes around a value that begins with !")
         self._size += _NODE_OVERHEAD_CHARS
@@ -220,7 +214,8 @@ class _YamlValueBuilder:
         merged: dict[str, object] = {}
         while self._collection_has_more():
             event = self._parser.peek_event()
-            key, value = self._read_value(depth, is_key=True), self._read_value(depth)
+            key = self._read_value(depth, is_key=True)
+            value = self._read_value(depth)
             if not isinstance(key, str):
                 raise _parse_error_at(event.start_mark, "a key must be text")
             if key in members:
@@ -233,12 +228,14 @@ class _YamlValueBuilder:
             if key != "<<" or getattr(event, "style", None):
                 members[key] = value
                 continue
-            for other in reversed(value) if isinstance(value, list) else [value]:
+            mappings = value if isinstance(value, list) else [value]
+            for other in reversed(mappings):
                 if not isinstance(other, dict):
                     raise _parse_error_at(event.start_mark, "<< merges only mappings")
                 merged |= other
-        for name in members.keys() & merged.keys() if self._report else ():
-            del merged[name]  # keep the overriding key's line number, not the merged key's
+        if self._report:
+            for name in members.keys() & merged.keys():
+                del merged[name]  # keep the overriding key's line number, not the merged key's
         return merged | members
 
 

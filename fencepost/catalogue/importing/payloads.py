@@ -36,7 +36,7 @@ def given_example(example: object, schema: object) -> object:
 
 
 def build_example(schema: object) -> object:
-    """Put the examples of a schema's properties together, or return None if they have none."""
+    """Build a payload from the examples of a schema's properties, or None if there are none."""
     reader = _SchemaReader(schema)
     example = reader.example(schema, _MAX_EXAMPLE_DEPTH)
     return example if reader.has_examples else None
@@ -55,13 +55,14 @@ class _SchemaReader:
         self.has_examples = False
 
     def parts(self, schema: object) -> Iterator[dict[str, Any]]:
-        """Yield a schema, and those that it includes through ``$ref`` and ``allOf``."""
+        """Yield a schema and the subschemas that it includes through ``$ref`` and ``allOf``."""
         pending = [schema]
         while pending and self._visits < _MAX_SCHEMA_VISITS:
             self._visits += 1
             if isinstance(part := pending.pop(0), dict):
                 yield part
-                pending += part["allOf"] if isinstance(part.get("allOf"), list) else []
+                if isinstance(part.get("allOf"), list):
+                    pending += part["allOf"]
                 if isinstance(part.get("$ref"), str):
                     pending.append(self._definitions.get(part["$ref"].removeprefix("#/$defs/")))
 

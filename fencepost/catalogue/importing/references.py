@@ -23,7 +23,7 @@ _REF_AND_DOC_KEYWORDS: Final = frozenset({"$ref", "title", "summary", "descripti
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A value and its place in a document. The value is None where there is nothing."""
+    """A value and its path in a document. A missing key gives a node whose value is None."""
 
     value: Any
     document: ParsedFile
@@ -39,11 +39,11 @@ class Node:
         return self.child(key, self.mapping().get(key))
 
     def child(self, key: object, value: object) -> Node:
-        """Return a node for a member or an item."""
+        """Return the node for one key of this mapping, or one index of this list."""
         return Node(value, self.document, (*self.path, str(key)))
 
     def error(self, problem: object) -> InvalidInputError:
-        """Return an error that names this place."""
+        """Return an error whose message begins with this node's path."""
         return InvalidInputError("file", escape_to_one_line(f"{self}: {problem}"))
 
     def mapping(self) -> dict[str, Any]:
@@ -81,7 +81,8 @@ class Node:
         for escaped in keys:
             key = escaped.replace("~1", "/").replace("~0", "~")
             try:
-                node = node.child(key, node.value[int(key) if type(node.value) is list else key])
+                subscript: int | str = int(key) if type(node.value) is list else key
+                node = node.child(key, node.value[subscript])
             except (LookupError, TypeError, ValueError):
                 return None
         return node if start == "#" else None
@@ -96,7 +97,8 @@ class Node:
                 document = document.files.read(unquote(address), document)
             except ValueError as error:
                 raise self.error(f"$ref {ref[:200]!r} {error}") from None
-        top = Node(document.value, document, (document.name,) if document.name else ())
+        top_path: tuple[str, ...] = (document.name,) if document.name else ()
+        top = Node(document.value, document, top_path)
         if not (found := top.find(f"#{fragment}")):
             raise self.error(f"$ref {ref[:200]!r} points to nothing")
         return found
@@ -108,7 +110,7 @@ class Node:
         return PurePath(key).stem if self.path == (self.document.name,) else key
 
     def followed(self, *, is_schema: bool = False) -> Node:
-        """Follow ``$ref``s to their end. In a schema, stop at one that has rules beside it."""
+        """Follow a chain of ``$ref``s. In a schema, stop at a ``$ref`` with sibling rules."""
         node = self
         for _ in range(_MAX_CHAIN_LENGTH):
             keys = set(node.value) if isinstance(node.value, dict) else set()
@@ -165,11 +167,9 @@ class _Bundler:
                 schema[key] = self._copy_schema(node[key], scope)
             elif key in SCHEMA_MAP_KEYWORDS and isinstance(value, dict):
                 schema[key] = {name: self._copy_schema(node[key][name], scope) for name in value}
-        return (
-            schema
-            if self._is_draft_4
-            else _openapi_to_json_schema(self._apply_discriminator(node, schema, scope))
-        )
+        if self._is_draft_4:
+            return schema
+        return _openapi_to_json_schema(self._apply_discriminator(node, schema, scope))
 
     def _record_schema_ids(self, node: Node) -> None:
         """Record each ``$id``, so that references to it can be rewritten as JSON pointers."""
@@ -183,7 +183,7 @@ class _Bundler:
         """Turn OpenAPI's ``discriminator`` into if/then rules, since alternatives often overlap."""
         if not (rule := node["discriminator"]):
             return schema
-        is_plain = isinstance(rule.value, str)  # as in AsyncAPI 2
+        is_plain = isinstance(rule.value, str)  # AsyncAPI 2 gives only the property's name
         field = rule.text() if is_plain else rule["propertyName"].text()
         keyword = "oneOf" if node["oneOf"] else "anyOf"
         mapped = {} if is_plain else self._refs_by_value(rule["mapping"], scope)
@@ -199,10 +199,10 @@ class _Bundler:
                 "properties": {field: {"enum": [*values]}},
             }
 
-        rules: list[object] = [
-            {"if": has(value), "then": schemas[0] if len(schemas) == 1 else {"anyOf": schemas}}
-            for value, schemas in choices.items()
-        ]
+        rules: list[object] = []
+        for value, schemas in choices.items():
+            then: object = schemas[0] if len(schemas) == 1 else {"anyOf": schemas}
+            rules.append({"if": has(value), "then": then})
         if node[keyword]:
             rules.append({"if": has(*choices), "else": {"anyOf": schema.pop(keyword)}})
         if node[keyword] and are_all_known:
@@ -218,7 +218,7 @@ class _Bundler:
         mapped: Mapping[str, object],
         scope: Node,
     ) -> tuple[dict[str, list[object]], bool]:
-        """Return the alternatives for each value of ``field``, and whether no value is a guess."""
+        """Return the schemas for each discriminator value, and whether all values are declared."""
         choices = {value: [target] for value, target in mapped.items()}
         are_all_known = True
         for option, copy in options:
@@ -227,7 +227,7 @@ class _Bundler:
             target = option.followed() if self._has_document_ref(option, scope) else option
             values = _allowed_property_values(target, field)
             if not values and {"$ref": copy.get("$ref")} not in mapped.values():
-                are_all_known = False  # a schema's name is only a guess at the value
+                are_all_known = False  # guess the discriminator value from the schema's name
                 values = [] if target is option else [target.name]
             for value in values:
                 if value not in mapped:
@@ -235,12 +235,12 @@ class _Bundler:
         return choices, are_all_known
 
     def _refs_by_value(self, links: Node, scope: Node) -> dict[str, object]:
-        """Return a reference for each value. A link is a ``$ref`` or the name of a schema."""
+        """Resolve a discriminator's ``mapping``, whose entries are ``$ref``s or schema names."""
         mapped = {}
         for link in links.children():
             is_ref = re.search(r"#|/|\.(json|ya?ml)$", link.text())
             ref = link.text() if is_ref else f"#/components/schemas/{link.text()}"
-            with suppress(InvalidInputError):  # skip a broken link, as other tools do
+            with suppress(InvalidInputError):  # skip a mapping entry that points to nothing
                 mapped[link.name] = self._copy_schema(replace(link, value={"$ref": ref}), scope)
         return mapped
 
@@ -248,7 +248,9 @@ class _Bundler:
         """Return whether a node has a ``$ref`` that is resolved against its document."""
         ref = node["$ref"].text()
         is_inner = ref.partition("#")[0] in self._ids or re.match(r"#[^/]", ref) or scope.find(ref)
-        return bool(ref) and (not is_inner or len(scope.path) <= bool(scope.document.name))
+        root_depth = 1 if scope.document.name else 0
+        is_scope_whole_file = len(scope.path) <= root_depth
+        return bool(ref) and (not is_inner or is_scope_whole_file)
 
     def _rewrite_ref(self, node: Node, scope: Node) -> str:
         ref = node["$ref"].text()
@@ -258,7 +260,7 @@ class _Bundler:
             scope = self._ids[id_]
         target = scope.find(ref)
         if re.match(r"#[^/]", ref) or (target and scope is self._root):
-            return ref  # an anchor, or a pointer that stays valid
+            return ref  # an anchor, or a pointer into the root schema, is still valid in the copy
         if not target:
             target = scope = node.target()
         # A schema that extends a base through allOf inherits its rules, but not its discriminator.
@@ -267,7 +269,8 @@ class _Bundler:
             target = replace(
                 target, value={k: v for k, v in target.value.items() if k != "discriminator"}
             )
-        if (key := (target.path, is_base)) not in self._refs:
+        key = (target.path, is_base)
+        if key not in self._refs:
             if len(self._refs) > _MAX_DEFINITIONS:
                 raise self._root.error(f"uses more than {_MAX_DEFINITIONS} other schemas")
             name = re.sub(r"[^A-Za-z0-9_.-]", "_", target.name) or "_"
@@ -289,10 +292,14 @@ def _list_under_keyword(schema: dict[str, Any], keyword: str) -> list[Any]:
 
 
 def _allowed_property_values(schema: Node, field: str) -> list[str]:
-    """Return the texts that a schema itself lists for a property."""
-    for part in (schema, *schema["allOf"].children()) if isinstance(schema.value, dict) else ():
-        found = part.find("#/properties")
-        match found.value.get(field) if found and isinstance(found.value, dict) else None:
+    """Return the strings that a property's ``const`` or ``enum`` allows. Ignores ``$ref``s."""
+    if not isinstance(schema.value, dict):
+        return []
+    for part in (schema, *schema["allOf"].children()):
+        properties = part.find("#/properties")
+        if not properties or not isinstance(properties.value, dict):
+            continue
+        match properties.value.get(field):
             case {"const": str(text)}:
                 return [text]
             case {"enum": [*texts]} if all(isinstance(text, str) for text in texts):
