@@ -71,7 +71,9 @@ def steps(conn: Connection[Any], db: Database, tenants: range) -> Iterator[str]:
     for n in tenants:
         publish(conn, "invoice.paid", {}, tenant=f"t{n}", refs={"order": "4711"}, producer=producer)
     yield "publish"
-    rows = fanout.rows_within_delivery_limit(conn, fanout.read_outbox(conn, FEW), maximum=1000)
+    rows = fanout.rows_within_delivery_limit(
+        conn, fanout.read_outbox(conn, FEW), max_deliveries=1000
+    )
     index_refs(conn, keyring, [row.event_id for row in rows])
     made = fanout.fan_out(conn, [(row, None) for row in rows], worker_id="bench").deliveries
     yield "fan-out"

@@ -173,15 +173,15 @@ def check_gunicorn_version(version: tuple[int, ...]) -> None:
 
 def raise_connection_limit() -> int:
     """Raise the limit on open files if possible, and return how many connections fit into it."""
-    wanted = _CONNECTION_LIMIT_RANGE[-1] + _RESERVED_FILE_DESCRIPTORS
+    files_needed = _CONNECTION_LIMIT_RANGE[-1] + _RESERVED_FILE_DESCRIPTORS
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    files = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
-    if 0 <= soft < files:
+    file_limit = files_needed if hard == resource.RLIM_INFINITY else min(files_needed, hard)
+    if 0 <= soft < file_limit:
         try:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (files, hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (file_limit, hard))
         except (ValueError, OSError):
-            files = soft
-    return max(_CONNECTION_LIMIT_RANGE[0], files - _RESERVED_FILE_DESCRIPTORS)
+            file_limit = soft
+    return max(_CONNECTION_LIMIT_RANGE[0], file_limit - _RESERVED_FILE_DESCRIPTORS)
 
 
 class Master(Arbiter):  # type: ignore[misc]  # gunicorn has no types
@@ -191,11 +191,11 @@ class Master(Arbiter):  # type: ignore[misc]  # gunicorn has no types
     message, because systemd listens only to the main process.
     """
 
-    def __init__(self, server: Server, plan: StartupSettings) -> None:
+    def __init__(self, server: Server, startup: StartupSettings) -> None:
         self._service = ServiceNotifier()
         os.environ.pop("NOTIFY_SOCKET", None)
-        self._bind = plan.bind
-        self._loading = plan.workers
+        self._bind = startup.bind
+        self._loading = startup.workers
         self._reports, self._reporter = socket.socketpair()
         self._reports.setblocking(False)
         self._reporter.setblocking(False)
@@ -227,8 +227,8 @@ class Master(Arbiter):  # type: ignore[misc]  # gunicorn has no types
 class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
     """Runs gunicorn in this process, so that no folder on sys.path can shadow this package."""
 
-    def __init__(self, plan: StartupSettings) -> None:
-        self._plan = plan
+    def __init__(self, startup: StartupSettings) -> None:
+        self._plan = startup
         super().__init__()
 
     def load_config(self) -> None:
@@ -239,14 +239,14 @@ class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
             "pre_request": join_repeated_headers,
             "worker_exit": close_pool,
         }
-        plan = self._plan
-        chosen = {
-            "bind": plan.bind,
-            "workers": plan.workers,
-            "keepalive": plan.keepalive_seconds,
+        startup = self._plan
+        from_settings = {
+            "bind": startup.bind,
+            "workers": startup.workers,
+            "keepalive": startup.keepalive_seconds,
             "worker_connections": raise_connection_limit(),
         }
-        for name, value in {**_GUNICORN_OPTIONS, **hooks, **chosen}.items():
+        for name, value in {**_GUNICORN_OPTIONS, **hooks, **from_settings}.items():
             self.cfg.set(name, value)
 
     def run(self) -> None:
@@ -279,20 +279,20 @@ def end_streams_on_signals(worker: ThreadWorker) -> None:
     """End live streams on shutdown, or gunicorn would wait out its graceful timeout for them."""
     runtime: Runtime = worker.wsgi.extensions["fencepost"]
 
-    def wrap(number: int) -> None:
+    def wrap_signal_handler(number: int) -> None:
         inner: Any = signal.getsignal(number)
 
-        def end(signum: int, frame: FrameType | None) -> None:
+        def handle_signal(signum: int, frame: FrameType | None) -> None:
             # End the live streams from a new thread: the thread that this signal interrupted may
             # hold the lock that hub.stop needs.
             threading.Thread(target=runtime.hub.stop, daemon=True).start()
             if callable(inner):
                 inner(signum, frame)
 
-        signal.signal(number, end)
+        signal.signal(number, handle_signal)
 
     for number in _SHUTDOWN_SIGNALS:
-        wrap(number)
+        wrap_signal_handler(number)
 
 
 def close_pool(_server: object, worker: ThreadWorker) -> None:
@@ -322,25 +322,25 @@ def join_repeated_headers(_worker: object, request: Any) -> None:  # noqa: ANN40
 
 def load_startup_settings() -> StartupSettings:
     """Load the settings in a child process, because checking them imports 30 MB of libraries."""
-    reading, writing = os.pipe()
+    read_fd, write_fd = os.pipe()
     if (child := os.fork()) == 0:
         try:
-            with os.fdopen(writing, "wb") as answer:
-                pickle.dump(_settings_or_error(), answer)
+            with os.fdopen(write_fd, "wb") as child_pipe:
+                pickle.dump(_settings_or_error(), child_pipe)
         except Exception:  # noqa: BLE001  # print the error here, as the child must never return
             traceback.print_exc()
         finally:
             os._exit(0)
-    os.close(writing)
-    with os.fdopen(reading, "rb") as pipe:
+    os.close(write_fd)
+    with os.fdopen(read_fd, "rb") as pipe:
         pickled = pipe.read()
     os.waitpid(child, 0)
     if not pickled:
         raise FencepostError("the process that reads the settings crashed")
-    found: StartupSettings | SettingsError = pickle.loads(pickled)  # noqa: S301  # from our child process
-    if isinstance(found, SettingsError):
-        raise found
-    return found
+    result: StartupSettings | SettingsError = pickle.loads(pickled)  # noqa: S301  # from our child process
+    if isinstance(result, SettingsError):
+        raise result
+    return result
 
 
 def _settings_or_error() -> StartupSettings | SettingsError:
@@ -359,16 +359,16 @@ def main() -> int:
     logs.install_stderr_logging(logging.INFO)
     try:
         check_gunicorn_version(gunicorn.version_info)
-        plan = load_startup_settings()
-        logs.set_format(plan.log_format)
-        logs.log_settings_warnings(plan.warnings)
-        if plan.is_embedded:
+        startup = load_startup_settings()
+        logs.set_format(startup.log_format)
+        logs.log_settings_warnings(startup.warnings)
+        if startup.is_embedded:
             from fencepost.local.postgres import database
 
-            with database(plan.settings()) as connected:
+            with database(startup.settings()) as connected:
                 Server(StartupSettings.of(connected)).run()
         else:
-            Server(plan).run()
+            Server(startup).run()
     except FencepostError as error:
         ServiceNotifier().fail(f"fencepost dashboard: {error}")
         return 2 if isinstance(error, SettingsError) else 1

@@ -154,20 +154,20 @@ class TenantConverter(PathConverter):
         return tenant_path_segment(value)
 
 
-def resolve_acting_tenant(asked: str | None, actor: Actor | None = None) -> str | None:
+def resolve_acting_tenant(requested_tenant: str | None, actor: Actor | None = None) -> str | None:
     """Return the tenant to act for. A bound actor gets its own tenant, and 403 for any other."""
-    return (actor or cast("Actor", g.actor)).caller.resolve_tenant(asked)
+    return (actor or cast("Actor", g.actor)).caller.resolve_tenant(requested_tenant)
 
 
 def requires_role(role: str) -> Callable[[View], View]:
     """Declare a route's role. ``authorize`` enforces it, so decorator order does not matter."""
     needed = Role(role)
 
-    def mark(view: View) -> View:
+    def decorator(view: View) -> View:
         setattr(view, _ROLE_ATTRIBUTE, needed)
         return view
 
-    return mark
+    return decorator
 
 
 def public(view: View) -> View:
@@ -250,8 +250,8 @@ def authorize() -> None:
     """
     if request.endpoint is None:
         return  # no such route: Flask responds with 404 or 405 next
-    needed = declared_role(current_app.view_functions[request.endpoint])
-    if needed == PUBLIC_ROLE:
+    required_role = declared_role(current_app.view_functions[request.endpoint])
+    if required_role == PUBLIC_ROLE:
         return
     # Each step of authorization fails over to another node separately, because the earlier steps
     # cannot be run again once the request is bound to a tenant.
@@ -263,8 +263,8 @@ def authorize() -> None:
         raise Unauthorized
     fleet.run_with_failover(partial(fleet.require_up_to_date_actor, actor.id, actor.tenant))
     _admit_and_bind_tenant(actor)
-    named = (request.view_args or {}).get("tenant")
-    denial = _denial_reason(actor, needed, named)
+    path_tenant = (request.view_args or {}).get("tenant")
+    denial = _denial_reason(actor, required_role, path_tenant)
     if denial is not None:
         if request.method not in _READ_METHODS:
             fleet.run_with_failover(partial(_log_denied, actor, denial))
@@ -272,8 +272,8 @@ def authorize() -> None:
     g.actor = actor
     if not _is_api():
         g.now = fleet.run_with_failover(_read_database_clock)
-    if named is not None:
-        check_tenant(named)
+    if path_tenant is not None:
+        check_tenant(path_tenant)
 
 
 def _admit_and_bind_tenant(actor: Actor) -> None:
@@ -293,25 +293,25 @@ def _read_database_clock() -> datetime:
     return now
 
 
-def _denial_reason(actor: Actor, needed: str | None, named: str | None) -> str | None:
-    """Return why the actor may not use this route, or None. ``named`` is the path's tenant."""
+def _denial_reason(actor: Actor, required_role: str | None, path_tenant: str | None) -> str | None:
+    """Return why the actor may not use this route, or None. ``path_tenant`` is the path's tenant."""
     if (
         actor.is_customer
         and not is_portal()
         and request.endpoint not in customers.PORTAL_ROUTE_BY_API_ROUTE
     ):
         return customers.ACCESS_DENIED_MESSAGE
-    if not isinstance(needed, Role) or not actor.role.may(needed):
+    if not isinstance(required_role, Role) or not actor.role.may(required_role):
         if is_portal():
             return "Your access is read-only."
-        return f"This needs the role {needed or '(none declared)'}; yours is {actor.role}."
+        return f"This needs the role {required_role or '(none declared)'}; yours is {actor.role}."
     if actor.scopes is not None and _sufficient_scopes().isdisjoint(actor.scopes):
         return f"This token is limited to {', '.join(actor.scopes)}."
     if actor.tenant is not None and (
-        named not in {None, actor.tenant} or _is_operator_only_route()
+        path_tenant not in {None, actor.tenant} or _is_operator_only_route()
     ):
         return WRONG_TENANT_MESSAGE
-    admin_token = actor.token if needed is Role.ADMIN else None
+    admin_token = actor.token if required_role is Role.ADMIN else None
     return _deny_privilege_escalation(admin_token) if admin_token else None
 
 
@@ -458,8 +458,10 @@ def has_lost_test_cookie() -> bool:
     return "probe" in request.form and cookie_name(_TEST_COOKIE) not in request.cookies
 
 
-def _set_cookie(response: Response, name: str, value: str, max_age: int, **more: str) -> None:
-    options = cookie_options() | more
+def _set_cookie(
+    response: Response, name: str, value: str, max_age: int, **extra_options: str
+) -> None:
+    options = cookie_options() | extra_options
     response.set_cookie(cookie_name(name), value, max_age=max_age, httponly=True, **options)
 
 
@@ -522,14 +524,14 @@ def _log_denied(actor: Actor, denial: str) -> None:
 def audit_action_name(method: str, rule: str, arguments: Mapping[str, Any]) -> str:
     """Derive a route's audit log action, such as ``subscription.rotate_secret``, from its rule."""
     path = rule.removeprefix("/api/v1").removeprefix("/settings")
-    words = []
-    for word in path.strip("/").split("/"):
-        placeholder = _PATH_PARAMETER_PATTERN.fullmatch(word)
+    segments = []
+    for segment in path.strip("/").split("/"):
+        placeholder = _PATH_PARAMETER_PATTERN.fullmatch(segment)
         if placeholder is None:
-            words.append(word)
+            segments.append(segment)
         elif placeholder[1]:  # an any(...) placeholder holds a word of the action, not an id
-            words.append(str(arguments[placeholder[2]]))
-    subject, *rest = words
+            segments.append(str(arguments[placeholder[2]]))
+    subject, *rest = segments
     if len(rest) > 1:  # the route acts on a sub-resource, as in payload.reveal
         return ".".join(rest)
     noun = _IRREGULAR_SINGULARS.get(subject, subject.removesuffix("s"))
@@ -554,10 +556,10 @@ def pending_sso_logins() -> dict[str, list[str]]:
 
 def store_pending_sso_logins(response: Response, pending: Mapping[str, list[str]]) -> None:
     """Store as many of the newest logins as fit into the cookie."""
-    kept = list(pending.items())
-    while len(value := _sso_signer().dumps(kept)) > _MAX_SSO_COOKIE_BYTES:
-        del kept[0]
-    max_age = _SSO_COOKIE_SECONDS if kept else 0
+    newest_logins = list(pending.items())
+    while len(value := _sso_signer().dumps(newest_logins)) > _MAX_SSO_COOKIE_BYTES:
+        del newest_logins[0]
+    max_age = _SSO_COOKIE_SECONDS if newest_logins else 0
     _set_cookie(response, _SSO_COOKIE, value, max_age)
 
 
@@ -587,8 +589,8 @@ def known_device() -> KnownBrowser | None:
 
 def remember_device(response: Response, user_id: UUID) -> None:
     """Mark this browser as a known device of the user."""
-    known = known_device()
-    id_ = known.id if known and known.user_id == user_id else secrets.token_urlsafe(16)
+    device = known_device()
+    id_ = device.id if device and device.user_id == user_id else secrets.token_urlsafe(16)
     value = str(_device_cookie_signer().dumps([str(user_id), id_]))
     _set_cookie(response, _DEVICE_COOKIE, value, _DEVICE_COOKIE_SECONDS)
 

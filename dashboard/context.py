@@ -132,10 +132,12 @@ class RequestContext(Context):
             )
 
 
-def _borrow_node_connection(known: Pools, node: Node) -> AbstractContextManager[Connection[Any]]:
-    if known.is_away(node):
+def _borrow_node_connection(
+    node_pools: Pools, node: Node
+) -> AbstractContextManager[Connection[Any]]:
+    if node_pools.is_away(node):
         raise OutageError
-    return known.borrow_connection(node)
+    return node_pools.borrow_connection(node)
 
 
 ctx: Final = RequestContext()

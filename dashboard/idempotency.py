@@ -95,10 +95,10 @@ def read_key() -> str | None:
 
 def _read_key_and_check_param() -> str | None:
     key = read_key()
-    promise = request.args.get("idempotent")
-    if promise not in {None, "true"}:
+    idempotent_param = request.args.get("idempotent")
+    if idempotent_param not in {None, "true"}:
         raise InvalidInputError("idempotent", "idempotent must be true, or be left out.")
-    if promise and key is None:
+    if idempotent_param and key is None:
         raise InvalidInputError(HEADER, f"With idempotent=true, send the header {HEADER}.")
     return key
 
@@ -129,7 +129,7 @@ def store_response(response: Response) -> Response:
     claimed: _ClaimedKey | None = request.environ.pop(_CLAIM_ENVIRON_KEY, None)
     if claimed is None or response.status_code not in range(200, 300):
         return response
-    answer = {
+    stored = {
         "request": _request_fingerprint(),
         "status": response.status_code,
         "location": response.location,
@@ -138,7 +138,7 @@ def store_response(response: Response) -> Response:
     try:
         with fleet.on(claimed.node), transaction() as conn:
             idempotency.save_response(
-                conn, runtime().endpoint_keyring, claimed.key, json.dumps(answer).encode()
+                conn, runtime().endpoint_keyring, claimed.key, json.dumps(stored).encode()
             )
     # If storing fails, the caller still gets this response, but a retry cannot get it again.
     except DATABASE_ERRORS as error:
@@ -148,13 +148,13 @@ def store_response(response: Response) -> Response:
 
 def first_response() -> Response:
     """Return the stored response for this request's key, waiting for the first call to finish."""
-    answer = json.loads(_wait_for_response(request.environ.pop(_CLAIM_ENVIRON_KEY)))
-    if answer["request"] != _request_fingerprint():
+    stored = json.loads(_wait_for_response(request.environ.pop(_CLAIM_ENVIRON_KEY)))
+    if stored["request"] != _request_fingerprint():
         raise IdempotencyConflictError("This idempotency key was used before, for another request.")
-    response = Response(answer["body"], answer["status"], mimetype="application/json")
+    response = Response(stored["body"], stored["status"], mimetype="application/json")
     response.headers["Idempotent-Replayed"] = "true"
-    if answer["location"]:
-        response.location = answer["location"]
+    if stored["location"]:
+        response.location = stored["location"]
     return response
 
 
@@ -163,11 +163,11 @@ def _wait_for_response(claimed: _ClaimedKey) -> bytes:
     with suppress(KeyUnavailableError, UndecryptableError):
         while True:
             with fleet.on(claimed.node), transaction() as conn:
-                answer, age = idempotency.read_response(
+                stored, age = idempotency.read_response(
                     conn, runtime().endpoint_keyring, claimed.key
                 )
-            if answer is not None:
-                return answer
+            if stored is not None:
+                return stored
             if age > _RESPONSE_LOST_AFTER:
                 break
             if time.monotonic() > until:

@@ -171,8 +171,11 @@ class StreamHub:
         with self._changed:
             if len(self._viewers) >= self._limit or self._stopping.is_set():
                 return None
-            bound = [one.tenant for one in self._viewers if one.tenant]
-            if tenant and (bound.count(tenant) >= self._limit / 4 or len(bound) >= self._limit / 2):
+            stream_tenants = [one.tenant for one in self._viewers if one.tenant]
+            if tenant and (
+                stream_tenants.count(tenant) >= self._limit / 4
+                or len(stream_tenants) >= self._limit / 2
+            ):
                 return None
             viewer = OpenStream(topics, mark=mark, session=session, tenant=tenant)
             self._viewers.add(viewer)
@@ -203,8 +206,8 @@ class StreamHub:
         """Estimate the database's current time, or return None before the first poll."""
         if self._clock is None:
             return None
-        seen, at = self._clock
-        return seen + timedelta(seconds=time.monotonic() - at)
+        database_time, at = self._clock
+        return database_time + timedelta(seconds=time.monotonic() - at)
 
     @property
     def viewers(self) -> int:
@@ -222,16 +225,16 @@ class StreamHub:
             self._thread.join(timeout=5)
 
     def _run(self) -> None:
-        watched = True
+        had_streams = True
         while not self._stopping.is_set():
             with self._changed:
                 if not self._viewers:
-                    if watched:
+                    if had_streams:
                         self._source.forget()
-                        watched = False
+                        had_streams = False
                     self._changed.wait(timeout=self._interval)
                     continue
-                watched = True
+                had_streams = True
                 viewers = tuple(self._viewers)
             has_succeeded = self._poll(viewers)
             delay = self._interval if has_succeeded else _FAILURE_BACKOFF_SECONDS
@@ -277,29 +280,29 @@ class DatabasePoller:
         self._last: Changes | None = None
         self._watched: dict[UUID, tuple[object, ...]] = {}
 
-    def look(self, wanted: PollQuery) -> PollResult:
+    def look(self, query: PollQuery) -> PollResult:
         """Return the changes since the last poll, or raise ``DatabaseUnavailableError``."""
         with translating_db_errors(), self._engine.connect() as conn:
-            new = changes.read_changes(
-                unwrap_psycopg_connection(conn), self._last, by_tenant=wanted.by_tenant
+            new_changes = changes.read_changes(
+                unwrap_psycopg_connection(conn), self._last, by_tenant=query.by_tenant
             )
             # Read what reconnecting streams missed after reading the new changes, so that no change
             # can fall between the two reads.
-            resumed = _read_missed_changes(unwrap_psycopg_connection(conn), wanted)
-            deliveries = _read_deliveries(conn, wanted.deliveries)
-            replays = _read_replays(conn, wanted.replays)
-            ended_sessions = wanted.sessions
-            if wanted.sessions:
-                valid = filter_valid_token_hashes(unwrap_psycopg_connection(conn), wanted.sessions)
-                ended_sessions = wanted.sessions - valid
+            resumed = _read_missed_changes(unwrap_psycopg_connection(conn), query)
+            deliveries = _read_deliveries(conn, query.deliveries)
+            replays = _read_replays(conn, query.replays)
+            ended_sessions = query.sessions
+            if query.sessions:
+                valid = filter_valid_token_hashes(unwrap_psycopg_connection(conn), query.sessions)
+                ended_sessions = query.sessions - valid
         state = {id_: state for id_, (state, _) in (deliveries | replays).items()}
         changed = {id_ for id_ in state if state[id_] != self._watched.get(id_)}
-        self._last = new
+        self._last = new_changes
         self._watched = state
         return PollResult(
-            now=new.now,
-            mark=new.mark,
-            trail=_summarize_changes(new),
+            now=new_changes.now,
+            mark=new_changes.mark,
+            trail=_summarize_changes(new_changes),
             resumed=resumed,
             watched={id_: data for id_, (_, data) in (deliveries | replays).items()},
             changed=frozenset(changed),
@@ -318,7 +321,7 @@ class _NodePoller:
         self.rests_until = 0.0
         self.has_baseline = False
 
-    def begin(self, wanted: PollQuery) -> Future[PollResult] | None:
+    def begin(self, query: PollQuery) -> Future[PollResult] | None:
         """Start a poll, unless the previous poll's result has not been collected yet."""
         if self._poll is not None:
             return None
@@ -327,7 +330,7 @@ class _NodePoller:
 
         def run() -> None:
             try:
-                poll.set_result(self._source.look(wanted))
+                poll.set_result(self._source.look(query))
             except Exception as error:  # noqa: BLE001 - handled when the result is collected
                 poll.set_exception(error)
 
@@ -373,7 +376,7 @@ class FleetPoller:
         """For each reachable node's name, whether its last poll succeeded."""
         return {node.name: one.has_baseline for node, one in self._followers.items()}
 
-    def look(self, wanted: PollQuery) -> PollResult:
+    def look(self, query: PollQuery) -> PollResult:
         """Return the changes that nodes have reported since the last poll."""
         before = self.followed
         fleet = self._pools.fleet()
@@ -383,8 +386,8 @@ class FleetPoller:
             if not self._pools.is_away(node)
         }
         if not fleet:
-            return replace(self._single.look(wanted), has_gap=bool(before))
-        fresh = self._poll_nodes(replace(wanted, since=None))
+            return replace(self._single.look(query), has_gap=bool(before))
+        fresh = self._poll_nodes(replace(query, since=None))
         polls = [poll for follower in self._followers.values() if (poll := follower.collect())]
         return PollResult(
             now=fresh[0].now if fresh else None,
@@ -396,25 +399,25 @@ class FleetPoller:
             has_gap=self.followed != before,
         )
 
-    def _poll_nodes(self, wanted: PollQuery) -> list[PollResult]:
+    def _poll_nodes(self, query: PollQuery) -> list[PollResult]:
         """Start a poll on each node that is due, and return those that succeed in time."""
-        begun: list[Future[PollResult]] = []
-        for follower in self._followers.values():
-            if follower.rests_until < time.monotonic():
-                if future := follower.begin(wanted):
-                    begun.append(future)
+        futures: list[Future[PollResult]] = []
+        for poller in self._followers.values():
+            if poller.rests_until < time.monotonic():
+                if future := poller.begin(query):
+                    futures.append(future)
                 # Ask only the first node which login sessions have ended.
-                wanted = replace(wanted, sessions=frozenset())
-        wait(begun, timeout=_NODE_POLL_WAIT_SECONDS)
-        return [one.result() for one in begun if one.done() and not one.exception()]
+                query = replace(query, sessions=frozenset())
+        wait(futures, timeout=_NODE_POLL_WAIT_SECONDS)
+        return [one.result() for one in futures if one.done() and not one.exception()]
 
 
-def _merge_rows_across_nodes(same: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
+def _merge_rows_across_nodes(rows: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
     """Sum a replay's counts over nodes, or pick the newer row of a delivery found on two nodes."""
-    if "seq" in same[0]:
-        return max(same, key=lambda data: data["seq"])
-    sums = {name: sum(data[name] for data in same) for name in ("requeued", "total")}
-    return {**max(same, key=lambda data: data["total"] - data["requeued"]), **sums}
+    if "seq" in rows[0]:
+        return max(rows, key=lambda data: data["seq"])
+    sums = {name: sum(data[name] for data in rows) for name in ("requeued", "total")}
+    return {**max(rows, key=lambda data: data["total"] - data["requeued"]), **sums}
 
 
 def _read_deliveries(conn: Connection, ids: frozenset[UUID]) -> _Watched:
@@ -457,24 +460,32 @@ def _read_replays(conn: Connection, ids: frozenset[UUID]) -> _Watched:
     }
 
 
-def _read_missed_changes(conn: Driver[Any], wanted: PollQuery) -> TrailChanges | None:
-    if wanted.since is None:
+def _read_missed_changes(conn: Driver[Any], query: PollQuery) -> TrailChanges | None:
+    if query.since is None:
         return None
-    new = changes.read_changes_since(conn, wanted.since, by_tenant=wanted.by_tenant)
-    return None if new is None else _summarize_changes(new)
+    missed = changes.read_changes_since(conn, query.since, by_tenant=query.by_tenant)
+    return None if missed is None else _summarize_changes(missed)
 
 
-def _summarize_changes(new: Changes) -> TrailChanges:
-    return TrailChanges(new.moved, new.died, new.queue_changed, new.tenants, new.is_full)
+def _summarize_changes(new_changes: Changes) -> TrailChanges:
+    return TrailChanges(
+        new_changes.moved,
+        new_changes.died,
+        new_changes.queue_changed,
+        new_changes.tenants,
+        new_changes.is_full,
+    )
 
 
 def combine_stream_queries(viewers: Sequence[OpenStream]) -> PollQuery:
     """Combine what the streams watch. All that reconnect resume from the oldest position."""
-    none: frozenset[UUID] = frozenset()
+    no_ids: frozenset[UUID] = frozenset()
     marks = [viewer.mark for viewer in viewers if viewer.is_new and viewer.mark is not None]
     return PollQuery(
-        deliveries=none.union(*(viewer.ids_in_topics(DELIVERY_TOPIC_PREFIX) for viewer in viewers)),
-        replays=none.union(*(viewer.ids_in_topics(REPLAY_TOPIC_PREFIX) for viewer in viewers)),
+        deliveries=no_ids.union(
+            *(viewer.ids_in_topics(DELIVERY_TOPIC_PREFIX) for viewer in viewers)
+        ),
+        replays=no_ids.union(*(viewer.ids_in_topics(REPLAY_TOPIC_PREFIX) for viewer in viewers)),
         sessions=frozenset(viewer.session for viewer in viewers if viewer.session is not None),
         since=min(marks, default=None),
         by_tenant=any(viewer.tenant for viewer in viewers),

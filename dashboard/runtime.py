@@ -116,10 +116,10 @@ def noun_for_audience(noun: str) -> str:
     """Return the customer's word for one of our nouns in the portal, and the noun elsewhere."""
     if not is_portal():
         return noun
-    theirs = _PORTAL_VOCABULARY.get(noun.lower(), noun)
+    portal_noun = _PORTAL_VOCABULARY.get(noun.lower(), noun)
     if noun[:1].isupper():
-        return theirs[:1].upper() + theirs[1:]
-    return theirs
+        return portal_noun[:1].upper() + portal_noun[1:]
+    return portal_noun
 
 
 def event_type_display_name(event_type: str) -> str:
@@ -173,8 +173,8 @@ def add_unpartitioned_cookies(_app: Flask, response: Response) -> None:
     for cookie in response.headers.getlist("Set-Cookie"):
         parts = cookie.split("; ")
         if "Partitioned" in parts:
-            kept = [part for part in parts if part not in _CROSS_SITE_COOKIE_FLAGS]
-            response.headers.add("Set-Cookie", "; ".join([*kept, "SameSite=Lax"]))
+            plain_parts = [part for part in parts if part not in _CROSS_SITE_COOKIE_FLAGS]
+            response.headers.add("Set-Cookie", "; ".join([*plain_parts, "SameSite=Lax"]))
 
 
 def _is_framed_locally() -> bool:

@@ -138,8 +138,10 @@ def _check_csrf_token() -> None:
         token = request.form.get("csrf_token") or token or request.headers.get("X-CSRFToken", "")
     elif not (token and is_htmx()):
         return
-    own = tabs.form_token() if is_portal() else None
-    if own is None or not hmac.compare_digest(own.encode(), token.encode(errors="replace")):
+    login_token = tabs.form_token() if is_portal() else None
+    if login_token is None or not hmac.compare_digest(
+        login_token.encode(), token.encode(errors="replace")
+    ):
         try:
             validate_csrf(token)
         except ValueError as error:
@@ -200,7 +202,7 @@ def check_hosts(app: Flask, trusted: tuple[str, ...]) -> None:
     names = [name for name in trusted if not name.startswith("[")]
 
     @app.before_request
-    def check() -> None:
+    def refuse_untrusted_host() -> None:
         host = request.host
         is_address = re.sub(r":\d+$", "", host).lower() in addresses
         # Guard against an empty list of names, which Werkzeug takes to mean "trust any host".
@@ -212,12 +214,14 @@ def mount_portal(app: Flask, cookie_prefix: str) -> None:
     """Serve the application a second time below ``/portal``, where ``url_for`` then points."""
     inner = app.wsgi_app
 
-    def mounted(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+    def portal_middleware(
+        environ: WSGIEnvironment, start_response: StartResponse
+    ) -> Iterable[bytes]:
         if is_path_under(environ.get("PATH_INFO", ""), PORTAL_PATH):
             environ = tabs.mount_login_prefix(environ, cookie_prefix)
         return inner(environ, start_response)
 
-    app.wsgi_app = mounted  # type: ignore[method-assign]
+    app.wsgi_app = portal_middleware  # type: ignore[method-assign]
 
 
 def trust_proxies(app: Flask, hops: int) -> None:
@@ -228,7 +232,9 @@ def trust_proxies(app: Flask, hops: int) -> None:
     """
     inner = ProxyFix(app.wsgi_app, x_for=hops, x_proto=hops, x_host=hops)
 
-    def with_prefix(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+    def prefix_middleware(
+        environ: WSGIEnvironment, start_response: StartResponse
+    ) -> Iterable[bytes]:
         # Usually only one of several proxies sets the prefix, so the header may have fewer values
         # than there are hops.
         trusted = environ.get("HTTP_X_FORWARDED_PREFIX", "").split(",")[-hops:]
@@ -246,7 +252,7 @@ def trust_proxies(app: Flask, hops: int) -> None:
                 environ["PATH_INFO"] = path.removeprefix(prefix) or "/"
         return inner(environ, start_response)
 
-    app.wsgi_app = with_prefix  # type: ignore[method-assign]
+    app.wsgi_app = prefix_middleware  # type: ignore[method-assign]
 
 
 def client_socket() -> socket.socket | None:

@@ -404,9 +404,9 @@ def parse_json(payload: bytes, *, exact: bool = False) -> object:
 
 def _nesting_depth(payload: bytes) -> int:
     """Return the nesting depth, or a cheap upper bound if that is within the limit."""
-    opened = payload.count(b"[") + payload.count(b"{")
-    if opened <= MAX_JSON_DEPTH:
-        return opened
+    opening_brackets = payload.count(b"[") + payload.count(b"{")
+    if opening_brackets <= MAX_JSON_DEPTH:
+        return opening_brackets
     brackets = _JSON_STRING_REGEX.sub(b"", payload).translate(None, delete=_NON_BRACKET_BYTES)
     return max(accumulate(map(_DEPTH_CHANGE_BY_BRACKET.__getitem__, brackets)), default=0)
 

@@ -123,10 +123,10 @@ def _extract_message_fields(template: str, args: tuple[object, ...]) -> dict[str
     for pair in f"msg={template}".split():
         name, _, pattern = pair.partition("=")
         count = pattern.count("%")
-        own = args[:count]
+        field_args = args[:count]
         args = args[count:]
-        is_kept = pattern in {"%s", "%r", "%d"} and _is_json_scalar(own[0])
-        fields[name] = own[0] if is_kept else pattern % own
+        keeps_type = pattern in {"%s", "%r", "%d"} and _is_json_scalar(field_args[0])
+        fields[name] = field_args[0] if keeps_type else pattern % field_args
     return fields
 
 

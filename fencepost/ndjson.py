@@ -96,7 +96,7 @@ def parse_event_lines(
     entries: list[EventLine] = []
     body = body.removeprefix(codecs.BOM_UTF8)
     # A payload can take up to three times its size in a line: as base64 with its slashes escaped.
-    longest = 3 * max_payload_bytes + _MAX_NON_PAYLOAD_BYTES
+    max_line_bytes = 3 * max_payload_bytes + _MAX_NON_PAYLOAD_BYTES
     for number, line in enumerate(io.BytesIO(body.rstrip()), start=1):
         if number > max_lines:
             message = f"A batch has at most {max_lines} lines; split it into several."
@@ -105,7 +105,7 @@ def parse_event_lines(
             continue
         # Check the length first: parsed JSON takes up to 35 times the memory of its text. An array
         # is exempt, because _parse_line rejects it without parsing and with a better message.
-        if len(line) > longest and not line.lstrip().startswith(b"["):
+        if len(line) > max_line_bytes and not line.lstrip().startswith(b"["):
             message = (
                 f"it has {len(line)} bytes, and the limit for a payload is {max_payload_bytes}."
             )
@@ -141,7 +141,7 @@ def _parse_line(number: int, line: bytes) -> EventLine:
         raise LineError(number, unknown[0], message)
     values = {name: member.value for name, member in members.items()}
     try:
-        address = parse_event_envelope(*map(values.get, EventEnvelope._fields))
+        envelope = parse_event_envelope(*map(values.get, EventEnvelope._fields))
     except InvalidInputError as error:
         raise LineError(number, error.field, str(error)) from None
     return EventLine(
@@ -152,7 +152,7 @@ def _parse_line(number: int, line: bytes) -> EventLine:
         ),
         payload=_read_payload(number, members, text),
         idempotency_key=_read_idempotency_key(number, members),
-        address=address,
+        address=envelope,
     )
 
 

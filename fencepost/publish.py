@@ -244,7 +244,7 @@ def seal_each(
     """
     producer = _producer_with_worker_keys(producer, run, None)
 
-    def seal(event: NewEvent) -> Sealed | None:
+    def seal_if_valid(event: NewEvent) -> Sealed | None:
         try:
             document = producer.check(event)
             if not producer.catalogue.accepts(event, document):
@@ -253,7 +253,7 @@ def seal_each(
             return None
         return producer.seal(event)
 
-    return [seal(event) for event in events]
+    return [seal_if_valid(event) for event in events]
 
 
 def publish_test(
@@ -292,10 +292,10 @@ def publish_own(
 
     Only subscriptions that explicitly list ``fencepost.`` types receive them; ``*`` does not match.
     """
-    new = [
+    new_events = [
         NewEvent(event_type, encode(payload, JSON_CONTENT_TYPE)) for event_type, payload in events
     ]
-    parameters = _sql_params_for_batch([producer.seal(event) for event in new], producer)
+    parameters = _sql_params_for_batch([producer.seal(event) for event in new_events], producer)
     run = _join_transaction(connection, producer)
     run(_qualify_sql_with_schema(_SQL.publish_own, producer.schema), parameters)
 
@@ -332,11 +332,13 @@ def _write_to_outbox(event: NewEvent, producer: Producer, traceparent: str | Non
 def _join_transaction(connection: AnyConnection, producer: Producer) -> connections.Run:
     run = connections.join(connection, advice=_UNSUPPORTED_DRIVER_ADVICE)
 
-    def run_translated(statement: str, parameters: connections.Parameters) -> connections.Rows:
+    def run_translating_errors(
+        statement: str, parameters: connections.Parameters
+    ) -> connections.Rows:
         with _translate_errors(producer):
             return run(statement, parameters)
 
-    return run_translated
+    return run_translating_errors
 
 
 async def _join_transaction_async(
@@ -344,13 +346,13 @@ async def _join_transaction_async(
 ) -> connections.AsyncRun:
     run = await connections.join_async(connection, advice=_UNSUPPORTED_DRIVER_ADVICE)
 
-    async def run_translated(
+    async def run_translating_errors(
         statement: str, parameters: connections.Parameters
     ) -> connections.Rows:
         with _translate_errors(producer):
             return await run(statement, parameters)
 
-    return run_translated
+    return run_translating_errors
 
 
 @contextmanager
@@ -360,8 +362,8 @@ def _translate_errors(producer: Producer) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        if elsewhere := connections.wrong_node(error):
-            raise elsewhere from error
+        if wrong_node_error := connections.wrong_node(error):
+            raise wrong_node_error from error
         match connections.server_error(error) or error:
             # An encoding error must come from the tenant: no other text argument may be non-ASCII.
             case UnicodeEncodeError() | ServerError("22P05"):
@@ -469,8 +471,8 @@ class _JsonSchemaCache:
         payload = bytes(event.payload)
         # Reread the schema: a stale cache must not reject an event.
         validator = yield from self.read(event.event_type)
-        found = validator and json_schemas.find_mismatch(validator, payload, may_quote_keys=True)
-        if not found:
+        mismatch = validator and json_schemas.find_mismatch(validator, payload, may_quote_keys=True)
+        if not mismatch:
             return
         if event.idempotency_key:
             parameters = {"key": event.idempotency_key, "tenant": event.tenant}
@@ -482,7 +484,7 @@ class _JsonSchemaCache:
                 # An idempotent retry returns the original id, even if the schema has changed since.
                 return
         raise PayloadMismatchError(
-            "payload", f"the payload does not match the schema of {event.event_type}: {found}"
+            "payload", f"the payload does not match the schema of {event.event_type}: {mismatch}"
         )
 
     def read(self, event_type: str | None) -> Steps[Validator | None]:
@@ -532,9 +534,11 @@ def _publish_statement(
 def _raise_if_event_refused(row: Sequence[Any], *, start: int = 0, total: int = 1) -> None:
     """Raise InvalidInputError if a result row ends in an event's position and an error message."""
     match tuple(row):
-        case [*_, int(place), str(refusal)]:
+        case [*_, int(position), str(refusal)]:
             name = refusal.partition(" ")[0]
-            raise InvalidInputError(name, _error_text_with_position(refusal, start + place, total))
+            raise InvalidInputError(
+                name, _error_text_with_position(refusal, start + position, total)
+            )
         case _:
             pass
 

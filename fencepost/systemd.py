@@ -20,8 +20,8 @@ class ServiceNotifier:
         self._address = environ.get("NOTIFY_SOCKET", "")
         if self._address.startswith("@"):  # "@" marks a socket in Linux's abstract namespace
             self._address = "\0" + self._address[1:]
-        is_ours = environ.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
-        microseconds = environ.get("WATCHDOG_USEC", "") if is_ours else ""
+        is_own_watchdog = environ.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
+        microseconds = environ.get("WATCHDOG_USEC", "") if is_own_watchdog else ""
         self.watchdog_seconds = int(microseconds) / 1e6 if microseconds.isdecimal() else 0.0
         """The watchdog timeout, or 0 if the watchdog is off."""
         self._status = ""
@@ -41,11 +41,11 @@ class ServiceNotifier:
             except OSError as error:
                 log.warning("service.unheard error=%s", error)
 
-    def show(self, status: str, *before: str) -> None:
+    def show(self, status: str, *extra_lines: str) -> None:
         """Update the line in ``systemctl status``, and send other lines such as ``READY=1`` too."""
-        if before or status != self._status:
+        if extra_lines or status != self._status:
             self._status = status
-            self.notify(*before, f"STATUS={' '.join(status.split())[:500]}")
+            self.notify(*extra_lines, f"STATUS={' '.join(status.split())[:500]}")
 
     def fail(self, message: str) -> None:
         """Report a fatal error on stderr and in the line that ``systemctl status`` shows."""

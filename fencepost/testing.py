@@ -87,8 +87,8 @@ def reset(connection: connections.AnyConnection) -> None:
         ConflictError: An open transaction has locked some of the rows.
     """
     settings = load_for_producer()
-    empty = store.reset_outbox if settings.outbox else store.reset
-    empty(connections.address(connection), settings.schema)
+    delete_events = store.reset_outbox if settings.outbox else store.reset
+    delete_events(connections.address(connection), settings.schema)
 
 
 def published(
@@ -139,10 +139,10 @@ def _read_published(
 
 
 def _decrypt_event_row(row: Sequence[Any], keyring: Keyring) -> PublishedEvent:
-    event_type, content_type, id_, clear, sealed, refs, sealed_refs, tenant, subscription = row
+    event_type, content_type, id_, plaintext, sealed, refs, sealed_refs, tenant, subscription = row
     event_id = UUID(id_)
     if sealed is None:
-        payload = bytes(clear)
+        payload = bytes(plaintext)
     else:
         payload = keyring.open_payload(
             bytes(sealed), event_id=event_id, content_type=content_type, event_type=event_type

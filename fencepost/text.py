@@ -56,10 +56,10 @@ def mask_path(path: str) -> str:
 def mask_url(text: str) -> str:
     """Mask possible secrets in an untrusted URL, which may be relative or malformed."""
     parts: tuple[str, str, str, str] = _URL_PARTS_PATTERN.findall(text)[0]
-    scheme, authority, path, more = parts
+    scheme, authority, path, query_and_fragment = parts
     host = authority.rpartition("@")[2]
     masked_authority = "//" + host if host else ""
-    masked_query = "?***" if more else ""
+    masked_query = "?***" if query_and_fragment else ""
     return scheme + masked_authority + mask_path(path) + masked_query
 
 
@@ -76,7 +76,7 @@ def _looks_like_secret(segment: str) -> bool:
     )
 
 
-def check_line(value: object, *, field: str, longest: int) -> str:
+def check_line(value: object, *, field: str, max_length: int) -> str:
     """Validate one line of user input, such as a name or reason, and collapse its whitespace."""
     if not isinstance(value, str):
         raise InvalidInputError(field, f"{field} must be text")
@@ -86,8 +86,8 @@ def check_line(value: object, *, field: str, longest: int) -> str:
         raise InvalidInputError(field, f"{field} must not contain control characters")
     if not line:
         raise InvalidInputError(field, f"{field} must not be empty")
-    if len(line) > longest:
-        raise InvalidInputError(field, f"{field} must be at most {longest} characters long")
+    if len(line) > max_length:
+        raise InvalidInputError(field, f"{field} must be at most {max_length} characters long")
     return line
 
 
@@ -120,5 +120,7 @@ def check_email_address(value: object, *, field: str) -> str:
             and "=?" not in local
         ):
             return address
-    shown = escape_to_one_line(repr(value))[:80]
-    raise InvalidInputError(field, f"{field}: {shown} is not one address like ops@example.com")
+    quoted_value = escape_to_one_line(repr(value))[:80]
+    raise InvalidInputError(
+        field, f"{field}: {quoted_value} is not one address like ops@example.com"
+    )

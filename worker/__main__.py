@@ -33,8 +33,8 @@ def main(arguments: list[str] | None = None) -> int:
         settings = Settings.load(require=("keys", "endpoint_keys"), program="worker")
         logs.set_format(settings.log_format)
         logs.log_settings_warnings(settings.warnings)
-        with database(settings) as connected:
-            return Worker(connected, name=options.name).run(stop)
+        with database(settings) as connected_settings:
+            return Worker(connected_settings, name=options.name).run(stop)
     except FencepostError as error:
         ServiceNotifier().fail(str(error))
         return 2 if isinstance(error, SettingsError) else 1

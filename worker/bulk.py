@@ -39,18 +39,20 @@ PAUSE_TO_BATCH_TIME_RATIO = 0.2
 B = TypeVar("B", bound=BulkAction)
 
 
-def run_next_batch(conn: Connection[Any], before: B, make: Callable[[Connection[Any], B], B]) -> B:
+def run_next_batch(
+    conn: Connection[Any], action: B, run_batch: Callable[[Connection[Any], B], B]
+) -> B:
     """Run the next batch of a locked bulk action, or mark the action FAILED if it cannot run."""
     try:
         with conn.transaction():
-            return make(conn, before)
+            return run_batch(conn, action)
     except (psycopg.OperationalError, *RECONNECT_ERRORS):
         raise  # a transient error does not fail the bulk action: the batch is retried later
     except (FencepostError, psycopg.Error) as error:
         failure = " ".join(str(error).split())[:300]
-        log.exception("%s.failed id=%s", before.thing, before.id)
-        bulk.mark_failed(conn, before, failure)
-        return replace(before, state="FAILED", failure=failure)
+        log.exception("%s.failed id=%s", action.thing, action.id)
+        bulk.mark_failed(conn, action, failure)
+        return replace(action, state="FAILED", failure=failure)
 
 
 class ReplayStep:

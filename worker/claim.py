@@ -86,9 +86,13 @@ def next_subscription_limit(claims: ClaimResult) -> int:
     return min(SUBSCRIPTIONS_PER_CLAIM, max(MIN_SUBSCRIPTIONS_PER_CLAIM, 2 * claims.needed))
 
 
-def _has_reached_limit(room: FreeCapacity) -> bool:
+def _has_reached_limit(capacity: FreeCapacity) -> bool:
     """Return whether some limit is reached, so that any finished request may allow a new claim."""
-    return not room.may_take_suspect or 0 in room.shares.values() or 0 in room.tenant_rooms.values()
+    return (
+        not capacity.may_take_suspect
+        or 0 in capacity.shares.values()
+        or 0 in capacity.tenant_rooms.values()
+    )
 
 
 class Backlogs:
@@ -128,7 +132,11 @@ class Backlogs:
             ids = list(islice(self._starts, BACKLOGS_PER_SEARCH))
             starts = {id_: self._starts.pop(id_) for id_ in ids}
             self._starts |= find_backlog_ends(conn, starts, since=self._since)
-            self._live = {id_: at for id_, at in self._starts.items() if at.position is not None}
+            self._live = {
+                id_: backlog_end
+                for id_, backlog_end in self._starts.items()
+                if backlog_end.position is not None
+            }
             self._search_at = self._clock() + BACKLOG_SEARCH_SECONDS
         return self._live
 
@@ -196,9 +204,9 @@ class ClaimStep:
             with self._db.use() as conn:
                 live = self._backlogs.live(conn)
                 with self._hold_claim_lock():
-                    taken, wait = self._claim(conn, live)
-                if taken:
-                    self._starter.start(conn, taken)
+                    leased, wait = self._claim(conn, live)
+                if leased:
+                    self._starter.start(conn, leased)
             return wait
 
     def direct(
@@ -206,28 +214,30 @@ class ClaimStep:
     ) -> FanOutResult:
         """Run a fan-out that also leases deliveries for the free slots, and send those."""
         with self._directing:
-            with self._hold_claim_lock(FAN_OUT_LOCK_WAIT_SECONDS) as has_turn:
-                room = self._direct_room() if has_turn else _NO_CAPACITY
-                made = fan_out(LeaseAllowance(room, self._lease, self._environment))
-                if not made.claimed:
-                    return made
+            with self._hold_claim_lock(FAN_OUT_LOCK_WAIT_SECONDS) as has_lock:
+                capacity = self._direct_room() if has_lock else _NO_CAPACITY
+                result = fan_out(LeaseAllowance(capacity, self._lease, self._environment))
+                if not result.claimed:
+                    return result
                 # Register the fan-out's leases as if a claim had taken them. If a limit left other
                 # deliveries unleased, the next real claim records which limit it was.
-                claims = ClaimResult(tuple(made.claimed), made.now, 0, START_CURSOR, {}, None, None)
-                taken = self._in_flight.hold(claims, until=self._starter.until)
-            self._starter.start(conn, taken, made)
-            return made
+                claims = ClaimResult(
+                    tuple(result.claimed), result.now, 0, START_CURSOR, {}, None, None
+                )
+                leased = self._in_flight.hold(claims, until=self._starter.until)
+            self._starter.start(conn, leased, result)
+            return result
 
     @contextmanager
-    def _hold_claim_lock(self, within: float = -1) -> Iterator[bool]:
+    def _hold_claim_lock(self, timeout: float = -1) -> Iterator[bool]:
         # Queue on a second lock first, because Python's locks are not fair: a busy thread could
         # otherwise retake the claim lock forever and starve the other thread.
         with self._next_turn:
-            has_turn = self._turn.acquire(timeout=within)
+            has_lock = self._turn.acquire(timeout=timeout)
         try:
-            yield has_turn
+            yield has_lock
         finally:
-            if has_turn:
+            if has_lock:
                 self._turn.release()
 
     def _direct_room(self) -> FreeCapacity:
@@ -237,14 +247,14 @@ class ClaimStep:
             or not self._may_claim()
         ):
             return _NO_CAPACITY
-        room = self._free_capacity(MAX_BATCH_SIZE)
+        capacity = self._free_capacity(MAX_BATCH_SIZE)
         # Leave half of the slots to the claim step if older deliveries may be waiting for them.
-        slots = room.slots if self._is_satisfied else room.slots // 2
+        slots = capacity.slots if self._is_satisfied else capacity.slots // 2
         # Cap the slots that the fan-out may fill, because its SQL limits neither all tenants
         # together nor the subscriptions without a tenant.
         if self._has_tenants:
             slots = min(slots, self._in_flight.free_slots_without_tenant)
-        return replace(room, slots=slots)
+        return replace(capacity, slots=slots)
 
     @property
     def expects_work(self) -> bool:
@@ -259,18 +269,18 @@ class ClaimStep:
         return is_eager or not self._is_satisfied
 
     def _claim(
-        self, conn: Connection[Any], live: Mapping[UUID, BacklogEnd]
+        self, conn: Connection[Any], backlog_ends: Mapping[UUID, BacklogEnd]
     ) -> tuple[Sequence[ClaimedDelivery], float]:
         """Run one claim. Return the leased deliveries and the seconds until the next claim."""
         limit = self._throttle.next_claim_limit()
         self._in_flight.note_subscriptions_at_limit(is_new_pass=self._is_new_pass)
-        room = self._free_capacity(limit or MAX_BATCH_SIZE, takes_replays=limit != 0)
-        if room.slots == 0:
+        capacity = self._free_capacity(limit or MAX_BATCH_SIZE, takes_replays=limit != 0)
+        if capacity.slots == 0:
             self._backlogs.note_able_to_claim()
             return (), NO_FREE_SLOT_WAIT_SECONDS
         # While the subscriptions without a tenant may start no more requests, the claim skips them,
         # and its cursor keeps its position among them.
-        is_stuck = self._has_tenants and room.common_room == 0
+        is_stuck = self._has_tenants and capacity.common_room == 0
         if self._is_new_pass:
             self._begin_subscription_scan(is_stuck=is_stuck)
         self._pass_is_tight |= is_stuck
@@ -280,11 +290,11 @@ class ClaimStep:
             conn,
             worker_id=self._worker_id,
             lease=self._lease,
-            room=room,
+            room=capacity,
             cursor=self._cursor,
             visits=SUBSCRIPTIONS_PER_IDLE_CLAIM if is_searching else self._visits[is_among_tenants],
             turn=self._rng.randrange(5),
-            live=live,
+            live=backlog_ends,
             has_tenants=self._has_tenants,
             environment=self._environment,
         )
@@ -304,10 +314,10 @@ class ClaimStep:
         if claims.due_in is not None:
             self._due_at = min(self._due_at, self._clock() + claims.due_in)
         if not claims.claimed:
-            return (), self._wait_after_empty_claim(claims, room)
+            return (), self._wait_after_empty_claim(claims, capacity)
         self._pass_is_idle = False
-        taken = self._in_flight.take(claims, until=self._starter.until)
-        return taken, self._next_wait(claims, 0)
+        leased = self._in_flight.take(claims, until=self._starter.until)
+        return leased, self._next_wait(claims, 0)
 
     def _begin_subscription_scan(self, *, is_stuck: bool) -> None:
         """Reset the state that describes one pass over all subscriptions and tenants."""
@@ -317,26 +327,26 @@ class ClaimStep:
         self._is_rate_limited = False
         self._pass_is_idle = self._cursor == START_CURSOR or is_stuck
 
-    def _wait_after_empty_claim(self, claims: ClaimResult, room: FreeCapacity) -> float:
+    def _wait_after_empty_claim(self, claims: ClaimResult, capacity: FreeCapacity) -> float:
         """Return the seconds until the next claim. Idle only if no subscription had work."""
-        is_over = self._is_new_pass and self._pass_is_idle
-        self._pass_is_tight |= bool(claims.kept_back) or _has_reached_limit(room)
-        self._is_satisfied = is_over and not self._pass_is_tight
+        was_pass_empty = self._is_new_pass and self._pass_is_idle
+        self._pass_is_tight |= bool(claims.kept_back) or _has_reached_limit(capacity)
+        self._is_satisfied = was_pass_empty and not self._pass_is_tight
         self._in_flight.take(claims, until=0)
         idle = min(MAX_IDLE_SECONDS, self._looks * IDLE_SECONDS_PER_CLAIM)
-        default_wait = idle if is_over else 0
+        default_wait = idle if was_pass_empty else 0
         return self._next_wait(claims, default_wait)
 
-    def _free_capacity(self, at_most: int, *, takes_replays: bool = True) -> FreeCapacity:
+    def _free_capacity(self, max_slots: int, *, takes_replays: bool = True) -> FreeCapacity:
         """Return the free capacity. A subscription whose payloads wait for memory has none."""
-        room = self._in_flight.room(at_most, takes_replays=takes_replays)
+        capacity = self._in_flight.room(max_slots, takes_replays=takes_replays)
         if waiting := self._starter.subscriptions_awaiting_memory():
-            room = replace(room, shares={**room.shares, **dict.fromkeys(waiting, 0)})
-        return room
+            capacity = replace(capacity, shares={**capacity.shares, **dict.fromkeys(waiting, 0)})
+        return capacity
 
-    def _next_wait(self, claims: ClaimResult, otherwise: float) -> float:
+    def _next_wait(self, claims: ClaimResult, default_wait: float) -> float:
         """Return the seconds until the next rate-limit token or due time, or else the default."""
-        wait = otherwise
+        wait = default_wait
         if claims.ready_in is not None and self._is_new_pass:
             wait = min(MAX_IDLE_SECONDS, max(MIN_WAIT_SECONDS, claims.ready_in))
         if wait > 0:

@@ -139,11 +139,11 @@ class ExpressionQueue:
         """Release all queued deliveries, because the worker is stopping."""
         with self._lock:
             self._lanes.withdraw_waiting_tasks(self._held)
-            left = [*self._done, *(held.prepared for held in self._held.values())]
+            remaining = [*self._done, *(held.prepared for held in self._held.values())]
             self._held = {}
             self._done = []
         settlements: list[LeaseOutcome] = []
-        for entry in left:
+        for entry in remaining:
             if isinstance(entry, PreparedDelivery):
                 settlements.append(release_settlement(entry.claimed, "draining"))
             else:
@@ -160,14 +160,16 @@ class ExpressionQueue:
         self._locked[is_slow] = [task for task in finished if task not in outcomes]
         if outcomes:
             with self._lock:
-                self._done += (one for task, one in outcomes.items() if self._held.pop(task, None))
+                self._done += (
+                    outcome for task, outcome in outcomes.items() if self._held.pop(task, None)
+                )
             self._on_done()
         if self._lanes.has_tasks(is_slow=is_slow):
             return 0
         return LOCKED_ROW_RETRY_SECONDS if self._locked[is_slow] else IDLE_POLL_SECONDS
 
     def _submit(self, held: Sequence[_WaitingDelivery]) -> None:
-        tasks = {QueuedJob(one.prepared.jobs.pop(0)): one for one in held}
+        tasks = {QueuedJob(waiting.prepared.jobs.pop(0)): waiting for waiting in held}
         self._held |= tasks
         self._lanes.submit(tasks)
 
@@ -189,9 +191,9 @@ class ExpressionQueue:
         return finished
 
     def _withdraw_overdue(self) -> dict[QueuedJob, _WaitingDelivery]:
-        limit = self._clock() - MAX_QUEUE_WAIT_SECONDS
+        cutoff = self._clock() - MAX_QUEUE_WAIT_SECONDS
         tasks = self._lanes.withdraw_waiting_tasks(
-            [t for t, held in self._held.items() if held.since < limit]
+            [t for t, held in self._held.items() if held.since < cutoff]
         )
         for task in tasks:
             task.result = Postponed("slow expressions have used their share of the worker's time")
@@ -202,7 +204,7 @@ class ExpressionQueue:
     ) -> dict[QueuedJob, PreparedDelivery | LeaseOutcome]:
         """Return each task's sendable delivery or its settlement. Omit tasks with a locked row."""
         now = self._clock()
-        made = {
+        transformed = {
             task: held
             for task, held in finished.items()
             if isinstance(task.result, TransformedBody)
@@ -210,7 +212,7 @@ class ExpressionQueue:
         outcomes = {
             task: _settlement_if_not_sent(task, held) or held.prepared
             for task, held in finished.items()
-            if task not in made
+            if task not in transformed
         }
         for held in finished.values():
             if now - held.since > SLOW_DOWN_AFTER_SECONDS:
@@ -221,8 +223,8 @@ class ExpressionQueue:
             for t, held in finished.items()
             if now - held.since > CHECK_EDITS_AFTER_SECONDS
         }
-        if stale or made:
-            outcomes |= self._recheck_and_store(db, finished, stale, made)
+        if stale or transformed:
+            outcomes |= self._recheck_and_store(db, finished, stale, transformed)
         return outcomes
 
     def _recheck_and_store(
@@ -230,16 +232,18 @@ class ExpressionQueue:
         db: StepConnection,
         finished: dict[QueuedJob, _WaitingDelivery],
         stale: dict[QueuedJob, PreparedDelivery],
-        made: dict[QueuedJob, _WaitingDelivery],
+        transformed: dict[QueuedJob, _WaitingDelivery],
     ) -> dict[QueuedJob, PreparedDelivery | LeaseOutcome]:
         """Release the deliveries whose subscription has changed, and store transformed bodies."""
         try:
             with db.use() as conn:
                 changed = _releases_if_edited(conn, stale) if stale else {}
-                made = {task: one for task, one in made.items() if task not in changed}
-                return {**changed, **self._store(conn, made)}
+                transformed = {
+                    task: waiting for task, waiting in transformed.items() if task not in changed
+                }
+                return {**changed, **self._store(conn, transformed)}
         except Exception as error:
-            failed = {*stale, *made}
+            failed = {*stale, *transformed}
             if not isinstance(error, DatabaseUnavailableError):
                 log.exception("expressions.unfinished count=%d", len(failed))
             return {
@@ -247,18 +251,18 @@ class ExpressionQueue:
             }
 
     def _store(
-        self, conn: Connection[Any], made: dict[QueuedJob, _WaitingDelivery]
+        self, conn: Connection[Any], transformed: dict[QueuedJob, _WaitingDelivery]
     ) -> dict[QueuedJob, PreparedDelivery | LeaseOutcome]:
         """Store transformed bodies and attach them. Omit locked deliveries, which are retried."""
         pairs = []
-        for task, held in made.items():
+        for task, held in transformed.items():
             if isinstance(body := task.result, TransformedBody):
                 held.prepared.content_type = body.content_type
                 held.prepared.body = body.data
                 pairs.append((held.prepared.claimed, body))
         stored, errors = bodies.store_bodies(conn, self._keyring, pairs)
         outcomes: dict[QueuedJob, PreparedDelivery | LeaseOutcome] = {}
-        for task, held in made.items():
+        for task, held in transformed.items():
             claimed = held.prepared.claimed
             if claimed.lease.delivery_id in stored:
                 outcomes[task] = held.prepared
@@ -270,15 +274,15 @@ class ExpressionQueue:
         return outcomes
 
 
-def _release_after_store_error(one: PreparedDelivery, error: Exception) -> LeaseOutcome:
+def _release_after_store_error(delivery: PreparedDelivery, error: Exception) -> LeaseOutcome:
     """Return the release for a body that could not be stored, with a delay to suit the error."""
     if isinstance(error, (DatabaseUnavailableError, *RECONNECT_ERRORS)):
         return release_settlement(
-            one.claimed, "unstored", "the database went away", timedelta(seconds=1)
+            delivery.claimed, "unstored", "the database went away", timedelta(seconds=1)
         )
     if isinstance(error, psycopg.Error) and is_transient(error):
-        return lock_timeout_settlement(one.claimed)
-    return release_settlement(one.claimed, "unstored", "its body could not be stored")
+        return lock_timeout_settlement(delivery.claimed)
+    return release_settlement(delivery.claimed, "unstored", "its body could not be stored")
 
 
 def _settlement_if_not_sent(task: QueuedJob, held: _WaitingDelivery) -> LeaseOutcome | None:
@@ -298,17 +302,19 @@ def _settlement_if_not_sent(task: QueuedJob, held: _WaitingDelivery) -> LeaseOut
 
 
 def _releases_if_edited(
-    conn: Connection[Any], waited: dict[QueuedJob, PreparedDelivery]
+    conn: Connection[Any], deliveries: dict[QueuedJob, PreparedDelivery]
 ) -> dict[QueuedJob, LeaseOutcome]:
     """Return releases for the deliveries whose subscription was edited meanwhile."""
-    endpoints = read_endpoints(conn, {one.claimed.subscription_id for one in waited.values()})
+    endpoints = read_endpoints(
+        conn, {delivery.claimed.subscription_id for delivery in deliveries.values()}
+    )
     return {
         task: release_settlement(
-            one.claimed,
+            delivery.claimed,
             EXPRESSION_POSTPONED_REASON,
             "its subscription was edited meanwhile",
             timedelta(),
         )
-        for task, one in waited.items()
-        if endpoints.get(one.claimed.subscription_id) != one.endpoint.sealed
+        for task, delivery in deliveries.items()
+        if endpoints.get(delivery.claimed.subscription_id) != delivery.endpoint.sealed
     }

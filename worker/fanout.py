@@ -126,15 +126,15 @@ class FanOut:
                 self._seen = None
             # After a notification, reuse the last poll of the outbox instead of polling again. A
             # stale poll can only delay the next sleep.
-            seen = self._seen if self._idle_wait.consume_notification() else None
-            if seen is None:
-                seen = self._seen = fanout.poll_outbox(conn)
-                if not seen.is_waiting:
-                    return self._idle_wait.rest(conn, seen)
+            poll = self._seen if self._idle_wait.consume_notification() else None
+            if poll is None:
+                poll = self._seen = fanout.poll_outbox(conn)
+                if not poll.is_waiting:
+                    return self._idle_wait.rest(conn, poll)
             if not self._keyring.can_seal:
                 return MISSING_KEY_POLL_SECONDS
             try:
-                if (wait := self._fan_out_in_one_write(conn, seen)) is not None:
+                if (wait := self._fan_out_in_one_write(conn, poll)) is not None:
                     return wait
             except psycopg.Error as error:
                 # Wake the claim step, which resumes any deliveries that were already leased.
@@ -145,34 +145,36 @@ class FanOut:
                 log.warning("outbox.batch_failed error=%r", refused_rows.first_line_of_error(error))
             return self._fan_out_in_parts(conn)
 
-    def _fan_out_in_one_write(self, conn: Connection[Any], seen: OutboxPoll) -> float | None:
+    def _fan_out_in_one_write(self, conn: Connection[Any], poll: OutboxPoll) -> float | None:
         """Fan out a batch in one write, and return the wait. Return None if it must be split."""
-        rows, is_all = self._read(conn, lock=False)
+        rows, empties_outbox = self._read(conn, lock=False)
         if any(row.was_refused for row in rows):
             return None
         if not rows:
-            return self._finish_batch(conn, seen, rows, is_all=is_all)
+            return self._finish_batch(conn, poll, rows, empties_outbox=empties_outbox)
         write = self._prepare_batch_writer(conn, rows)
-        made = write(fanout.NO_LEASE_ALLOWANCE) if self._is_heavy else self._direct(conn, write)
-        match made.outcome:
+        result = write(fanout.NO_LEASE_ALLOWANCE) if self._is_heavy else self._direct(conn, write)
+        match result.outcome:
             case "taken":
                 return self._idle_wait.defer_to_lock_holder()
             case "locked":
                 return None
             case "too_many":
                 self._is_heavy = True
-                return self._fan_out_in_one_write(conn, seen)
+                return self._fan_out_in_one_write(conn, poll)
             case "done":
-                self._is_heavy &= made.deliveries > fanout.MAX_DELIVERIES_PER_TENANT or not is_all
-        if made.deliveries > len(made.claimed):
+                self._is_heavy &= (
+                    result.deliveries > fanout.MAX_DELIVERIES_PER_TENANT or not empties_outbox
+                )
+        if result.deliveries > len(result.claimed):
             self._on_new()
-        seen = self._seen = replace(seen, last_silent=made.last_silent)
-        return self._finish_batch(conn, seen, rows, is_all=is_all)
+        poll = self._seen = replace(poll, last_silent=result.last_silent)
+        return self._finish_batch(conn, poll, rows, empties_outbox=empties_outbox)
 
     def _fan_out_in_parts(self, conn: Connection[Any]) -> float:
         """Fan out a batch in a transaction, skipping locked events and those that fail."""
 
-        def write(part: Sequence[OutboxRow]) -> list[FanOutResult]:
+        def write_part(part: Sequence[OutboxRow]) -> list[FanOutResult]:
             # Forget the cached key for hashing references: it may have caused the failure, or been
             # rolled back with a failed part of the batch.
             self._hash_key = None
@@ -182,49 +184,56 @@ class FanOut:
             return [writer(fanout.NO_LEASE_ALLOWANCE)]
 
         # Poll again, in case a producer has skipped its NOTIFY since the last poll.
-        seen = self._seen = fanout.poll_outbox(conn)
+        poll = self._seen = fanout.poll_outbox(conn)
         with conn.transaction():
             if not fanout.try_lock_fan_out(conn):
                 return self._idle_wait.defer_to_lock_holder()
-            rows, is_all = self._read(conn, lock=True)
+            rows, empties_outbox = self._read(conn, lock=True)
             refused_rows.limit_lock_waits(conn)
-            parts, errors = refused_rows.write_batch_bisecting(conn, rows, write)
+            parts, errors = refused_rows.write_batch_bisecting(conn, rows, write_part)
             refused_rows.record_refused_rows(
                 conn, "fan-out", {row.event_id: error for row, error in errors}
             )
         if any(part.deliveries for part in parts):
             self._on_new()
-        return self._finish_batch(conn, seen, rows, is_all=is_all)
+        return self._finish_batch(conn, poll, rows, empties_outbox=empties_outbox)
 
     def _finish_batch(
-        self, conn: Connection[Any], seen: OutboxPoll, rows: Sequence[OutboxRow], *, is_all: bool
+        self,
+        conn: Connection[Any],
+        poll: OutboxPoll,
+        rows: Sequence[OutboxRow],
+        *,
+        empties_outbox: bool,
     ) -> float:
         if any(row.is_checked for row in rows):
             self._on_unchecked()
         newest = rows[-1].id if rows else None
-        wait = self._idle_wait.wait_seconds_after_batch(conn, seen, events=len(rows), newest=newest)
-        return wait if is_all else 0
+        wait = self._idle_wait.wait_seconds_after_batch(conn, poll, events=len(rows), newest=newest)
+        return wait if empties_outbox else 0
 
     def _read(self, conn: Connection[Any], *, lock: bool) -> tuple[Sequence[OutboxRow], bool]:
         """Return the next batch of outbox rows, and whether it empties the outbox."""
-        found = fanout.read_outbox(
+        candidates = fanout.read_outbox(
             conn, MAX_BATCH_SIZE, max_bytes=fanout.MAX_INLINE_PAYLOAD_BYTES, lock=lock
         )
-        if len(found) == MAX_BATCH_SIZE:
-            found, self._last_tenant = fanout.add_other_tenants_rows(
+        if len(candidates) == MAX_BATCH_SIZE:
+            candidates, self._last_tenant = fanout.add_other_tenants_rows(
                 conn,
-                found,
+                candidates,
                 after=self._last_tenant,
                 max_bytes=fanout.MAX_INLINE_PAYLOAD_BYTES,
                 lock=lock,
             )
-        rows: Sequence[OutboxRow] = found
-        if lock or self._is_heavy or any(row.needs_large_payload for row in found):
+        rows: Sequence[OutboxRow] = candidates
+        if lock or self._is_heavy or any(row.needs_large_payload for row in candidates):
             rows = fanout.load_large_payloads(
                 conn,
-                fanout.rows_within_delivery_limit(conn, found, maximum=MAX_DELIVERIES_PER_BATCH),
+                fanout.rows_within_delivery_limit(
+                    conn, candidates, max_deliveries=MAX_DELIVERIES_PER_BATCH
+                ),
             )
-        empties_outbox = len(rows) == len(found) < MAX_BATCH_SIZE
+        empties_outbox = len(rows) == len(candidates) < MAX_BATCH_SIZE
         return rows, empties_outbox
 
     def _prepare_batch_writer(
@@ -233,11 +242,11 @@ class FanOut:
         """Encrypt payloads, hash references and apply filters. Return a function for the write."""
         sealed = [self._seal_payload(row) for row in rows]
         refs = self._index_refs(conn, rows)
-        open_rows = [row for row in rows if row.may_be_filtered and not row.is_for_one]
-        filtered = self._find_filtered_out(conn, open_rows) if open_rows else []
+        filterable_rows = [row for row in rows if row.may_be_filtered and not row.is_for_one]
+        filtered = self._find_filtered_out(conn, filterable_rows) if filterable_rows else []
 
-        def write(leasing: LeaseAllowance) -> FanOutResult:
-            made = fanout.fan_out(
+        def write_batch(leasing: LeaseAllowance) -> FanOutResult:
+            result = fanout.fan_out(
                 conn,
                 sealed,
                 worker_id=self._worker_id,
@@ -245,12 +254,12 @@ class FanOut:
                 filtered=filtered,
                 leasing=leasing,
             )
-            if rows and made.outcome == "done":
-                log.debug("outbox.fanned_out events=%d deliveries=%d", len(rows), made.deliveries)
+            if rows and result.outcome == "done":
+                log.debug("outbox.fanned_out events=%d deliveries=%d", len(rows), result.deliveries)
                 hooks.reach("fanned_out", rows)
-            return made
+            return result
 
-        return write
+        return write_batch
 
     def _index_refs(self, conn: Connection[Any], rows: Sequence[OutboxRow]) -> RefsIndex | None:
         stored = [refs for row in rows if (refs := row.refs)]
@@ -269,10 +278,10 @@ class FanOut:
         jobs = []
         subscriptions = []
         for row, filters in fanout.list_filters_by_event(conn, rows):
-            texts = [one.text for one in filters]
-            is_read = any(find_fields_used(text).reads_payload for text in texts)
+            texts = [filter_.text for filter_ in filters]
+            reads_payload = any(find_fields_used(text).reads_payload for text in texts)
             try:
-                payload = self._unseal_payload(row) if is_read else b""
+                payload = self._unseal_payload(row) if reads_payload else b""
                 refs = row.refs.open(self._keyring) if row.refs and reads_refs(*texts) else {}
             except (KeyUnavailableError, UndecryptableError):
                 continue
@@ -383,9 +392,9 @@ class IdleWait:
 
     def consume_notification(self) -> bool:
         """Return whether there was a notification since the last call."""
-        was_rung = self._was_rung
+        was_notified = self._was_rung
         self._was_rung = False
-        return was_rung
+        return was_notified
 
     def defer_to_lock_holder(self) -> float:
         """Stop listening for a while, as another worker is fanning out. Return the poll delay."""
@@ -394,7 +403,7 @@ class IdleWait:
         return NO_NOTIFY_POLL_SECONDS
 
     def wait_seconds_after_batch(
-        self, conn: Connection[Any], seen: OutboxPoll, *, events: int, newest: int | None
+        self, conn: Connection[Any], poll: OutboxPoll, *, events: int, newest: int | None
     ) -> float:
         """Return the wait after fanning out all that was waiting, up to outbox id ``newest``."""
         self._on_work()
@@ -410,13 +419,13 @@ class IdleWait:
         self._empty_at = min(empty_at, now + 2 * BUSY_BURST_EVENTS / BUSY_EVENTS_PER_SECOND)
         self._counted_at = now
         if self._is_busy:
-            self.wake(conn, seen)
+            self.wake(conn, poll)
             # Wait longer if other workers took some of the events, so that adding workers does not
             # shrink the batches.
             return min(NO_NOTIFY_POLL_SECONDS, BUSY_POLL_SECONDS * published / events)
-        return self.rest(conn, seen) if self._is_listening() else BUSY_POLL_SECONDS
+        return self.rest(conn, poll) if self._is_listening() else BUSY_POLL_SECONDS
 
-    def rest(self, conn: Connection[Any], seen: OutboxPoll) -> float:
+    def rest(self, conn: Connection[Any], poll: OutboxPoll) -> float:
         """Return the wait after a poll that found nothing. ``conn`` must be in autocommit."""
         if self._is_busy:
             return BUSY_POLL_SECONDS
@@ -424,11 +433,11 @@ class IdleWait:
             self.reset()
             return NO_NOTIFY_POLL_SECONDS
         now = self._clock()
-        if not seen.is_marked and now - self._marked_at >= FALLBACK_POLL_SECONDS:
+        if not poll.is_marked and now - self._marked_at >= FALLBACK_POLL_SECONDS:
             self._on_work()  # a busy worker cancelled the request for NOTIFY, so there is work
             self.reset()
-        if self._fell_asleep is None or seen.last_silent != self._last_silent:
-            self._last_silent = seen.last_silent
+        if self._fell_asleep is None or poll.last_silent != self._last_silent:
+            self._last_silent = poll.last_silent
             self._fell_asleep = fanout.request_notifications(
                 conn, seconds=NOTIFY_REQUEST_TTL_SECONDS
             )
@@ -438,15 +447,15 @@ class IdleWait:
         if now - self._marked_at >= NOTIFY_REQUEST_TTL_SECONDS / 2:
             fanout.renew_notification_request(conn, seconds=NOTIFY_REQUEST_TTL_SECONDS)
             self._marked_at = now
-        if seen.oldest_running > self._fell_asleep:
+        if poll.oldest_running > self._fell_asleep:
             return LONG_IDLE_POLL_SECONDS if self._is_quiet() else FALLBACK_POLL_SECONDS
         self._pause = min(FALLBACK_POLL_SECONDS, 2 * self._pause)
         return self._pause
 
-    def wake(self, conn: Connection[Any], seen: OutboxPoll) -> None:
+    def wake(self, conn: Connection[Any], poll: OutboxPoll) -> None:
         """Cancel the request for NOTIFY (the sleep mark), so that producers stop notifying."""
         self.reset()
-        if seen.is_marked:
+        if poll.is_marked:
             fanout.cancel_notification_request(conn)
 
     def reset(self) -> None:
@@ -558,5 +567,5 @@ class NotifyListener:
             # Record the time before sending the test NOTIFY, so that a failing test is not repeated
             # at once and does not keep the fan-out in backoff.
             self._tested_at = now
-            with self._notifier.use() as other:
-                fanout.send_test_notification(other)
+            with self._notifier.use() as conn:
+                fanout.send_test_notification(conn)

@@ -59,7 +59,7 @@ class ReportToOwnerStep:
                     translate_database_errors(),
                     connect(url, role="worker", schema=self._schema, name=name) as owner,
                 ):
-                    sent = fleet.report_changes_to_owner(conn, owner)
+                    report_count = fleet.report_changes_to_owner(conn, owner)
                     # The owner node is upgraded last, so it may lack a table that this check reads.
                     with suppress(UndefinedTable):
                         edits.hold_work_for_missing_edits(conn, owner)
@@ -71,7 +71,7 @@ class ReportToOwnerStep:
         if self._is_away:
             log.info("owner.back node=%s", nodes.owner.name)
             self._is_away = False
-        return 0.0 if sent == fleet.MAX_CHANGE_REPORTS else pause
+        return 0.0 if report_count == fleet.MAX_CHANGE_REPORTS else pause
 
 
 class RecoverTenantMovesStep:
@@ -118,9 +118,9 @@ class RecoverTenantMovesStep:
 
         The delay gives an operator time to resume a move.
         """
-        before = self._interrupted
+        previous_tenants = self._interrupted
         self._interrupted = {m.tenant for m in moves.list_moves(mover.owner) if not m.is_running}
-        for tenant in sorted(before & self._interrupted):
+        for tenant in sorted(previous_tenants & self._interrupted):
             try:
                 for _ in mover.resolve_interrupted_move(tenant):
                     pass

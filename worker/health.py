@@ -96,26 +96,26 @@ class UpdateAlertsStep:
             if self._producer.keyring.can_seal and alerts.is_evaluation_due(conn):
                 self._incidents.track(conn)
                 # Query the other nodes before taking the alerts' lock, because it can take seconds.
-                of_nodes = self._read_node_problems(conn)
+                node_problems = self._read_node_problems(conn)
                 with conn.transaction():
                     set_short_lock_timeout(conn)
                     if not alerts.try_lock_for_evaluation(conn):
                         return alerts.EVALUATION_INTERVAL.total_seconds()
                     changed = alerts.open_and_close_alerts(
-                        conn, [*alerts.read_threshold_breaches(conn), *of_nodes]
+                        conn, [*alerts.read_threshold_breaches(conn), *node_problems]
                     )
                     alerts.delete_old_alerts(conn, keep=self._keep)
                     if changed:
                         from fencepost.shapes.convert import alert_json  # noqa: PLC0415 - uses 2 MB
 
-                        events = [(one.kind.event_type, alert_json(one)) for one in changed]
+                        events = [(alert.kind.event_type, alert_json(alert)) for alert in changed]
                         publish_own(conn, events, producer=self._producer)
                         mail.queue_for_operators(
                             conn, self._emails, [*map(describe_alert, changed)]
                         )
-                for one in changed:
-                    state = "closed" if one.closed_at else "opened"
-                    log.warning("alert.%s kind=%s summary=%r", state, one.kind, one.summary)
+                for alert in changed:
+                    state = "closed" if alert.closed_at else "opened"
+                    log.warning("alert.%s kind=%s summary=%r", state, alert.kind, alert.summary)
         return alerts.EVALUATION_INTERVAL.total_seconds()
 
     def _read_node_problems(self, conn: Connection[Any]) -> Sequence[Measurement]:
@@ -173,16 +173,16 @@ class SendNoticesStep:
     def _tell(self, conn: Connection[Any]) -> None:
         if due := self._without_pauses_by_customers(conn, notices.claim_notices(conn)):
             notices.publish_notices(conn, due, self._producer, self._conventions)
-        news = [*notices.claim_legacy_notices(conn), *due]
-        if news and self._operators is not None:
-            notices.mail_notices(conn, news, self._operators)
-        for one in due:
-            if one.is_about_certificate and one.due_at:
+        notices_to_mail = [*notices.claim_legacy_notices(conn), *due]
+        if notices_to_mail and self._operators is not None:
+            notices.mail_notices(conn, notices_to_mail, self._operators)
+        for notice in due:
+            if notice.is_about_certificate and notice.due_at:
                 log.warning(
                     "certificate.%s subscription=%s expires_at=%s",
-                    one.reason,
-                    one.subscription_id,
-                    one.due_at.isoformat(),
+                    notice.reason,
+                    notice.subscription_id,
+                    notice.due_at.isoformat(),
                 )
 
     def _without_pauses_by_customers(
@@ -192,20 +192,24 @@ class SendNoticesStep:
 
         Only the fleet's owner knows who paused a subscription, so other nodes ask it.
         """
-        manual = [one for one in due if one.reason == PauseCause.MANUAL]
+        manual = [notice for notice in due if notice.reason == PauseCause.MANUAL]
         if not manual:
             return due
         fleet = read_fleet(conn)
         if not fleet or fleet.here.is_owner:
             return due
-        ids = [one.subscription_id for one in manual]
+        ids = [notice.subscription_id for notice in manual]
         try:
             with (
                 translate_database_errors(),
                 _connect_to_node(fleet.owner, self._url, self._producer.schema) as owner,
             ):
-                untold = notices.list_paused_by_customers(owner, ids)
+                skipped_ids = notices.list_paused_by_customers(owner, ids)
         except DatabaseUnavailableError:
-            untold = ids
+            skipped_ids = ids
             notices.unclaim_pause_notices(conn, ids)
-        return [one for one in due if one not in manual or one.subscription_id not in untold]
+        return [
+            notice
+            for notice in due
+            if notice not in manual or notice.subscription_id not in skipped_ids
+        ]

@@ -75,8 +75,8 @@ class Heartbeat:
             self._report(conn)
             leases = self._in_flight.leases_to_renew()
             for first in range(0, len(leases), MAX_BATCH_SIZE):
-                gone = self._renew_leases(conn, leases[first : first + MAX_BATCH_SIZE])
-                for lease in self._in_flight.lose(gone):
+                lost_leases = self._renew_leases(conn, leases[first : first + MAX_BATCH_SIZE])
+                for lease in self._in_flight.lose(lost_leases):
                     metrics.LOST_LEASES_COUNTER.inc()
                     log.warning(
                         "lease.lost delivery=%s token=%d", lease.delivery_id, lease.fencing_token
@@ -189,7 +189,7 @@ class ExpiredLeaseReaper:
             reaped = reap_expired(
                 conn,
                 worker_id=self._worker_id,
-                kept=self._kept(),
+                exempt_leases=self._kept(),
                 silence=self._lease * 2 / 3,
                 batch=MAX_BATCH_SIZE,
                 rng=self._rng,

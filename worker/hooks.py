@@ -14,14 +14,14 @@ Listener = Callable[[object], None]
 _listeners: dict[str, Listener] = {}
 
 
-def listen(moment: str, listener: Listener) -> None:
+def listen(hook_point: str, listener: Listener) -> None:
     """Call ``listener`` whenever the worker reaches a hook point, in the thread that reaches it."""
-    if moment not in HOOK_POINTS:
-        raise ValueError(f"unknown moment {moment!r}")
-    _listeners[moment] = listener
+    if hook_point not in HOOK_POINTS:
+        raise ValueError(f"unknown moment {hook_point!r}")
+    _listeners[hook_point] = listener
 
 
-def reach(moment: str, what: object) -> None:
+def reach(hook_point: str, argument: object) -> None:
     """Call the listener that a test has registered for a hook point, if there is one."""
-    if _listeners and (listener := _listeners.get(moment)):
-        listener(what)
+    if _listeners and (listener := _listeners.get(hook_point)):
+        listener(argument)

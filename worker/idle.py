@@ -72,18 +72,18 @@ class IdleDetector:
         Calls are skipped only after the step has run once in this quiet period and returned a
         pause, which shows that it has no work left.
         """
-        rested_at = -math.inf
+        last_idle_run_at = -math.inf
         pause = 0.0
 
-        def relaxed() -> float:
-            nonlocal rested_at, pause
+        def throttled_step() -> float:
+            nonlocal last_idle_run_at, pause
             now = self._clock()
             was_quiet = self.holds
-            if was_quiet and rested_at > max(self._active_at, now - seconds):
+            if was_quiet and last_idle_run_at > max(self._active_at, now - seconds):
                 return pause
             pause = step()
             if was_quiet and pause > 0:
-                rested_at = now
+                last_idle_run_at = now
             return pause
 
-        return relaxed
+        return throttled_step

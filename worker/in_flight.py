@@ -145,7 +145,7 @@ class InFlight:
         self._lock = threading.Lock()
         self._dropped = threading.Condition(self._lock)
 
-    def room(self, at_most: int, *, takes_replays: bool = True) -> FreeCapacity:
+    def room(self, max_slots: int, *, takes_replays: bool = True) -> FreeCapacity:
         """Return the free capacity, which is zero while too many outcomes are unwritten."""
         with self._lock:
             running = self._in_flight
@@ -158,7 +158,7 @@ class InFlight:
                 self._held_back = {id_: at for id_, at in self._held_back.items() if at > now}
                 shares |= dict.fromkeys(self._held_back, 0)
             return FreeCapacity(
-                slots=0 if is_behind else min(at_most, free),
+                slots=0 if is_behind else min(max_slots, free),
                 share=self._shares.first,
                 shares=shares,
                 held=dict(self._running),
@@ -190,7 +190,7 @@ class InFlight:
 
     def take(self, claims: ClaimResult, *, until: float) -> Sequence[ClaimedDelivery]:
         """Register a claim's leases, and record which subscriptions and tenants hit which limit."""
-        taken = self.hold(claims, until=until)
+        leased = self.hold(claims, until=until)
         with self._lock:
             cutoff = claims.now - LIMIT_HIT_RETENTION
             self._waited = {id_: wait for id_, wait in self._waited.items() if wait[1] > cutoff}
@@ -207,7 +207,7 @@ class InFlight:
             self._mark_recently_limited(
                 id_ for id_, reason in claims.kept_back.items() if reason != "rate"
             )
-            return taken
+            return leased
 
     def hold(self, claims: ClaimResult, *, until: float) -> Sequence[ClaimedDelivery]:
         """Register a committed claim and return the deliveries that may be sent.
@@ -216,11 +216,11 @@ class InFlight:
         reissue a token; if its first request is still open, the duplicate lease is left to expire.
         """
         with self._lock:
-            taken = [one for one in claims.claimed if one.lease not in self._held]
-            self._register_leases(taken, claims.behind, until)
+            leased = [claimed for claimed in claims.claimed if claimed.lease not in self._held]
+            self._register_leases(leased, claims.behind, until)
             if self._in_flight >= self._concurrency:
                 self._slots_full_at = claims.now
-            return taken
+            return leased
 
     def learn(
         self,
@@ -232,18 +232,18 @@ class InFlight:
     ) -> None:
         """Adjust a subscription's share after a response. Only a 2xx has a ``latency_ms``."""
         with self._lock:
-            setback = self._setbacks.get(subscription_id)
+            slowdown = self._setbacks.get(subscription_id)
             if failure is None:
                 share = self._shares.succeeded(subscription_id)
                 if latency_ms is not None:
                     self._boosts.succeeded(subscription_id, latency_ms)
-                if setback and share >= setback.share_before:
+                if slowdown and share >= slowdown.share_before:
                     del self._setbacks[subscription_id]
                 return
             now = self._clock()
-            if setback:
-                setback.failure = failure
-                setback.failed_at = now
+            if slowdown:
+                slowdown.failure = failure
+                slowdown.failed_at = now
             elif len(self._setbacks) < MAX_TRACKED_SUBSCRIPTIONS:
                 share = self._shares.of(subscription_id)
                 self._setbacks[subscription_id] = _SlowdownState(share, now, failure, now)
@@ -265,11 +265,11 @@ class InFlight:
     def slowdowns(self) -> dict[UUID, SlowdownReport]:
         """Return the subscriptions that failed recently and have not regained their share."""
         with self._lock:
-            calm = self._clock() - SLOWDOWN_EXPIRY_SECONDS
-            self._setbacks = {id_: s for id_, s in self._setbacks.items() if s.failed_at > calm}
+            cutoff = self._clock() - SLOWDOWN_EXPIRY_SECONDS
+            self._setbacks = {id_: s for id_, s in self._setbacks.items() if s.failed_at > cutoff}
             return {
-                id_: SlowdownReport(setback.since, self._shares.of(id_), setback.failure)
-                for id_, setback in self._setbacks.items()
+                id_: SlowdownReport(slowdown.since, self._shares.of(id_), slowdown.failure)
+                for id_, slowdown in self._setbacks.items()
             }
 
     def free_slot(self, lease: Lease) -> bool:
@@ -315,7 +315,7 @@ class InFlight:
 
     def drop(self, leases: Iterable[Lease]) -> list[UUID | None]:
         """Remove leases. Return each one's subscription id, or None if it is a test or not held."""
-        owners: list[UUID | None] = []
+        subscription_ids: list[UUID | None] = []
         with self._lock:
             for lease in leases:
                 held = self._held.pop(lease, None)
@@ -323,11 +323,11 @@ class InFlight:
                     self._suspects.pop(lease, None)
                 is_real = held is not None and not type_of_test_event(held.claimed.event_type)
                 subscription_id = held.claimed.subscription_id if held and is_real else None
-                owners.append(subscription_id)
+                subscription_ids.append(subscription_id)
                 if held is not None and not held.is_settling:
                     self._decrement_open_requests(held.claimed)
             self._dropped.notify_all()
-        return owners
+        return subscription_ids
 
     def extend(self, lease: Lease, *, until: float) -> None:
         """Keep renewing a lease up to the local time ``until``.
@@ -340,7 +340,9 @@ class InFlight:
     def ended(self, leases: Iterable[Lease]) -> list[Lease]:
         """Return the given leases that already have an outcome or are no longer held."""
         with self._lock:
-            return [one for one in leases if not (held := self._held.get(one)) or held.is_settling]
+            return [
+                lease for lease in leases if not (held := self._held.get(lease)) or held.is_settling
+            ]
 
     def lose(self, leases: Iterable[Lease]) -> list[Lease]:
         """Mark leases as lost and return the newly lost ones.
@@ -396,29 +398,29 @@ class InFlight:
             return self._dropped.wait_for(lambda: not self._held, timeout)
 
     def _register_leases(
-        self, taken: Sequence[ClaimedDelivery], behind: frozenset[UUID], until: float
+        self, leased: Sequence[ClaimedDelivery], behind: frozenset[UUID], until: float
     ) -> None:
         now = self._clock()
-        for one in taken:
-            self._held[one.lease] = HeldLease(one, until)
-            if one.is_suspect:
-                is_alone = one.expiries >= EXPIRIES_UNTIL_ISOLATED
-                self._suspects[one.lease] = (
+        for claimed in leased:
+            self._held[claimed.lease] = HeldLease(claimed, until)
+            if claimed.is_suspect:
+                is_alone = claimed.expiries >= EXPIRIES_UNTIL_ISOLATED
+                self._suspects[claimed.lease] = (
                     math.inf if is_alone else now + CRASH_SUSPECT_GAP_SECONDS
                 )
-            if one.tenant is not None:
-                self._tenants[one.tenant] += 1
+            if claimed.tenant is not None:
+                self._tenants[claimed.tenant] += 1
                 self._tenant_served_at = now
             else:
-                self._last_common = one.subscription_id
-            if one.tenant != self._last_tenant:
-                self._last_tenant = one.tenant
+                self._last_common = claimed.subscription_id
+            if claimed.tenant != self._last_tenant:
+                self._last_tenant = claimed.tenant
                 self._short_turns_until = self._served_at + REDUCED_CLAIM_LIMIT_SECONDS
             self._served_at = now
-        for id_, count in Counter([one.subscription_id for one in taken]).items():
+        for id_, count in Counter([claimed.subscription_id for claimed in leased]).items():
             self._running[id_] += count
             self._boosts.claimed(id_, self._running[id_], now, is_behind=id_ in behind)
-        self._in_flight += len(taken)
+        self._in_flight += len(leased)
 
     @property
     def _requests_without_tenant(self) -> int:
@@ -437,15 +439,15 @@ class InFlight:
             return REDUCED_CLAIM_LIMIT
         return max(REDUCED_CLAIM_LIMIT, boosted.get(last) or self._shares.of(last))
 
-    def _free_slots_for_tenant(self, held: int) -> int:
+    def _free_slots_for_tenant(self, open_requests: int) -> int:
         """Return how many more requests a tenant may start, given how many it has open.
 
         A tenant uses at most twice as many slots as remain free. All subscriptions without a tenant
         count as one tenant.
         """
         free_slots = self._concurrency - self._in_flight
-        minimum = 0 if held else 1
-        return max(minimum, (2 * free_slots - held) // 3)
+        minimum = 0 if open_requests else 1
+        return max(minimum, (2 * free_slots - open_requests) // 3)
 
     def _tenant_claim_limit(self, held: int) -> int:
         is_reduced = self._clock() < self._short_turns_until
@@ -473,8 +475,8 @@ class InFlight:
 
 
 def _decrement_or_remove(counts: Counter[_K], key: _K) -> None:
-    if left := counts.pop(key) - 1:
-        counts[key] = left
+    if remaining := counts.pop(key) - 1:
+        counts[key] = remaining
 
 
 @dataclass(slots=True)
@@ -504,54 +506,60 @@ class AdaptiveLimits:
 
     def succeeded(self, subscription_id: UUID) -> int:
         """Raise a subscription's share by one slot after a success, and return the new share."""
-        known = self._get_or_create_limit(subscription_id)
-        if known.share < self._most:
-            known.share += 1
-        known.is_slow = False
+        limit = self._get_or_create_limit(subscription_id)
+        if limit.share < self._most:
+            limit.share += 1
+        limit.is_slow = False
         self._failed.pop(subscription_id, None)
-        self._note(subscription_id, known.share)
-        return known.share
+        self._note(subscription_id, limit.share)
+        return limit.share
 
     def failed(self, subscription_id: UUID, *, timed_out: bool, tenant: str | None = None) -> None:
         """Halve a subscription's share after a failure, to a minimum of one slot."""
-        known = self._get_or_create_limit(subscription_id)
-        known.share = max(1, known.share // 2)
-        known.is_slow = timed_out
-        known.tenant = tenant
-        self._failed[subscription_id] = known
+        limit = self._get_or_create_limit(subscription_id)
+        limit.share = max(1, limit.share // 2)
+        limit.is_slow = timed_out
+        limit.tenant = tenant
+        self._failed[subscription_id] = limit
         self._failed.move_to_end(subscription_id)
-        self._note(subscription_id, known.share)
+        self._note(subscription_id, limit.share)
 
     def of(self, subscription_id: UUID) -> int:
         """Return a subscription's share, regardless of the slots that other subscriptions use."""
-        known = self._known.get(subscription_id)
-        return self.first if known is None else min(self._most, known.share)
+        limit = self._known.get(subscription_id)
+        return self.first if limit is None else min(self._most, limit.share)
 
-    def all(self, held: Mapping[UUID, int]) -> dict[UUID, int]:
+    def all(self, open_requests: Mapping[UUID, int]) -> dict[UUID, int]:
         """Return the shares that differ from the initial share, given the open requests.
 
         Every claim sends these shares to the database, so an increased share that was not used
         recently is left out. It applies again once the subscription has an open request.
         """
         shares = {
-            id_: known.share for id_, known in self._failed.items() if known.share < self.first
+            id_: limit.share for id_, limit in self._failed.items() if limit.share < self.first
         }
-        shares |= {id_: share for id_ in held if (share := self.of(id_)) > self.first}
+        shares |= {id_: share for id_ in open_requests if (share := self.of(id_)) > self.first}
         shares |= self._grown
-        slow = self._interleave_timed_out_ids()
-        left = self._half - sum(held.get(id_, 0) for id_ in slow)
-        each = 0
-        if slow and left > 0:
-            each = -(-left // len(slow))
-        for id_ in slow:
-            here = held.get(id_, 0)
-            shares[id_] = min(self._known[id_].share, here + min(each, max(0, left)))
-            left -= max(0, shares[id_] - here)
+        timed_out_ids = self._interleave_timed_out_ids()
+        slots_left = self._half - sum(open_requests.get(id_, 0) for id_ in timed_out_ids)
+        slots_each = 0
+        if timed_out_ids and slots_left > 0:
+            slots_each = -(-slots_left // len(timed_out_ids))
+        for id_ in timed_out_ids:
+            open_count = open_requests.get(id_, 0)
+            shares[id_] = min(
+                self._known[id_].share, open_count + min(slots_each, max(0, slots_left))
+            )
+            slots_left -= max(0, shares[id_] - open_count)
         return shares
 
-    def full(self, held: Mapping[UUID, int]) -> list[UUID]:
+    def full(self, open_requests: Mapping[UUID, int]) -> list[UUID]:
         """Return the subscriptions that may have reached their share."""
-        return [id_ for id_, count in held.items() if count >= self.of(id_) or id_ in self._failed]
+        return [
+            id_
+            for id_, count in open_requests.items()
+            if count >= self.of(id_) or id_ in self._failed
+        ]
 
     def _note(self, subscription_id: UUID, share: int) -> None:
         self._grown.pop(subscription_id, None)
@@ -560,22 +568,22 @@ class AdaptiveLimits:
 
     def _interleave_timed_out_ids(self) -> list[UUID]:
         by_party: dict[Party, list[UUID]] = {}
-        for id_, known in self._failed.items():
-            if known.is_slow:
-                by_party.setdefault(known.tenant or id_, []).append(id_)
+        for id_, limit in self._failed.items():
+            if limit.is_slow:
+                by_party.setdefault(limit.tenant or id_, []).append(id_)
         places = {id_: place for ids in by_party.values() for place, id_ in enumerate(ids)}
         return sorted(places, key=places.__getitem__)
 
     def _get_or_create_limit(self, subscription_id: UUID) -> _AdaptiveLimit:
-        known = self._known.get(subscription_id)
-        if known is None:
-            known = self._known[subscription_id] = _AdaptiveLimit(self.first)
+        limit = self._known.get(subscription_id)
+        if limit is None:
+            limit = self._known[subscription_id] = _AdaptiveLimit(self.first)
             if len(self._known) > MAX_TRACKED_SUBSCRIPTIONS:
                 oldest, _ = self._known.popitem(last=False)
                 self._failed.pop(oldest, None)
                 self._grown.pop(oldest, None)
         self._known.move_to_end(subscription_id)
-        return known
+        return limit
 
 
 @dataclass(slots=True)
@@ -603,14 +611,16 @@ class ConcurrencyBoosts:
         # The subscriptions that recently had at least USUAL_CONCURRENCY requests open.
         self._busy: dict[UUID, _ConcurrencyBoost] = {}
 
-    def claimed(self, subscription_id: UUID, held: int, now: float, *, is_behind: bool) -> None:
+    def claimed(
+        self, subscription_id: UUID, open_count: int, now: float, *, is_behind: bool
+    ) -> None:
         """Record how many requests a subscription has open after a claim."""
-        known = self._known.pop(subscription_id, None)
-        boost = self._known[subscription_id] = known or _ConcurrencyBoost()
-        boost.used = held
+        existing = self._known.pop(subscription_id, None)
+        boost = self._known[subscription_id] = existing or _ConcurrencyBoost()
+        boost.used = open_count
         boost.claimed_at = now
         boost.is_behind = is_behind
-        if held >= USUAL_CONCURRENCY:
+        if open_count >= USUAL_CONCURRENCY:
             self._busy[subscription_id] = boost
         if len(self._known) > MAX_TRACKED_SUBSCRIPTIONS:
             oldest = next(iter(self._known))
@@ -640,41 +650,49 @@ class ConcurrencyBoosts:
             boost.share = USUAL_CONCURRENCY
             boost.barred_until = self._clock() + SLOWDOWN_EXPIRY_SECONDS
 
-    def has_enough_in_flight(self, subscription_id: UUID, held: int) -> bool:
+    def has_enough_in_flight(self, subscription_id: UUID, open_count: int) -> bool:
         """Return whether claims should skip a boosted subscription until half its share is free.
 
         Its backlog is then claimed in fewer, larger batches.
         """
-        boost = self._busy.get(subscription_id) if held > USUAL_CONCURRENCY else None
-        return boost is not None and boost.is_behind and USUAL_CONCURRENCY < boost.share < 2 * held
+        boost = self._busy.get(subscription_id) if open_count > USUAL_CONCURRENCY else None
+        return (
+            boost is not None
+            and boost.is_behind
+            and USUAL_CONCURRENCY < boost.share < 2 * open_count
+        )
 
-    def shares(self, held: Mapping[UUID, int]) -> dict[UUID, int]:
+    def shares(self, open_requests: Mapping[UUID, int]) -> dict[UUID, int]:
         """Return the boosted shares, given each subscription's open requests."""
         cutoff = self._clock() - BOOST_IDLE_EXPIRY_SECONDS
-        wanted = {}
+        wanted_shares = {}
         for id_, boost in list(self._busy.items()):
             if boost.claimed_at < cutoff:
                 boost.share = USUAL_CONCURRENCY
                 boost.used = 0
             if boost.share > USUAL_CONCURRENCY:
-                here = held.get(id_, 0)
-                wanted[id_] = here if self.has_enough_in_flight(id_, here) else int(boost.share)
+                open_count = open_requests.get(id_, 0)
+                wanted_shares[id_] = (
+                    open_count if self.has_enough_in_flight(id_, open_count) else int(boost.share)
+                )
             elif boost.used < USUAL_CONCURRENCY:
                 del self._busy[id_]
-        if not wanted:
+        if not wanted_shares:
             return {}
-        each = self._slots // len(wanted)
-        if each <= USUAL_CONCURRENCY:
+        slots_each = self._slots // len(wanted_shares)
+        if slots_each <= USUAL_CONCURRENCY:
             return {}
-        above = {id_: count for id_, count in held.items() if count > USUAL_CONCURRENCY}
-        left = max(0, self._slots - sum(above.values()))
+        boosted_requests = {
+            id_: count for id_, count in open_requests.items() if count > USUAL_CONCURRENCY
+        }
+        slots_left = max(0, self._slots - sum(boosted_requests.values()))
         shares = {}
-        for id_, maximum in wanted.items():
-            here = above.get(id_, 0)
-            share = min(maximum, each, here + left)
+        for id_, maximum in wanted_shares.items():
+            open_count = boosted_requests.get(id_, 0)
+            share = min(maximum, slots_each, open_count + slots_left)
             if share > USUAL_CONCURRENCY:
                 shares[id_] = share
-                left -= max(0, share - here)
+                slots_left -= max(0, share - open_count)
         return shares
 
 
@@ -689,14 +707,14 @@ class Throughput:
 
     def note(self, latencies_ms: Iterable[float]) -> None:
         """Record the latencies of finished requests."""
-        more = Histogram.of(latencies_ms)
+        new_latencies = Histogram.of(latencies_ms)
         now = self._clock()
         with self._lock:
             if self._slices and now - self._slices[-1][0] < _THROUGHPUT_SLICE_SECONDS:
-                since, known = self._slices.pop()
-                self._slices.append((since, known + more))
+                since, histogram = self._slices.pop()
+                self._slices.append((since, histogram + new_latencies))
             else:
-                self._slices.append((now, more))
+                self._slices.append((now, new_latencies))
             self._drop_old_slices(now)
 
     def read(self) -> tuple[float, float | None]:
@@ -704,7 +722,7 @@ class Throughput:
         with self._lock:
             now = self._clock()
             self._drop_old_slices(now)
-            window = sum((each for _, each in self._slices), start=Histogram())
+            window = sum((histogram for _, histogram in self._slices), start=Histogram())
         seconds = min(THROUGHPUT_WINDOW_SECONDS, now - self._began)
         per_minute = window.total * 60 / seconds if seconds > 0 else 0.0
         return per_minute, window.percentile(0.95)

@@ -45,7 +45,7 @@ class JobSupervisor:
         """Wrap a step to count its failures. A database outage does not count."""
         failures = 0
 
-        def watched() -> float:
+        def tracked_step() -> float:
             nonlocal failures
             try:
                 pause = step()
@@ -60,12 +60,12 @@ class JobSupervisor:
             self.failing.pop(name, None)
             return pause
 
-        return watched
+        return tracked_step
 
     def add(self, name: str, step: Step) -> Step:
         """Wrap a step to count its failures, and to skip it while jobs are on hold."""
-        watched = self.watch(name, step)
-        return lambda: _ON_HOLD_POLL_SECONDS if self.hold else watched()
+        tracked_step = self.watch(name, step)
+        return lambda: _ON_HOLD_POLL_SECONDS if self.hold else tracked_step()
 
 
 def _describe_error(error: Exception) -> str:

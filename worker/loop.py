@@ -42,11 +42,11 @@ RECONNECT_ERRORS = (
 
 
 def backoff_seconds(
-    failures: int, rng: random.Random, *, longest: float = MAX_BACKOFF_SECONDS
+    failures: int, rng: random.Random, *, max_seconds: float = MAX_BACKOFF_SECONDS
 ) -> float:
     """Return the jittered backoff in seconds after one or more consecutive failures."""
     exponential = FIRST_BACKOFF_SECONDS * 2.0 ** min(failures - 1, 10)
-    return min(longest, exponential) * rng.uniform(0.5, 1)
+    return min(max_seconds, exponential) * rng.uniform(0.5, 1)
 
 
 class Loop:
@@ -110,7 +110,7 @@ class Loop:
                 pause = self.listen(self._step())
             except Exception as error:  # noqa: BLE001 - a failing step must not stop the worker
                 failures += 1
-                pause = backoff_seconds(failures, self._rng, longest=self._longest_pause)
+                pause = backoff_seconds(failures, self._rng, max_seconds=self._longest_pause)
                 self._report(error, failures, pause)
             else:
                 if failures:
@@ -197,10 +197,10 @@ class StepConnection:
             DatabaseUnavailableError: connecting failed or the connection broke. A commit in
                 progress may have succeeded.
         """
-        kept = self._take_idle_connection()
-        conn = kept or self._connect()
+        idle_conn = self._take_idle_connection()
+        conn = idle_conn or self._connect()
         try:
-            if kept is None and self._prefers_indexes:
+            if idle_conn is None and self._prefers_indexes:
                 prefer_indexes(conn)
             yield conn
         except psycopg.Error as error:

@@ -48,55 +48,60 @@ class SendMail:
     def __call__(self) -> float:
         """Send the next message that is due."""
         with self._db.use() as conn:
-            if (one := mail.claim(conn, self._environment)) is None:
+            if (queued_mail := mail.claim(conn, self._environment)) is None:
                 return IDLE_POLL_SECONDS
-            if not self._is_recipient_subscribed(one):
-                mail.delete_message(conn, one)
+            if not self._is_recipient_subscribed(queued_mail):
+                mail.delete_message(conn, queued_mail)
                 return 0
         settings = self._settings
         domain = settings.mail_from.rpartition("@")[2]
-        refusal = smtp.send(settings.smtp_url or "", compose(one, settings), domain=domain)
-        error, is_final = refusal or (None, True)
+        failure = smtp.send(settings.smtp_url or "", compose(queued_mail, settings), domain=domain)
+        error, is_final = failure or (None, True)
         if error:
-            log.warning("mail.failed id=%s attempt=%d error=%r", one.id, one.attempts, error)
+            log.warning(
+                "mail.failed id=%s attempt=%d error=%r", queued_mail.id, queued_mail.attempts, error
+            )
         with self._db.use() as conn:
-            mail.settle(conn, one, error, is_final=is_final)
+            mail.settle(conn, queued_mail, error, is_final=is_final)
         return 0 if is_final else IDLE_POLL_SECONDS
 
-    def _is_recipient_subscribed(self, one: Mail) -> bool:
-        if one.tenant or one.is_test:
-            return one.is_wanted
-        return one.recipient in self._settings.alert_emails
+    def _is_recipient_subscribed(self, queued_mail: Mail) -> bool:
+        if queued_mail.tenant or queued_mail.is_test:
+            return queued_mail.is_wanted
+        return queued_mail.recipient in self._settings.alert_emails
 
 
-def compose(one: Mail, settings: Settings) -> EmailMessage:
+def compose(queued_mail: Mail, settings: Settings) -> EmailMessage:
     """Write a message in plain text and HTML. A retry has the same Message-ID."""
-    name = settings.portal_name if one.tenant else f"Fencepost {settings.environment}".strip()
-    first = min(one.items, key=lambda item: item["is_good"])
-    subject = escape_to_one_line(first["title"])[:_MAX_SUBJECT_LENGTH]
-    if one.tenant:  # name the tenant, since one person may be the contact of several
-        subject = f"[{escape_to_one_line(one.tenant)}] {subject}"
-    if one.items[1:]:
-        subject += f" (and {len(one.items) - 1} more)"
+    name = (
+        settings.portal_name if queued_mail.tenant else f"Fencepost {settings.environment}".strip()
+    )
+    headline_item = min(queued_mail.items, key=lambda item: item["is_good"])
+    subject = escape_to_one_line(headline_item["title"])[:_MAX_SUBJECT_LENGTH]
+    if queued_mail.tenant:  # name the tenant, since one person may be the contact of several
+        subject = f"[{escape_to_one_line(queued_mail.tenant)}] {subject}"
+    if queued_mail.items[1:]:
+        subject += f" (and {len(queued_mail.items) - 1} more)"
     message = EmailMessage(SMTP.clone(cte_type="7bit"))
     message["From"] = Address(escape_to_one_line(name), addr_spec=settings.mail_from)
-    message["To"] = one.recipient
+    message["To"] = queued_mail.recipient
     # Break up "=?" in the subject: it starts an RFC 2047 encoded word, which could inject line
     # breaks into the header.
     message["Subject"] = subject.replace("=?", "= ?")
-    message["Date"] = format_datetime(one.created_at)
-    message["Message-ID"] = f"<{one.id}@{settings.mail_from.rpartition('@')[2]}>"
+    message["Date"] = format_datetime(queued_mail.created_at)
+    message["Message-ID"] = f"<{queued_mail.id}@{settings.mail_from.rpartition('@')[2]}>"
     message["Auto-Submitted"] = "auto-generated"
     context = {
         "name": name,
-        "account": one.tenant,
-        "is_test": one.is_test,
-        "items": one.items[-_MAX_ITEMS_PER_MESSAGE:],
-        "more": len(one.items[:-_MAX_ITEMS_PER_MESSAGE]),
-        "link": one.tenant and settings.portal_page.replace("{tenant}", quote(one.tenant, safe="")),
+        "account": queued_mail.tenant,
+        "is_test": queued_mail.is_test,
+        "items": queued_mail.items[-_MAX_ITEMS_PER_MESSAGE:],
+        "more": len(queued_mail.items[:-_MAX_ITEMS_PER_MESSAGE]),
+        "link": queued_mail.tenant
+        and settings.portal_page.replace("{tenant}", quote(queued_mail.tenant, safe="")),
         "dashboard_url": settings.dashboard_url,
-        "logo": one.tenant and "://" in settings.portal_logo and settings.portal_logo,
-        "accent": (one.tenant and settings.portal_accent) or _DEFAULT_ACCENT_COLOR,
+        "logo": queued_mail.tenant and "://" in settings.portal_logo and settings.portal_logo,
+        "accent": (queued_mail.tenant and settings.portal_accent) or _DEFAULT_ACCENT_COLOR,
     }
     message.set_content(_templates.get_template("message.txt").render(context))
     message.add_alternative(_templates.get_template("message.html").render(context), "html")

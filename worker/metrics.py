@@ -58,7 +58,7 @@ def serve(host: str, port: int, *, is_healthy: Callable[[], bool]) -> WSGIServer
     WORKER_READY_GAUGE.set_function(is_healthy)
     metrics = make_wsgi_app()
 
-    def app(environ: dict[str, str], start_response: Callable[..., object]) -> Iterable[bytes]:
+    def wsgi_app(environ: dict[str, str], start_response: Callable[..., object]) -> Iterable[bytes]:
         if environ.get("PATH_INFO") == "/metrics":
             body: Iterable[bytes] = metrics(environ, start_response)
             return body
@@ -74,7 +74,7 @@ def serve(host: str, port: int, *, is_healthy: Callable[[], bool]) -> WSGIServer
 
     try:
         server_class = _IPv6Server if ":" in host else _Server
-        server = make_server(host, port, app, server_class, _SilentRequestHandler)
+        server = make_server(host, port, wsgi_app, server_class, _SilentRequestHandler)
     except OSError as error:
         raise SettingsError(
             f"FENCEPOST_WORKER_BIND: {host}:{port}: {error.strerror}; each worker needs its own"

@@ -154,34 +154,36 @@ class TokenCache:
         Deliveries that wait for the token server's response are kept, and returned by a later call.
         """
         ready = []
-        candidates = [*self.waiting, *((one, math.inf) for one in batch)]
+        candidates = [*self.waiting, *((delivery, math.inf) for delivery in batch)]
         self.waiting = []
-        for one, since in candidates:
-            if one.endpoint.oauth2 is None:
-                ready.append(one)
+        for delivery, since in candidates:
+            if delivery.endpoint.oauth2 is None:
+                ready.append(delivery)
                 continue
             with self._lock:
                 now = self._clock()
-                grant = self._token_state_for(one)
-                has_failed = grant.failure is not None and grant.answered_at >= since
+                state = self._token_state_for(delivery)
+                has_failed = state.failure is not None and state.answered_at >= since
                 if not has_failed:
-                    self._request_token_if_due(one, grant, now)
-                if now < grant.usable_until:
-                    headers = (*one.endpoint.headers, grant.header)
-                    ready.append(replace(one, endpoint=replace(one.endpoint, headers=headers)))
-                elif grant.failure and (has_failed or not grant.is_asking):
-                    ready.append(replace(one, failure=grant.failure))
+                    self._request_token_if_due(delivery, state, now)
+                if now < state.usable_until:
+                    headers = (*delivery.endpoint.headers, state.header)
+                    ready.append(
+                        replace(delivery, endpoint=replace(delivery.endpoint, headers=headers))
+                    )
+                elif state.failure and (has_failed or not state.is_asking):
+                    ready.append(replace(delivery, failure=state.failure))
                 else:
-                    self._queue_until_token_arrives(one, since, now)
+                    self._queue_until_token_arrives(delivery, since, now)
         return ready
 
     def give_up(self) -> list[LeaseOutcome]:
         """Release the waiting deliveries, because the worker is stopping."""
         waiting = self.waiting
         self.waiting = []
-        return [release_settlement(one.claimed, "draining") for one, _ in waiting]
+        return [release_settlement(delivery.claimed, "draining") for delivery, _ in waiting]
 
-    def drop(self, failed: PreparedDelivery) -> timedelta:
+    def drop(self, delivery: PreparedDelivery) -> timedelta:
         """Record that an attempt's token was missing or rejected. Return the wait for a new one.
 
         If the new token is more than ``MAX_RETRY_SECONDS`` away, a rejected attempt does not wait
@@ -189,114 +191,128 @@ class TokenCache:
         """
         with self._lock:
             now = self._clock()
-            grant = self._token_state_for(failed)
-            if failed.failure:
-                retry_seconds = max(0, grant.asks_at - now) if grant.failure else 0
+            state = self._token_state_for(delivery)
+            if delivery.failure:
+                retry_seconds = max(0, state.asks_at - now) if state.failure else 0
                 return timedelta(seconds=retry_seconds)
-            if grant.header not in failed.endpoint.headers:
+            if state.header not in delivery.endpoint.headers:
                 return timedelta()  # the rejected token has already been replaced
-            if not grant.is_refused:
-                self._refuse(grant, now)
-            wait = grant.usable_until - now
+            if not state.is_refused:
+                self._refuse(state, now)
+            wait = state.usable_until - now
             return timedelta(seconds=wait if 0 < wait <= MAX_RETRY_SECONDS else 0)
 
-    def _refuse(self, grant: _TokenState, now: float) -> None:
-        if now - grant.issued_at > LIKELY_EXPIRED_AGE_SECONDS:
-            grant.kept_for = 0
-        grant.usable_until = min(grant.usable_until, max(now, grant.issued_at + grant.kept_for))
-        if grant.failure is None:
-            grant.asks_at = min(grant.asks_at, grant.usable_until)
-            grant.urgent_at = grant.issued_at + MAX_URGENT_RETRY_SECONDS
-        grant.is_refused = True
-        grant.kept_for = min(
-            MAX_KEEP_REJECTED_SECONDS, max(MIN_KEEP_REJECTED_SECONDS, 2 * grant.kept_for)
+    def _refuse(self, state: _TokenState, now: float) -> None:
+        if now - state.issued_at > LIKELY_EXPIRED_AGE_SECONDS:
+            state.kept_for = 0
+        state.usable_until = min(state.usable_until, max(now, state.issued_at + state.kept_for))
+        if state.failure is None:
+            state.asks_at = min(state.asks_at, state.usable_until)
+            state.urgent_at = state.issued_at + MAX_URGENT_RETRY_SECONDS
+        state.is_refused = True
+        state.kept_for = min(
+            MAX_KEEP_REJECTED_SECONDS, max(MIN_KEEP_REJECTED_SECONDS, 2 * state.kept_for)
         )
 
-    def _token_state_for(self, one: PreparedDelivery) -> _TokenState:
-        to = one.endpoint
-        trust = to.sealed.certificate_authority and _token_server_ca(one)
-        key = to.oauth2, to.certificate, trust, to.sealed.deadline_seconds, one.claimed.tenant
-        grant = self._grants.get(key, _TokenState())
-        put_with_eviction(self._grants, key, grant, limit=MAX_CACHED_ENDPOINTS)
-        return grant
+    def _token_state_for(self, delivery: PreparedDelivery) -> _TokenState:
+        endpoint = delivery.endpoint
+        authority = endpoint.sealed.certificate_authority and _token_server_ca(delivery)
+        key = (
+            endpoint.oauth2,
+            endpoint.certificate,
+            authority,
+            endpoint.sealed.deadline_seconds,
+            delivery.claimed.tenant,
+        )
+        state = self._grants.get(key, _TokenState())
+        put_with_eviction(self._grants, key, state, limit=MAX_CACHED_ENDPOINTS)
+        return state
 
-    def _queue_until_token_arrives(self, one: PreparedDelivery, since: float, now: float) -> None:
+    def _queue_until_token_arrives(
+        self, delivery: PreparedDelivery, since: float, now: float
+    ) -> None:
         """Queue a delivery until the token request ends, and keep its lease renewed meanwhile."""
         if since > now:
-            longest = self._transport.deadline + (one.endpoint.sealed.deadline_seconds or 0)
-            self._in_flight.extend(one.claimed.lease, until=now + longest + MAX_RETRY_SECONDS)
-        one.has_waited = True
-        self.waiting.append((one, min(since, now)))
+            max_request_seconds = self._transport.deadline + (
+                delivery.endpoint.sealed.deadline_seconds or 0
+            )
+            self._in_flight.extend(
+                delivery.claimed.lease, until=now + max_request_seconds + MAX_RETRY_SECONDS
+            )
+        delivery.has_waited = True
+        self.waiting.append((delivery, min(since, now)))
 
-    def _request_token_if_due(self, one: PreparedDelivery, grant: _TokenState, now: float) -> None:
-        if grant.is_asking:
+    def _request_token_if_due(
+        self, delivery: PreparedDelivery, state: _TokenState, now: float
+    ) -> None:
+        if state.is_asking:
             return
-        is_urgent = now >= grant.urgent_at and _needs_token_urgently(
-            one, has_no_token=bool(grant.failure)
+        is_urgent = now >= state.urgent_at and _needs_token_urgently(
+            delivery, has_no_token=bool(state.failure)
         )
-        if is_urgent and grant.is_refused:
-            grant.usable_until = -math.inf
-        if is_urgent or now >= grant.asks_at:
-            grant.is_asking = True
+        if is_urgent and state.is_refused:
+            state.usable_until = -math.inf
+        if is_urgent or now >= state.asks_at:
+            state.is_asking = True
             self._transport.send(
-                token_request(one), partial(self._on_token_response, one, grant, now)
+                token_request(delivery), partial(self._on_token_response, delivery, state, now)
             )
 
     def _on_token_response(
         self,
-        one: PreparedDelivery,
-        grant: _TokenState,
-        asked_at: float,
+        delivery: PreparedDelivery,
+        state: _TokenState,
+        requested_at: float,
         _request: Outgoing,
         reply: AttemptResult,
     ) -> None:
         with self._lock:
-            now = grant.answered_at = self._clock()
-            grant.is_asking = False
+            now = state.answered_at = self._clock()
+            state.is_asking = False
             try:
-                token, life = read_token(reply, cast("OAuth2Client", one.endpoint.oauth2))
+                token, lifetime = read_token(reply, cast("OAuth2Client", delivery.endpoint.oauth2))
             except NoTokenError as error:
                 failure = _reply_for_missing_token(reply, str(error))
-                if grant.failure is None or grant.failure.detail != failure.detail:
-                    id_ = one.claimed.subscription_id
+                if state.failure is None or state.failure.detail != failure.detail:
+                    id_ = delivery.claimed.subscription_id
                     log.warning("token.unavailable subscription=%s reason=%r", id_, str(error))
-                if grant.failing_since is None:
-                    grant.failing_since = asked_at
-                backoff = max(MIN_RETRY_SECONDS, (now - grant.failing_since) / 4)
-                asked = _retry_after_seconds(reply)
-                grant.failure = failure
-                grant.asks_at = now + max(asked, min(MAX_RETRY_SECONDS, backoff))
-                grant.urgent_at = now + max(asked, min(MAX_URGENT_RETRY_SECONDS, backoff))
+                if state.failing_since is None:
+                    state.failing_since = requested_at
+                backoff = max(MIN_RETRY_SECONDS, (now - state.failing_since) / 4)
+                retry_after = _retry_after_seconds(reply)
+                state.failure = failure
+                state.asks_at = now + max(retry_after, min(MAX_RETRY_SECONDS, backoff))
+                state.urgent_at = now + max(retry_after, min(MAX_URGENT_RETRY_SECONDS, backoff))
             else:
-                if not grant.is_refused:
-                    grant.kept_for = 0
-                grant.header = "Authorization", f"Bearer {token}"
-                grant.usable_until = max(
-                    asked_at + life * USABLE_LIFETIME_FRACTION, now + MIN_RETRY_SECONDS
+                if not state.is_refused:
+                    state.kept_for = 0
+                state.header = "Authorization", f"Bearer {token}"
+                state.usable_until = max(
+                    requested_at + lifetime * USABLE_LIFETIME_FRACTION, now + MIN_RETRY_SECONDS
                 )
-                grant.asks_at = max(
-                    asked_at + life * RENEW_AT_LIFETIME_FRACTION, now + MIN_RETRY_SECONDS
+                state.asks_at = max(
+                    requested_at + lifetime * RENEW_AT_LIFETIME_FRACTION, now + MIN_RETRY_SECONDS
                 )
-                grant.issued_at = now
-                grant.urgent_at = math.inf
-                grant.is_refused = False
-                grant.failure = grant.failing_since = None
+                state.issued_at = now
+                state.urgent_at = math.inf
+                state.is_refused = False
+                state.failure = state.failing_since = None
         self._on_answer()
 
 
-def _needs_token_urgently(one: PreparedDelivery, *, has_no_token: bool) -> bool:
+def _needs_token_urgently(delivery: PreparedDelivery, *, has_no_token: bool) -> bool:
     """Return whether a delivery justifies requesting a token before the backoff ends.
 
     Replays and tests do, because somebody is checking a fix. So does a last attempt without a
     token, because a cached failure would send the delivery to the DLQ.
     """
-    claimed = one.claimed
+    claimed = delivery.claimed
     is_replay = claimed.first_attempt_at is None and claimed.attempt_count > 0
     is_last = claimed.attempt_count - claimed.budget_start + 1 >= claimed.max_attempts
     return is_replay or bool(type_of_test_event(claimed.event_type)) or (is_last and has_no_token)
 
 
-def _reply_for_missing_token(reply: AttemptResult, why: str) -> AttemptResult:
+def _reply_for_missing_token(reply: AttemptResult, message: str) -> AttemptResult:
     """Turn a failed token request into its deliveries' result. A local error stays local."""
     if reply.error is ErrorClass.LOCAL_ERROR:
         detail: dict[str, object] = {"proxy": True} if "proxy" in reply.detail else {}
@@ -308,7 +324,7 @@ def _reply_for_missing_token(reply: AttemptResult, why: str) -> AttemptResult:
     else:
         detail["code"] = FailureCode.TOKEN_REFUSED
     return AttemptResult(
-        None, ErrorClass.TOKEN_UNAVAILABLE, escape_and_truncate(why), detail=detail
+        None, ErrorClass.TOKEN_UNAVAILABLE, escape_and_truncate(message), detail=detail
     )
 
 
@@ -317,10 +333,10 @@ def _retry_after_seconds(reply: AttemptResult) -> float:
     return min(MAX_RETRY_AFTER_SECONDS, wait.total_seconds()) if wait else 0
 
 
-def token_request(one: PreparedDelivery) -> Outgoing:
+def token_request(delivery: PreparedDelivery) -> Outgoing:
     """Build the token request (RFC 6749, 4.4.2), under the same network rules as the delivery."""
-    client = cast("OAuth2Client", one.endpoint.oauth2)
-    sealed = one.endpoint.sealed
+    client = cast("OAuth2Client", delivery.endpoint.oauth2)
+    sealed = delivery.endpoint.sealed
     form = {
         "grant_type": "client_credentials",
         "scope": client.scope,
@@ -331,7 +347,7 @@ def token_request(one: PreparedDelivery) -> Outgoing:
     headers = {
         "Content-Type": "application/x-www-form-urlencoded",
         "Accept": "application/json",
-        "User-Agent": user_agent(sealed, one.endpoint.conventions),
+        "User-Agent": user_agent(sealed, delivery.endpoint.conventions),
     }
     if client.client_auth == "body":
         form |= {"client_id": client.client_id, "client_secret": client.client_secret}
@@ -345,17 +361,20 @@ def token_request(one: PreparedDelivery) -> Outgoing:
         urlencode({name: value for name, value in form.items() if value}).encode(),
         sealed.has_tenant,
         sealed.deadline_seconds,
-        client_certificate_and_key(one.endpoint),
-        one.claimed.tenant if sealed.has_tenant else None,
-        _token_server_ca(one),
+        client_certificate_and_key(delivery.endpoint),
+        delivery.claimed.tenant if sealed.has_tenant else None,
+        _token_server_ca(delivery),
     )
 
 
-def _token_server_ca(one: PreparedDelivery) -> str | None:
+def _token_server_ca(delivery: PreparedDelivery) -> str | None:
     """Return the endpoint's custom CA if the token server is on the same host, else None."""
-    to = one.endpoint
-    hosts = (urlsplit(url).hostname for url in (to.url, cast("OAuth2Client", to.oauth2).token_url))
-    return to.sealed.certificate_authority if len(set(hosts)) == 1 else None
+    endpoint = delivery.endpoint
+    hosts = (
+        urlsplit(url).hostname
+        for url in (endpoint.url, cast("OAuth2Client", endpoint.oauth2).token_url)
+    )
+    return endpoint.sealed.certificate_authority if len(set(hosts)) == 1 else None
 
 
 def _basic_credentials(client: OAuth2Client) -> str:
@@ -374,25 +393,27 @@ def read_token(reply: AttemptResult, client: OAuth2Client) -> tuple[str, float]:
     fields: Any = None
     with suppress(ValueError, RecursionError):
         fields = json.loads(reply.body)
-    answered = f"the token server answered {reply.status}"
+    message_prefix = f"the token server answered {reply.status}"
     if isinstance(fields, dict) and "access_token" not in fields and "error" in fields:
-        raise NoTokenError(f"{answered} {_format_oauth_error(fields, client)}")
+        raise NoTokenError(f"{message_prefix} {_format_oauth_error(fields, client)}")
     if reply.status not in SUCCESS_STATUSES:
-        raise NoTokenError(answered)
+        raise NoTokenError(message_prefix)
     if not isinstance(fields, dict):
         too_long = f"more than {MAX_BODY_READ_BYTES // 1024} KiB"
-        what = too_long if len(reply.body) >= MAX_BODY_READ_BYTES else "no JSON object"
-        raise NoTokenError(f"{answered} with {what}; {reply.message or 'check token_url'}")
+        problem = too_long if len(reply.body) >= MAX_BODY_READ_BYTES else "no JSON object"
+        raise NoTokenError(f"{message_prefix} with {problem}; {reply.message or 'check token_url'}")
     token = fields.get("access_token")
     if not isinstance(token, str) or not _ACCESS_TOKEN_PATTERN.fullmatch(token):
-        raise NoTokenError(f"{answered} without an access_token that fits in a header")
+        raise NoTokenError(f"{message_prefix} without an access_token that fits in a header")
     kind = str(fields.get("token_type")).lower()
     if kind in _NON_BEARER_TOKEN_TYPES:
-        raise NoTokenError(f"{answered} with the token_type {kind}, but only Bearer is supported")
+        raise NoTokenError(
+            f"{message_prefix} with the token_type {kind}, but only Bearer is supported"
+        )
     with suppress(TypeError, ValueError, OverflowError):
-        life = float(fields.get("expires_in", 0))  # some servers send expires_in as a string
-        if life > 0:
-            return token, min(life, MAX_LIFETIME_SECONDS)
+        lifetime = float(fields.get("expires_in", 0))  # some servers send expires_in as a string
+        if lifetime > 0:
+            return token, min(lifetime, MAX_LIFETIME_SECONDS)
     return token, DEFAULT_LIFETIME_SECONDS
 
 
@@ -413,10 +434,10 @@ def _format_oauth_error(fields: Mapping[str, Any], client: OAuth2Client) -> str:
 def _reveals_secret(text: str, client: OAuth2Client) -> bool:
     """Return whether a text has a piece of the secret, in any form in which it was sent."""
     secret = client.client_secret
-    shown = text[: _MAX_DESCRIPTION_LENGTH + _SECRET_FRAGMENT_LENGTH]
+    visible_text = text[: _MAX_DESCRIPTION_LENGTH + _SECRET_FRAGMENT_LENGTH]
     forms = secret, quote(secret, safe=""), urlencode({"": secret})[1:], _basic_credentials(client)
     return any(
-        form[at : at + _SECRET_FRAGMENT_LENGTH] in shown
+        form[at : at + _SECRET_FRAGMENT_LENGTH] in visible_text
         for form in forms
         for at in range(max(1, len(form) - _SECRET_FRAGMENT_LENGTH + 1))
     )

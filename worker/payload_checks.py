@@ -71,19 +71,19 @@ class PayloadChecks:
 
     def _check(self) -> None:
         limit = SECOND_TRY_CPU_SECONDS if self._is_slow else FIRST_TRY_CPU_SECONDS
-        done = self._sandbox.run_some([job for _, job in self._taken], budget=0.25, limit=limit)
+        results = self._sandbox.run_some([job for _, job in self._taken], budget=0.25, limit=limit)
         checked = []
-        slow = []
-        for (event, _), (result, _) in zip(self._taken, done, strict=False):
+        slow_event_ids = []
+        for (event, _), (result, _) in zip(self._taken, results, strict=False):
             if result is TOO_SLOW_RESULT and not self._is_slow:
-                slow.append(event.id)
+                slow_event_ids.append(event.id)
             elif not isinstance(result, Postponed):  # postponed checks stay queued and are retried
                 checked.append((event, _describe_check_failure(result)))
-        del self._taken[: len(done)]
+        del self._taken[: len(results)]
         self._finish(checked)
-        if slow:
+        if slow_event_ids:
             with self._db.use() as conn:
-                payload_checks.requeue_as_slow(conn, slow)
+                payload_checks.requeue_as_slow(conn, slow_event_ids)
 
     def _claim_unchecked_events(self) -> bool:
         """Take the next unchecked events and create their jobs. Return whether there were any."""
@@ -121,7 +121,7 @@ class PayloadChecks:
         if checked:
             with self._db.use() as conn:
                 payload_checks.finish_checks(conn, checked)
-        if findings := [(event.id, found) for event, found in checked if found]:
+        if findings := [(event.id, finding) for event, finding in checked if finding]:
             log.warning("schema.findings count=%d event=%s first=%r", len(findings), *findings[0])
 
 

@@ -65,23 +65,25 @@ class PayloadMemoryBudget:
         endpoints: Mapping[UUID, SealedEndpoint],
     ) -> Sequence[ClaimedDelivery]:
         """Return the deliveries that may start, and load their large payloads into ``payloads``."""
-        large = {
-            id_: one.size for id_, one in payloads.items() if one.size > MAX_SMALL_PAYLOAD_BYTES
+        large_sizes = {
+            id_: payload.size
+            for id_, payload in payloads.items()
+            if payload.size > MAX_SMALL_PAYLOAD_BYTES
         }
-        if not large:
+        if not large_sizes:
             return claims
         self._free_finished_deliveries()
         admitted = []
         for claimed in claims:
             endpoint = endpoints.get(claimed.subscription_id)
-            size = large.get(claimed.event_id)
+            size = large_sizes.get(claimed.event_id)
             if size and endpoint and claimed.lease not in self._started:
-                need = _MemoryRequest(claimed, size, endpoint.keeps_bodies)
-                if not self._start(need):
-                    self.waiting[claimed.lease] = need
+                request = _MemoryRequest(claimed, size, endpoint.keeps_bodies)
+                if not self._start(request):
+                    self.waiting[claimed.lease] = request
                     continue
             admitted.append(claimed)
-        self._load_shared_payloads(conn, admitted, large, payloads)
+        self._load_shared_payloads(conn, admitted, large_sizes, payloads)
         return admitted
 
     def _load_shared_payloads(
@@ -113,36 +115,36 @@ class PayloadMemoryBudget:
         self._free_finished_deliveries()
         for lease in self.waiting:
             self._in_flight.extend(lease, until=until)
-        return [need.claimed for need in list(self.waiting.values()) if self._start(need)]
+        return [request.claimed for request in list(self.waiting.values()) if self._start(request)]
 
     def give_up(self) -> list[ClaimedDelivery]:
         """Remove and return the deliveries that wait for memory."""
         self._free_finished_deliveries()
         waiting = self.waiting
         self.waiting = {}
-        return [need.claimed for need in waiting.values()]
+        return [request.claimed for request in waiting.values()]
 
-    def _start(self, need: _MemoryRequest) -> bool:
+    def _start(self, request: _MemoryRequest) -> bool:
         """Reserve a delivery's bytes, and return whether they fit.
 
         A payload that exceeds the whole budget fits when nothing else is reserved.
         """
-        claimed = need.claimed
+        claimed = request.claimed
         copy = self._copies.get(claimed.event_id)
-        size = need.size if copy is None else 0
-        if need.has_own_body:
-            size += need.size
-        held = self._used_by[claimed.tenant]
-        left = self._budget - self._used - size
+        size = request.size if copy is None else 0
+        if request.has_own_body:
+            size += request.size
+        tenant_bytes = self._used_by[claimed.tenant]
+        bytes_left = self._budget - self._used - size
         if size and self._used:
-            exceeds_tenant_share = held and held + size > 2 * left
-            if left < 0 or exceeds_tenant_share:
+            exceeds_tenant_share = tenant_bytes and tenant_bytes + size > 2 * bytes_left
+            if bytes_left < 0 or exceeds_tenant_share:
                 return False
         if copy is None:
             copy = self._copies[claimed.event_id] = _SharedPayload(claimed.tenant)
         copy.users += 1
         self._count(claimed.tenant, size)
-        self._started[claimed.lease] = need
+        self._started[claimed.lease] = request
         self.waiting.pop(claimed.lease, None)
         return True
 
@@ -150,14 +152,14 @@ class PayloadMemoryBudget:
         for lease in self._in_flight.ended(self.waiting):
             del self.waiting[lease]
         for lease in self._in_flight.ended(self._started):
-            need = self._started.pop(lease)
-            own_body_size = need.size if need.has_own_body else 0
-            self._count(need.claimed.tenant, -own_body_size)
-            copy = self._copies[need.claimed.event_id]
+            request = self._started.pop(lease)
+            own_body_size = request.size if request.has_own_body else 0
+            self._count(request.claimed.tenant, -own_body_size)
+            copy = self._copies[request.claimed.event_id]
             copy.users -= 1
             if not copy.users:
-                del self._copies[need.claimed.event_id]
-                self._count(copy.tenant, -need.size)
+                del self._copies[request.claimed.event_id]
+                self._count(copy.tenant, -request.size)
 
     def _count(self, tenant: str | None, size: int) -> None:
         self._used += size

@@ -159,22 +159,22 @@ def _endpoint_needs_event_data(sealed: SealedEndpoint) -> object:
     )
 
 
-def _delivery_needs_event_data(one: PreparedDelivery) -> object:
-    sealed = one.endpoint.sealed
-    return sealed.is_for_every_tenant or sealed.header_templates or _needs_expression_jobs(one)
+def _delivery_needs_event_data(delivery: PreparedDelivery) -> object:
+    sealed = delivery.endpoint.sealed
+    return sealed.is_for_every_tenant or sealed.header_templates or _needs_expression_jobs(delivery)
 
 
-def _needs_filter(one: PreparedDelivery) -> bool:
-    return one.endpoint.sealed.filter is not None and one.claimed.attempt_count == 0
+def _needs_filter(delivery: PreparedDelivery) -> bool:
+    return delivery.endpoint.sealed.filter is not None and delivery.claimed.attempt_count == 0
 
 
-def _needs_refs(one: PreparedDelivery) -> bool:
-    sealed = one.endpoint.sealed
-    return one.claimed.first_attempt_at is None and reads_refs(sealed.filter, sealed.transform)
+def _needs_refs(delivery: PreparedDelivery) -> bool:
+    sealed = delivery.endpoint.sealed
+    return delivery.claimed.first_attempt_at is None and reads_refs(sealed.filter, sealed.transform)
 
 
-def _needs_expression_jobs(one: PreparedDelivery) -> bool:
-    return _needs_filter(one) or one.endpoint.sealed.keeps_bodies
+def _needs_expression_jobs(delivery: PreparedDelivery) -> bool:
+    return _needs_filter(delivery) or delivery.endpoint.sealed.keeps_bodies
 
 
 class Preparer:
@@ -219,26 +219,26 @@ class Preparer:
             if id_ in self._opened and self._opened[id_].sealed != sealed:
                 del self._opened[id_]  # the subscription was edited, so decrypt it again
         ready: list[PreparedDelivery] = []
-        set_aside: list[LeaseOutcome] = []
+        settlements: list[LeaseOutcome] = []
         for claimed in claims:
             try:
-                one = self._prepare_delivery(
+                prepared = self._prepare_delivery(
                     claimed, payloads.get(claimed.event_id), endpoints.get(claimed.subscription_id)
                 )
             except Exception:  # one bad row must not fail the batch
                 log.exception("delivery.unprepared delivery=%s", claimed.lease.delivery_id)
-                one = release_settlement(claimed, "unsupported", UNSUPPORTED_MESSAGE)
-            if isinstance(one, PreparedDelivery):
-                ready.append(one)
+                prepared = release_settlement(claimed, "unsupported", UNSUPPORTED_MESSAGE)
+            if isinstance(prepared, PreparedDelivery):
+                ready.append(prepared)
             else:
-                set_aside.append(one)
+                settlements.append(prepared)
         if any(map(_endpoint_needs_event_data, endpoints.values())):
             ended = self._add_event_data(conn, ready)
-            ready = [one for one in ready if one.claimed.lease not in ended]
-            set_aside += ended.values()
-        for settlement in set_aside:
+            ready = [prepared for prepared in ready if prepared.claimed.lease not in ended]
+            settlements += ended.values()
+        for settlement in settlements:
             self._log_release_reason_once(settlement)
-        return ready, set_aside
+        return ready, settlements
 
     def _add_event_data(
         self, conn: Connection[Any], ready: Sequence[PreparedDelivery]
@@ -247,73 +247,88 @@ class Preparer:
 
         Return settlements for the deliveries that cannot be sent.
         """
-        chosen = {
-            one.claimed.lease.delivery_id: one for one in ready if _delivery_needs_event_data(one)
+        deliveries = {
+            delivery.claimed.lease.delivery_id: delivery
+            for delivery in ready
+            if _delivery_needs_event_data(delivery)
         }
-        contexts = bodies.read_expression_contexts(conn, chosen)
-        ended = {}
+        contexts = bodies.read_expression_contexts(conn, deliveries)
+        settlements = {}
         with_jobs = []
         with_templates = []
-        for id_, one in chosen.items():
+        for id_, delivery in deliveries.items():
             # The delivery's row is missing if a database crash has undone its fan-out. Release it
             # anyway: fencing will refuse that write.
             if id_ not in contexts:
-                ended[one.claimed.lease] = release_settlement(one.claimed, "unsupported")
+                settlements[delivery.claimed.lease] = release_settlement(
+                    delivery.claimed, "unsupported"
+                )
                 continue
-            if one.endpoint.sealed.is_for_every_tenant:
-                one.named_tenant = contexts[id_].tenant
-            if _needs_expression_jobs(one):
-                with_jobs.append(one)
-            if one.endpoint.sealed.header_templates:
-                with_templates.append(one)
-        ended |= self._add_header_template_values(conn, with_templates, contexts)
-        return ended | self._add_expression_jobs(conn, with_jobs, contexts)
+            if delivery.endpoint.sealed.is_for_every_tenant:
+                delivery.named_tenant = contexts[id_].tenant
+            if _needs_expression_jobs(delivery):
+                with_jobs.append(delivery)
+            if delivery.endpoint.sealed.header_templates:
+                with_templates.append(delivery)
+        settlements |= self._add_header_template_values(conn, with_templates, contexts)
+        return settlements | self._add_expression_jobs(conn, with_jobs, contexts)
 
     def _add_header_template_values(
         self,
         conn: Connection[Any],
-        chosen: Sequence[PreparedDelivery],
+        deliveries: Sequence[PreparedDelivery],
         contexts: Mapping[UUID, bodies.ExpressionContext],
     ) -> dict[Lease, LeaseOutcome]:
         """Set the values for header templates. Return settlements for unsendable deliveries."""
 
-        def sent_type(one: PreparedDelivery) -> str:
-            to_tenant = one.endpoint.sealed.has_tenant
-            return self._conventions.event_type_as_sent(one.claimed.event_type, to_tenant=to_tenant)
+        def event_type_as_sent(delivery: PreparedDelivery) -> str:
+            to_tenant = delivery.endpoint.sealed.has_tenant
+            return self._conventions.event_type_as_sent(
+                delivery.claimed.event_type, to_tenant=to_tenant
+            )
 
-        def those_that(use: Callable[[Sequence[str]], bool]) -> list[PreparedDelivery]:
-            return [one for one in chosen if use(one.endpoint.sealed.header_templates)]
+        def deliveries_whose_templates(
+            predicate: Callable[[Sequence[str]], bool],
+        ) -> list[PreparedDelivery]:
+            return [
+                delivery
+                for delivery in deliveries
+                if predicate(delivery.endpoint.sealed.header_templates)
+            ]
 
-        types = set(map(sent_type, those_that(templates.needs_event_type_label)))
+        types = set(
+            map(event_type_as_sent, deliveries_whose_templates(templates.needs_event_type_label))
+        )
         labels = read_type_labels(conn, types) if types else {}
         refs = read_stored_refs(
-            conn, {o.claimed.event_id for o in those_that(templates.needs_event_refs)}
+            conn,
+            {o.claimed.event_id for o in deliveries_whose_templates(templates.needs_event_refs)},
         )
-        ended = {}
-        for one in chosen:
-            claimed = one.claimed
-            lines = one.endpoint.sealed.header_templates
+        settlements = {}
+        for delivery in deliveries:
+            claimed = delivery.claimed
+            lines = delivery.endpoint.sealed.header_templates
             stored = refs.get(claimed.event_id) if templates.needs_event_refs(lines) else None
             try:
-                opened = stored.open(self._keyring) if stored else {}
+                decrypted_refs = stored.open(self._keyring) if stored else {}
             except (KeyUnavailableError, UndecryptableError) as error:
-                ended[claimed.lease] = self._settlement_for_decryption_error(claimed, error)
+                settlements[claimed.lease] = self._settlement_for_decryption_error(claimed, error)
                 continue
-            one.header_parts = templates.placeholder_values(
+            delivery.header_parts = templates.placeholder_values(
                 lines,
                 event_id=claimed.event_id,
-                event_type=sent_type(one),
-                label=labels.get(sent_type(one)),
+                event_type=event_type_as_sent(delivery),
+                label=labels.get(event_type_as_sent(delivery)),
                 tenant=contexts[claimed.lease.delivery_id].tenant,
-                refs=opened,
+                refs=decrypted_refs,
                 delivery_id=claimed.lease.delivery_id,
             )
-        return ended
+        return settlements
 
     def _add_expression_jobs(
         self,
         conn: Connection[Any],
-        chosen: Sequence[PreparedDelivery],
+        deliveries: Sequence[PreparedDelivery],
         contexts: Mapping[UUID, bodies.ExpressionContext],
     ) -> dict[Lease, LeaseOutcome]:
         """Attach expression jobs or stored bodies. Return settlements for unsendable deliveries.
@@ -322,68 +337,76 @@ class Preparer:
         A body is transformed before the first attempt after publishing or a replay, and retries
         reuse it.
         """
-        refs = read_stored_refs(conn, {one.claimed.event_id for one in chosen if _needs_refs(one)})
-        ended: dict[Lease, LeaseOutcome] = {}
-        dropped = []
-        for one in chosen:
-            claimed = one.claimed
-            sealed = one.endpoint.sealed
+        refs = read_stored_refs(
+            conn, {delivery.claimed.event_id for delivery in deliveries if _needs_refs(delivery)}
+        )
+        settlements: dict[Lease, LeaseOutcome] = {}
+        stale_body_ids = []
+        for delivery in deliveries:
+            claimed = delivery.claimed
+            sealed = delivery.endpoint.sealed
             event = contexts[claimed.lease.delivery_id]
-            stored = refs.get(claimed.event_id) if _needs_refs(one) else None
+            stored = refs.get(claimed.event_id) if _needs_refs(delivery) else None
             is_retry = claimed.first_attempt_at is not None
             try:
-                subject = self._expression_input(one, event, stored)
+                subject = self._expression_input(delivery, event, stored)
                 if is_retry and event.sealed is not None:
-                    one.body = bodies.decrypt_body(self._keyring, event.delivery_id, event.sealed)
-                    one.content_type = event.content_type
+                    delivery.body = bodies.decrypt_body(
+                        self._keyring, event.delivery_id, event.sealed
+                    )
+                    delivery.content_type = event.content_type
             except (KeyUnavailableError, UndecryptableError) as error:
-                ended[claimed.lease] = self._settlement_for_decryption_error(claimed, error)
+                settlements[claimed.lease] = self._settlement_for_decryption_error(claimed, error)
                 continue
-            if sealed.filter and _needs_filter(one) and not event.is_for_one:
-                one.jobs.append(Job("filter", sealed.filter, subject, claimed.tenant))
+            if sealed.filter and _needs_filter(delivery) and not event.is_for_one:
+                delivery.jobs.append(Job("filter", sealed.filter, subject, claimed.tenant))
             if is_retry:
                 continue
             if sealed.transform:
                 text = chat.transform_expression(sealed.transform)
-                named = sealed.transform_content_type
-                one.jobs.append(Job("transform", text, subject, claimed.tenant, named))
+                content_type = sealed.transform_content_type
+                delivery.jobs.append(Job("transform", text, subject, claimed.tenant, content_type))
             elif event.sealed is not None:
-                dropped.append(event.delivery_id)
-        if dropped:
-            bodies.drop_bodies(conn, dropped)
-        return ended
+                stale_body_ids.append(event.delivery_id)
+        if stale_body_ids:
+            bodies.drop_bodies(conn, stale_body_ids)
+        return settlements
 
     def _expression_input(
-        self, one: PreparedDelivery, event: bodies.ExpressionContext, refs: StoredRefs | None
+        self, delivery: PreparedDelivery, event: bodies.ExpressionContext, refs: StoredRefs | None
     ) -> InputEvent:
         """Return the event as an expression sees it."""
-        claimed = one.claimed
-        to_tenant = one.endpoint.sealed.has_tenant
+        claimed = delivery.claimed
+        to_tenant = delivery.endpoint.sealed.has_tenant
         return InputEvent(
             claimed.event_id,
             self._conventions.event_type_as_sent(claimed.event_type, to_tenant=to_tenant),
             event.tenant,
             event.created_at,
-            one.body,
+            delivery.body,
             refs.open(self._keyring) if refs else {},
         )
 
     def _settlement_for_decryption_error(
         self, claimed: ClaimedDelivery, error: KeyUnavailableError | UndecryptableError
     ) -> LeaseOutcome:
-        why = str(error)
+        message = str(error)
         if isinstance(error, KeyUnavailableError):
             return release_settlement(
-                claimed, KEY_UNAVAILABLE_REASON, why, self._key_waits.after(why)
+                claimed, KEY_UNAVAILABLE_REASON, message, self._key_waits.after(message)
             )
-        return unsendable_settlement(claimed, ErrorClass.PAYLOAD_UNDECRYPTABLE, why)
+        return unsendable_settlement(claimed, ErrorClass.PAYLOAD_UNDECRYPTABLE, message)
 
     def _log_release_reason_once(self, settlement: LeaseOutcome) -> None:
         """Log each reason for releasing deliveries only once."""
-        what = settlement.reason, settlement.message
-        if settlement.cause is Cause.RELEASE and settlement.message and what not in self._logged:
-            self._logged.add(what)
-            log.warning("delivery.given_back reason=%s message=%s", *what)
+        reason_and_message = settlement.reason, settlement.message
+        if (
+            settlement.cause is Cause.RELEASE
+            and settlement.message
+            and reason_and_message not in self._logged
+        ):
+            self._logged.add(reason_and_message)
+            log.warning("delivery.given_back reason=%s message=%s", *reason_and_message)
 
     def _prepare_delivery(  # noqa: PLR0911 - one return per reason not to send
         self, claimed: ClaimedDelivery, payload: SealedPayload | None, sealed: SealedEndpoint | None
@@ -439,7 +462,7 @@ class Preparer:
         headers: dict[str, str] = {}
         if sealed.headers_sealed is not None:
             headers = unseal_headers(ring, sealed.id, sealed.headers_sealed)
-            check_headers(headers, ours=sealed.signature.names)
+            check_headers(headers, reserved_names=sealed.signature.names)
         secrets = tuple(
             ring.open(secret, context=("signing-secret", id_, str(secret_id))).decode()
             for secret_id, secret in zip(sealed.secret_ids, sealed.secrets_sealed, strict=True)
@@ -449,11 +472,11 @@ class Preparer:
             oauth2 = unseal_oauth2(ring, sealed.id, sealed.oauth2_sealed)
         if sealed.certificate_sealed is not None:
             certificate = unseal_certificate(ring, sealed.id, sealed.certificate_sealed)
-        opened = DecryptedEndpoint(
+        endpoint = DecryptedEndpoint(
             sealed, url, tuple(headers.items()), secrets, oauth2, certificate, self._conventions
         )
-        put_with_eviction(self._opened, sealed.id, opened, limit=MAX_CACHED_ENDPOINTS)
-        return opened
+        put_with_eviction(self._opened, sealed.id, endpoint, limit=MAX_CACHED_ENDPOINTS)
+        return endpoint
 
 
 class MissingKeyBackoff:
@@ -467,12 +490,12 @@ class MissingKeyBackoff:
         self._clock = clock
         self._seen: dict[str, tuple[float, float]] = {}  # first and last failure time, by reason
 
-    def after(self, why: str) -> timedelta:
+    def after(self, reason: str) -> timedelta:
         """Record another failure for this missing key, and return the delay before a retry."""
         now = self._clock()
-        first, last = self._seen.get(why, (now, now))
+        first, last = self._seen.get(reason, (now, now))
         if now - last > 2 * MAX_MISSING_KEY_DELAY.total_seconds():
             first = now  # a long gap means that the key was available, so restart the backoff
-        self._seen[why] = (first, now)
+        self._seen[reason] = (first, now)
         delay = timedelta(seconds=(now - first) / 4)
         return max(MIN_MISSING_KEY_DELAY, min(MAX_MISSING_KEY_DELAY, delay))

@@ -28,7 +28,10 @@ class ReleaseReasonRecorder:
         self._until = 0.0
 
     def note(
-        self, conn: Connection[Any], done: Sequence[LeaseOutcome], owners: Sequence[UUID | None]
+        self,
+        conn: Connection[Any],
+        outcomes: Sequence[LeaseOutcome],
+        subscription_ids: Sequence[UUID | None],
     ) -> None:
         """Record the releases and local failures among the outcomes that were just written."""
         now = self._clock()
@@ -36,18 +39,20 @@ class ReleaseReasonRecorder:
             self._noted = set()
             self._until = now + RELEASE_RECORD_INTERVAL.total_seconds()
         releases = []
-        for item, owner in zip(done, owners, strict=True):
-            is_local_or_release = item.is_ours or item.cause is Cause.RELEASE
-            if not is_local_or_release or item.was_aborted or not owner:
+        for outcome, subscription_id in zip(outcomes, subscription_ids, strict=True):
+            is_local_or_release = outcome.is_ours or outcome.cause is Cause.RELEASE
+            if not is_local_or_release or outcome.was_aborted or not subscription_id:
                 continue
-            if item.reason == "locked" and not item.delay:
+            if outcome.reason == "locked" and not outcome.delay:
                 # Do not record a release for a brief row lock, which is usually another claim's.
                 continue
-            reason = item.reason or ErrorClass.LOCAL_ERROR
-            if (owner, reason) in self._noted:
+            reason = outcome.reason or ErrorClass.LOCAL_ERROR
+            if (subscription_id, reason) in self._noted:
                 continue
             if reason_for_code(reason).source is not DetectionPoint.PAUSE:
-                self._noted.add((owner, reason))
-                releases.append(ReleasedDelivery(item.lease.delivery_id, reason, item.message))
+                self._noted.add((subscription_id, reason))
+                releases.append(
+                    ReleasedDelivery(outcome.lease.delivery_id, reason, outcome.message)
+                )
         if releases:
             record_release_reasons(conn, releases)

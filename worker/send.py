@@ -87,15 +87,19 @@ def outgoing(prepared: PreparedDelivery, attempted: AttemptStartResult) -> Outgo
     if sealed.header_templates:
         signer = templates.SigningInputs(endpoint.secrets, prepared.body)
         values = prepared.header_parts or {}
-        made = templates.render(sealed.header_templates, values, timestamp=timestamp, signer=signer)
-        custom = (*custom, *made)
-    is_read = sealed.success_text or sealed.failure_text or sealed.transform in chat.BODY_TEMPLATES
+        template_headers = templates.render(
+            sealed.header_templates, values, timestamp=timestamp, signer=signer
+        )
+        custom = (*custom, *template_headers)
+    needs_response_body = (
+        sealed.success_text or sealed.failure_text or sealed.transform in chat.BODY_TEMPLATES
+    )
     # Ask Discord to confirm the message, with 200 instead of 204.
-    confirms = sealed.transform == "discord" and not sealed.success_statuses
-    request_class = LongResponseRequest if is_read else Outgoing
+    wants_confirmation = sealed.transform == "discord" and not sealed.success_statuses
+    request_class = LongResponseRequest if needs_response_body else Outgoing
     return request_class(
         lease=claimed.lease,
-        url=chat.with_discord_wait_param(endpoint.url) if confirms else endpoint.url,
+        url=chat.with_discord_wait_param(endpoint.url) if wants_confirmation else endpoint.url,
         headers=request_headers(
             sealed,
             endpoint.conventions,
@@ -124,8 +128,8 @@ def outgoing(prepared: PreparedDelivery, attempted: AttemptStartResult) -> Outgo
 
 def client_certificate_and_key(endpoint: DecryptedEndpoint) -> tuple[str, str] | None:
     """Return the client certificate and its key as the transport takes them."""
-    own = endpoint.certificate
-    return None if own is None else (own.certificate, own.key)
+    certificate = endpoint.certificate
+    return None if certificate is None else (certificate.certificate, certificate.key)
 
 
 def _escaped_forms_pattern(character: str) -> str:
@@ -143,18 +147,18 @@ def without_secrets(reply: AttemptResult, secrets: Sequence[str]) -> AttemptResu
         "|".join("".join(map(_escaped_forms_pattern, secret)) for secret in secrets)
     )
 
-    def masked(text: str) -> str:
+    def mask_secrets(text: str) -> str:
         return pattern.sub("***", text)
 
     return replace(
         reply,
-        message=reply.message and masked(reply.message),
-        headers=tuple((name, masked(value)) for name, value in reply.headers),
-        body=masked(reply.body.decode("latin-1")).encode("latin-1"),
+        message=reply.message and mask_secrets(reply.message),
+        headers=tuple((name, mask_secrets(value)) for name, value in reply.headers),
+        body=mask_secrets(reply.body.decode("latin-1")).encode("latin-1"),
     )
 
 
-def unsent_settlement(prepared: PreparedDelivery, why: str) -> LeaseOutcome:
+def unsent_settlement(prepared: PreparedDelivery, reason: str) -> LeaseOutcome:
     """Return the settlement for an attempt that was recorded but never sent."""
     return LeaseOutcome(
         prepared.claimed.lease,
@@ -162,7 +166,7 @@ def unsent_settlement(prepared: PreparedDelivery, why: str) -> LeaseOutcome:
         Cause.RETRY,
         delay=timedelta(),
         error=ErrorClass.LOCAL_ERROR,
-        message=f"{why} before the request could leave",
+        message=f"{reason} before the request could leave",
         reason="local_error",
         is_ours=True,
     )
@@ -264,17 +268,17 @@ class Sender:
             reply.status in TOKEN_REJECTED_STATUSES or reply.error is ErrorClass.TOKEN_UNAVAILABLE
         )
         if needs_token and prepared.endpoint.oauth2:
-            least = self._drop_token(prepared)
+            min_delay = self._drop_token(prepared)
         elif failure.is_ours and "proxy" in reply.detail:
             self._in_flight.pause_claims_for(
                 prepared.claimed.subscription_id, PROXY_FAILURE_PAUSE_SECONDS
             )
-            least = self._proxy_waits.after("proxy")
+            min_delay = self._proxy_waits.after("proxy")
         else:
             return failure
         if failure.delay is None:
             return failure
-        return replace(failure, delay=max(failure.delay, least))
+        return replace(failure, delay=max(failure.delay, min_delay))
 
     def _adjust_concurrency(self, sent: SentRequest, settlement: LeaseOutcome) -> None:
         """Shrink the share of an overloaded or unreachable receiver, and grow a healthy one's."""
@@ -315,10 +319,10 @@ def decide_attempt_outcome(
     success = _success_criteria(sealed)
     if success is None and reply.status in SUCCESS_STATUSES:
         return _delivered_settlement(claimed.lease, reply)
-    new_token = TOKEN_REJECTED_STATUSES if sent.prepared.endpoint.oauth2 else ()
+    token_statuses = TOKEN_REJECTED_STATUSES if sent.prepared.endpoint.oauth2 else ()
     outcome = classify_reply(
         reply,
-        retry_statuses=[*sealed.retry_statuses, *new_token],
+        retry_statuses=[*sealed.retry_statuses, *token_statuses],
         no_retry_statuses=sealed.no_retry_statuses,
         preset=sealed.retry_preset,
         success=success,
@@ -405,12 +409,12 @@ def _retry_decision(
     floor = chat.discord_retry_after(sent.prepared.endpoint.url, sealed.transform, reply)
     if floor is None:
         floor = parse_retry_after(outcome.retry_after_raw, now=ended_at)
-    used = attempted.attempt_count - claimed.budget_start
+    attempts_used = attempted.attempt_count - claimed.budget_start
     if outcome.error is ErrorClass.LOCAL_ERROR:
         # Local errors do not use up an attempt.
-        return Cause.RETRY, policy.delay(used, rng), "local_error"
+        return Cause.RETRY, policy.delay(attempts_used, rng), "local_error"
     delay = policy.next_delay(
-        used,
+        attempts_used,
         first_attempt_at=attempted.first_attempt_at,
         now=ended_at,
         random=rng,

@@ -110,8 +110,8 @@ class OutcomeWriter:
         other, and its lease is renewed until it is written.
         """
         if not self._batch:
-            within = LOCKED_ROW_RETRY_SECONDS if self._deferred else IDLE_WAIT_SECONDS
-            self._batch = self._queue.take(maximum=MAX_BATCH_SIZE, within=within)
+            timeout = LOCKED_ROW_RETRY_SECONDS if self._deferred else IDLE_WAIT_SECONDS
+            self._batch = self._queue.take(maximum=MAX_BATCH_SIZE, within=timeout)
             self._on_taken()
         if self._batch:
             try:
@@ -120,7 +120,9 @@ class OutcomeWriter:
                 self.is_well = not self._batch
         if self._deferred:
             now = self._clock()
-            if due := [one.item for one in self._deferred.values() if one.retry_at <= now]:
+            if due := [
+                deferred.item for deferred in self._deferred.values() if deferred.retry_at <= now
+            ]:
                 self._write(due[:MAX_BATCH_SIZE])
         if self._still_to_pause:
             with self._db.use() as conn:
@@ -133,20 +135,22 @@ class OutcomeWriter:
         with self._db.use() as conn:
             settled, waits = self._settle(conn, batch)
             self._batch = ()
-            done = self._defer_unwritten(batch, waits) if waits or self._deferred else batch
-            owners = self._in_flight.drop(item.lease for item in done)
-            self._on_settled(any(item.delay is not None for item in done))
-            self._throughput.note(ms for item in done if (ms := item.latency_ms) is not None)
+            written = self._defer_unwritten(batch, waits) if waits or self._deferred else batch
+            subscription_ids = self._in_flight.drop(outcome.lease for outcome in written)
+            self._on_settled(any(outcome.delay is not None for outcome in written))
+            self._throughput.note(
+                ms for outcome in written if (ms := outcome.latency_ms) is not None
+            )
             self._report(settled)
             self._still_to_pause |= {row.still_to_pause for row in settled if row.still_to_pause}
             hooks.reach("settled", settled)
-            if keyless := {
-                item.lease.delivery_id: item.message or ""
-                for item in done
-                if item.reason == KEY_UNAVAILABLE_REASON
+            if missing_keys := {
+                outcome.lease.delivery_id: outcome.message or ""
+                for outcome in written
+                if outcome.reason == KEY_UNAVAILABLE_REASON
             }:
-                record_missing_keys(conn, keyless)
-            self._releases.note(conn, done, owners)
+                record_missing_keys(conn, missing_keys)
+            self._releases.note(conn, written, subscription_ids)
 
     def _settle(
         self, conn: Connection[Any], batch: Sequence[LeaseOutcome]
@@ -156,10 +160,12 @@ class OutcomeWriter:
         A refused row is tried once more without the receiver's response.
         """
         settled, refused = self._try(conn, batch)
-        if bare := [_without_response(item) for item, error in refused if not is_transient(error)]:
-            more, still_refused = self._try(conn, bare)
-            settled += more
-            refused = [one for one in refused if is_transient(one[1])] + still_refused
+        if without_responses := [
+            _without_response(item) for item, error in refused if not is_transient(error)
+        ]:
+            retried, still_refused = self._try(conn, without_responses)
+            settled += retried
+            refused = [refusal for refusal in refused if is_transient(refusal[1])] + still_refused
         waits = {
             item.lease: self._retry_seconds_after_error(item.lease, error)
             for item, error in refused
@@ -193,18 +199,18 @@ class OutcomeWriter:
     ) -> Sequence[LeaseOutcome]:
         """Schedule the unwritten outcomes for a retry and return the written ones."""
         now = self._clock()
-        done = []
-        for item in batch:
-            errors = self._errors(item.lease)
+        written = []
+        for outcome in batch:
+            errors = self._errors(outcome.lease)
             # Remove the outcome first. If deferred again it goes last, so that retries take turns.
-            self._deferred.pop(item.lease, None)
-            if (wait := waits.get(item.lease)) is None:
-                done.append(item)
+            self._deferred.pop(outcome.lease, None)
+            if (wait := waits.get(outcome.lease)) is None:
+                written.append(outcome)
             else:
                 errors = errors + 1 if wait > LOCKED_ROW_RETRY_SECONDS else 0
-                self._deferred[item.lease] = DeferredOutcome(item, now + wait, errors)
+                self._deferred[outcome.lease] = DeferredOutcome(outcome, now + wait, errors)
         self._in_flight.set_deferred_outcome_count(len(self._deferred))
-        return done
+        return written
 
     def _report(self, settled: Sequence[SettleResult]) -> None:
         metrics.SETTLED_LEASES_COUNTER.inc(sum(row.settled for row in settled))
@@ -216,9 +222,9 @@ class OutcomeWriter:
                 log.warning("subscription.paused reason=410 delivery=%s", row.id)
 
 
-def _without_response(item: LeaseOutcome) -> LeaseOutcome:
+def _without_response(outcome: LeaseOutcome) -> LeaseOutcome:
     """Return the outcome without the receiver's response, message and details."""
-    return replace(item, message="not recorded", detail={}, response=None)
+    return replace(outcome, message="not recorded", detail={}, response=None)
 
 
 class BatchQueue(Generic[_T]):

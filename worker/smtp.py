@@ -49,8 +49,8 @@ def send(url: str, message: EmailMessage, *, domain: str) -> SendFailure | None:
         return _classify_rejection(
             refused.smtp_code, refused.smtp_error, knows_recipient=knows_recipient
         )
-    except smtplib.SMTPNotSupportedError as lacking:
-        return SendFailure(_as_ascii(f"the mail server cannot be used: {lacking}"))
+    except smtplib.SMTPNotSupportedError as error:
+        return SendFailure(_as_ascii(f"the mail server cannot be used: {error}"))
     except (OSError, UnicodeError) as fault:
         return SendFailure(_as_ascii(f"no connection to the mail server: {fault}"))
     return None
@@ -62,17 +62,17 @@ def ehlo_host_name(domain: str) -> str:
     return name if _FQDN_PATTERN.fullmatch(name) and not name.endswith(".arpa") else domain
 
 
-def _send(url: str, message: EmailMessage, name: str) -> None:
+def _send(url: str, message: EmailMessage, ehlo_name: str) -> None:
     parts = urlsplit(url)
     host = parts.hostname or ""
     context = client_context(host)
     server: smtplib.SMTP
     if parts.scheme == "smtps":
         server = smtplib.SMTP_SSL(
-            host, parts.port or 465, name, timeout=_TIMEOUT_SECONDS, context=context
+            host, parts.port or 465, ehlo_name, timeout=_TIMEOUT_SECONDS, context=context
         )
     else:
-        server = smtplib.SMTP(host, parts.port or 587, name, timeout=_TIMEOUT_SECONDS)
+        server = smtplib.SMTP(host, parts.port or 587, ehlo_name, timeout=_TIMEOUT_SECONDS)
     with closing(server):
         if parts.scheme == "smtp" and parts.query != "tls=off":
             server.starttls(context=context)

@@ -49,16 +49,16 @@ class SealedEndpointCache:
         self, conn: Connection[Any], versions: Mapping[UUID, str]
     ) -> dict[UUID, SealedEndpoint]:
         """Return the endpoints by subscription id, each at least as new as its version."""
-        found = {key[0]: known for key in versions.items() if (known := self._known.get(key))}
-        if len(found) < len(versions):
+        endpoints = {key[0]: cached for key in versions.items() if (cached := self._known.get(key))}
+        if len(endpoints) < len(versions):
             if len(self._known) > MAX_CACHED_ENDPOINTS:
                 self._known.clear()
-            for id_, sealed in read_endpoints(conn, versions.keys() - found.keys()).items():
-                found[id_] = sealed
+            for id_, sealed in read_endpoints(conn, versions.keys() - endpoints.keys()).items():
+                endpoints[id_] = sealed
                 # Do not cache a tenant's pause: resuming the tenant does not change the version.
                 if not sealed.is_tenant_paused:
                     self._known[id_, versions[id_]] = sealed
-        return found
+        return endpoints
 
 
 @dataclass(slots=True)
@@ -129,17 +129,19 @@ class DeliveryStarter:
 
     def subscriptions_awaiting_memory(self) -> list[UUID]:
         """Return the subscriptions whose payloads wait for memory."""
-        return [need.claimed.subscription_id for need in self._payloads.waiting.copy().values()]
+        return [
+            request.claimed.subscription_id for request in self._payloads.waiting.copy().values()
+        ]
 
     def start(
         self,
         conn: Connection[Any],
-        taken: Sequence[ClaimedDelivery],
-        made: FanOutResult | None = None,
+        leased: Sequence[ClaimedDelivery],
+        fan_out_result: FanOutResult | None = None,
     ) -> None:
         """Prepare and send leased deliveries. After an error, they are kept to be resumed."""
-        hooks.reach("claimed", taken)
-        self._prepare_and_send_batch(conn, _DeliveryBatch(taken, until=self.until), made)
+        hooks.reach("claimed", leased)
+        self._prepare_and_send_batch(conn, _DeliveryBatch(leased, until=self.until), fan_out_result)
 
     def resume(self, db: StepConnection) -> None:
         """Continue deliveries that waited for the database, a token, an expression or memory."""
@@ -165,11 +167,14 @@ class DeliveryStarter:
                 self._prepare_and_send_batch(conn, self._interrupted.popleft())
 
     def _prepare_and_send_batch(
-        self, conn: Connection[Any], batch: _DeliveryBatch, made: FanOutResult | None = None
+        self,
+        conn: Connection[Any],
+        batch: _DeliveryBatch,
+        fan_out_result: FanOutResult | None = None,
     ) -> None:
         try:
             if batch.taken:
-                self._prepare_batch(conn, batch, made)
+                self._prepare_batch(conn, batch, fan_out_result)
             self._release_if_endpoint_edited(conn, batch)
             if batch.ready:
                 self._send(conn, batch)
@@ -178,7 +183,7 @@ class DeliveryStarter:
                 self._interrupted.append(batch)
 
     def _prepare_batch(
-        self, conn: Connection[Any], batch: _DeliveryBatch, made: FanOutResult | None
+        self, conn: Connection[Any], batch: _DeliveryBatch, fan_out_result: FanOutResult | None
     ) -> None:
         claims = batch.taken
         batch.taken = ()
@@ -186,16 +191,16 @@ class DeliveryStarter:
             self._end(release_settlement(claimed, "draining") for claimed in claims)
             return
         try:
-            if made is None:
+            if fan_out_result is None:
                 events = {claimed.event_id for claimed in claims}
                 payloads = read_payloads(conn, events, max_bytes=MAX_SMALL_PAYLOAD_BYTES)
                 endpoints = read_endpoints(conn, {claimed.subscription_id for claimed in claims})
             else:
-                payloads = made.payloads
-                endpoints = self._endpoints.read(conn, made.endpoint_versions)
+                payloads = fan_out_result.payloads
+                endpoints = self._endpoints.read(conn, fan_out_result.endpoint_versions)
             with self._preparing:
                 claims = self._payloads.admit(conn, claims, payloads, endpoints)
-                ready, set_aside = self._preparer.prepare_from_rows(
+                ready, settlements = self._preparer.prepare_from_rows(
                     conn, claims, payloads, endpoints
                 )
         except (psycopg.OperationalError, *RECONNECT_ERRORS):
@@ -213,24 +218,24 @@ class DeliveryStarter:
                 for claimed in claims
             )
             raise
-        self._end(set_aside)
+        self._end(settlements)
         with self._preparing:
             batch.ready += self._select_ready_to_send(ready)
 
     def _select_ready_to_send(self, prepared: Sequence[PreparedDelivery]) -> list[PreparedDelivery]:
-        evaluated, ended = self._expressions.admit(prepared)
-        self._end(ended)
+        evaluated, settlements = self._expressions.admit(prepared)
+        self._end(settlements)
         return self._tokens.admit(evaluated)
 
     def _release_if_endpoint_edited(self, conn: Connection[Any], batch: _DeliveryBatch) -> None:
         """Release the deliveries whose subscription changed while they waited for a token."""
-        if not (waited := [one for one in batch.ready if one.has_waited]):
+        if not (waited := [delivery for delivery in batch.ready if delivery.has_waited]):
             return
-        current = read_endpoints(conn, {one.claimed.subscription_id for one in waited})
-        for one in waited:
-            if current.get(one.claimed.subscription_id) != one.endpoint.sealed:
-                batch.ready.remove(one)
-                self._end([release_settlement(one.claimed, "edited", delay=timedelta())])
+        current = read_endpoints(conn, {delivery.claimed.subscription_id for delivery in waited})
+        for delivery in waited:
+            if current.get(delivery.claimed.subscription_id) != delivery.endpoint.sealed:
+                batch.ready.remove(delivery)
+                self._end([release_settlement(delivery.claimed, "edited", delay=timedelta())])
 
     def _send(self, conn: Connection[Any], batch: _DeliveryBatch) -> None:
         """Record the attempts, then send their requests.
@@ -240,10 +245,10 @@ class DeliveryStarter:
         ready = batch.ready
         began = self._clock()
         attempts = []
-        for one in ready:
-            sealed = one.endpoint.sealed
+        for delivery in ready:
+            sealed = delivery.endpoint.sealed
             target = sealed.endpoint_masked, sealed.config_version, sealed.http_method
-            attempts.append((one.claimed.lease, *target))
+            attempts.append((delivery.claimed.lease, *target))
         attempted = record_attempt_starts(
             conn, attempts, worker_id=self._worker_id, lease=self._lease
         )
@@ -252,21 +257,21 @@ class DeliveryStarter:
         now = self._clock()
         # If this process stalled for a whole lease, another worker may have taken these deliveries.
         is_late = now - began >= self._lease.total_seconds()
-        for one in ready:
-            row = attempted.get(one.claimed.lease.delivery_id)
+        for delivery in ready:
+            row = attempted.get(delivery.claimed.lease.delivery_id)
             if row is None:
                 metrics.FENCED_WRITES_COUNTER.inc()
-                self._in_flight.drop([one.claimed.lease])  # the lease was lost
+                self._in_flight.drop([delivery.claimed.lease])  # the lease was lost
             elif row.is_repeat:
-                self._end([unsent_settlement(one, "the database went away")])
+                self._end([unsent_settlement(delivery, "the database went away")])
             elif row.has_timed_out:
-                self._end([lock_timeout_settlement(one.claimed)])
+                self._end([lock_timeout_settlement(delivery.claimed)])
             elif is_late:
-                self._end([unsent_settlement(one, "the lease ran out")])
+                self._end([unsent_settlement(delivery, "the lease ran out")])
             else:
-                patience = self._patience + (one.endpoint.sealed.deadline_seconds or 0)
-                self._in_flight.extend(one.claimed.lease, until=now + patience)
-                self._sender.send(one, row)
+                renewal_seconds = self._patience + (delivery.endpoint.sealed.deadline_seconds or 0)
+                self._in_flight.extend(delivery.claimed.lease, until=now + renewal_seconds)
+                self._sender.send(delivery, row)
 
     def _end(self, settlements: Iterable[LeaseOutcome]) -> None:
         for settlement in settlements:

@@ -58,19 +58,19 @@ class DeleteStaleRecordsStep:
 
     def __call__(self) -> float:
         """Run every task. An error is raised only after the remaining tasks have run."""
-        with self._db.use() as conn, ExitStack() as afterwards:
-            afterwards.callback(delete_expired_keys, conn)
-            afterwards.callback(mail.delete_old_mail, conn, keep=self._keep)
-            afterwards.callback(delete_old_incidents, conn, keep=self._keep)
-            afterwards.callback(refusals.delete_old_discarded, conn, keep=self._keep)
-            afterwards.callback(refusals.erase_for_removed_tenants, conn)
-            for forget in (
+        with self._db.use() as conn, ExitStack() as tasks:
+            tasks.callback(delete_expired_keys, conn)
+            tasks.callback(mail.delete_old_mail, conn, keep=self._keep)
+            tasks.callback(delete_old_incidents, conn, keep=self._keep)
+            tasks.callback(refusals.delete_old_discarded, conn, keep=self._keep)
+            tasks.callback(refusals.erase_for_removed_tenants, conn)
+            for delete in (
                 delete_stale_refusals,
                 prune_missing_key_records,
                 delete_old_release_reasons,
                 workers.delete_stale_workers,
             ):
-                afterwards.callback(forget, conn)
+                tasks.callback(delete, conn)
         return IDLE_POLL_SECONDS
 
 
@@ -119,30 +119,30 @@ class RollupStep:
 
     def _run(self, conn: Connection[Any]) -> bool:
         """Run a rollup and, if caught up, compact old statistics. Return whether work remains."""
-        at = rollups.read_progress(conn)
+        progress = rollups.read_progress(conn)
         try:
-            rolled = rollups.roll_up(conn, transactions=self._transactions)
+            result = rollups.roll_up(conn, transactions=self._transactions)
         except Exception:
             self._transactions = max(MIN_ROLLUP_TRANSACTIONS, self._transactions // 4)
             raise
-        if rolled.rows > TARGET_ROWS_PER_ROLLUP:
+        if result.rows > TARGET_ROWS_PER_ROLLUP:
             self._transactions = max(MIN_ROLLUP_TRANSACTIONS, self._transactions // 2)
-        if rolled.is_caught_up:
-            return self._compact_rollups(conn, at)
-        if rolled.rows < TARGET_ROWS_PER_ROLLUP // 2:
+        if result.is_caught_up:
+            return self._compact_rollups(conn, progress)
+        if result.rows < TARGET_ROWS_PER_ROLLUP // 2:
             self._transactions *= 2
         return True
 
-    def _compact_rollups(self, conn: Connection[Any], at: Progress) -> bool:
-        if at.fold_before is not None:
+    def _compact_rollups(self, conn: Connection[Any], progress: Progress) -> bool:
+        if progress.fold_before is not None:
             return not rollups.compact_minutes_to_hours(
-                conn, before=at.fold_before, keep=self._keep
+                conn, before=progress.fold_before, keep=self._keep
             )
-        if at.whole_day is not None:
-            rollups.write_day_and_longer_sums(conn, at.whole_day)
-        elif at.has_whole_half:
+        if progress.whole_day is not None:
+            rollups.write_day_and_longer_sums(conn, progress.whole_day)
+        elif progress.has_whole_half:
             rollups.write_half_hour_sums(conn)
-        return at.whole_day is not None
+        return progress.whole_day is not None
 
 
 class RetentionStep:

@@ -302,7 +302,7 @@ class Worker:
 
     def _make_source_leases_loop(self, keyring: Keyring, endpoint_keyring: Keyring) -> Loop:
         settings = self._settings
-        installation = RelayContext(
+        context = RelayContext(
             db=self._make_step_connection("relay"),
             url=settings.database_url or "",
             producer=Producer(keyring, settings.schema),
@@ -312,30 +312,30 @@ class Worker:
         )
         sources = self._sources = SourceLeases(
             self._upkeep,
-            installation,
+            context,
             worker_id=self.worker_id,
             lease=timedelta(seconds=settings.lease_seconds),
             endpoint_keyring=endpoint_keyring,
             make_loop=self._loop,
         )
-        relaxed = self._quiet.run_less_often_when_idle(sources)
+        throttled_step = self._quiet.run_less_often_when_idle(sources)
 
-        def step() -> float:
-            return sources() if sources.has_sources else relaxed()
+        def source_leases_step() -> float:
+            return sources() if sources.has_sources else throttled_step()
 
-        loop = self._loop("sources", self._jobs.add("sources", step))
+        loop = self._loop("sources", self._jobs.add("sources", source_leases_step))
         sources.wake = loop.wake
         return loop
 
     def _make_claim_step(self) -> Step:
-        relaxed = self._quiet.run_less_often_when_idle(self._claim, IDLE_WORK_POLL_SECONDS)
+        throttled_step = self._quiet.run_less_often_when_idle(self._claim, IDLE_WORK_POLL_SECONDS)
 
-        def step() -> float:
+        def claim_step() -> float:
             if self._claim.expects_work:
                 self._quiet.end()
-            return relaxed()
+            return throttled_step()
 
-        return step
+        return claim_step
 
     def _may_claim(self) -> bool:
         # Claim nothing without encryption keys, because responses must be stored encrypted.
@@ -508,8 +508,8 @@ class Worker:
     def _loop(self, name: str, step: Step) -> Loop:
         # Cap the retry backoff: after a database outage, outcomes and heartbeats must be written
         # before other workers start reclaiming expired leases.
-        longest = min(MAX_BACKOFF_SECONDS, self._settings.lease_seconds / 6)
-        return Loop(name, step, rng=self._rng, longest_pause=longest)
+        max_backoff = min(MAX_BACKOFF_SECONDS, self._settings.lease_seconds / 6)
+        return Loop(name, step, rng=self._rng, longest_pause=max_backoff)
 
     def _make_step_connection(
         self,
@@ -595,17 +595,17 @@ class Watchdog:
     def __call__(self) -> float:
         """Ping the watchdog, unless a loop is stuck."""
         now = self._clock()
-        patience = self._service.watchdog_seconds / 2
+        max_stall_seconds = self._service.watchdog_seconds / 2
         for loop, (turns, _) in self._seen.items():
             if loop.turns != turns:
                 self._seen[loop] = loop.turns, now
         hanging = [
             loop.name
             for loop, (_, since) in self._seen.items()
-            if now - since > patience and not loop.is_stopping
+            if now - since > max_stall_seconds and not loop.is_stopping
         ]
         if hanging:
             log.error("worker.hangs loops=%s", ",".join(hanging))
         else:
             self._service.notify("WATCHDOG=1")
-        return patience / 3
+        return max_stall_seconds / 3

@@ -41,14 +41,14 @@ _GENERIC_MESSAGES: Final[dict[type[Exception], str]] = {
 
 def message_for_caller(error: Exception) -> str:
     """Return the error message that the current caller is allowed to see."""
-    fixed = _GENERIC_MESSAGES.get(type(error))
-    if fixed is None or may_see_node_names():
+    generic_message = _GENERIC_MESSAGES.get(type(error))
+    if generic_message is None or may_see_node_names():
         return str(error)
     _log_once(str(error), int(time.monotonic() / 60))
     has_own_name = has_app_context() and runtime().settings.conventions.has_own_name
     if isinstance(error, SchemaError) and not has_own_name:
-        return f"{fixed} See `fencepost migrate`."
-    return fixed
+        return f"{generic_message} See `fencepost migrate`."
+    return generic_message
 
 
 @lru_cache(maxsize=16)

@@ -46,8 +46,8 @@ def mount_login_prefix(environ: WSGIEnvironment, cookie_prefix: str) -> WSGIEnvi
 
 def current_session_cookie() -> str | None:
     """Return the session cookie that matches the key in this request's URL."""
-    found: str | None = request.environ[_COOKIE_ENVIRON_KEY]
-    return found
+    cookie: str | None = request.environ[_COOKIE_ENVIRON_KEY]
+    return cookie
 
 
 def lacks_login_prefix() -> bool:
@@ -69,8 +69,8 @@ def with_login_prefix(url: str, session_cookie: str) -> str:
 
 def form_token() -> str | None:
     """Return the CSRF token of this request's login. Logins in other tabs do not invalidate it."""
-    found = current_session_cookie()
-    return form_token_of(found) if found and request.script_root != portal_root() else None
+    cookie = current_session_cookie()
+    return form_token_of(cookie) if cookie and request.script_root != portal_root() else None
 
 
 def form_token_of(session_cookie: str) -> str:
@@ -79,8 +79,8 @@ def form_token_of(session_cookie: str) -> str:
 
 
 def _split_login_prefix(path: str) -> tuple[str, str]:
-    found = _LOGIN_PREFIX_PATTERN.match(path)
-    return (found[0], path[found.end() :]) if found else ("", path)
+    match = _LOGIN_PREFIX_PATTERN.match(path)
+    return (match[0], path[match.end() :]) if match else ("", path)
 
 
 def _login_prefix(session_cookie: str) -> str:

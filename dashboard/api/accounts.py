@@ -41,12 +41,12 @@ def list_users() -> shapes.Listing[shapes.User]:
 def add_user(body: dict[str, Any]) -> Created[shapes.UserWithLogin]:
     """Add a user. They set their password through the one-time ``login_url``."""
     unusable_hash = hash_random_password()
-    with ctx.acting("user.add", asked=body) as (conn, actor):
-        added = accounts.add_user(
+    with ctx.acting("user.add", request_params=body) as (conn, actor):
+        user = accounts.add_user(
             conn, body["name"], password_hash=unusable_hash, role=body["role"], actor=actor
         )
-        link = accounts.issue_login_link(conn, added.id, actor=actor)
-    return _user_with_login_url(added, link), 201, location(f"/api/v1/users/{added.id}")
+        link = accounts.issue_login_link(conn, user.id, actor=actor)
+    return _user_with_login_url(user, link), 201, location(f"/api/v1/users/{user.id}")
 
 
 @blueprint.get("/users/<user_id>")
@@ -66,7 +66,7 @@ def read_user(user_id: str) -> shapes.UserWithSessions:
 def set_role(user_id: str, body: dict[str, Any]) -> shapes.User:
     """Change a user's role and end their sessions."""
     change = partial(accounts.set_role, role=body["role"])
-    return _change_user("user.set_role", user_id, change, asked=body)
+    return _change_user("user.set_role", user_id, change, request_body=body)
 
 
 @blueprint.post("/users/<user_id>/disable")
@@ -74,7 +74,7 @@ def set_role(user_id: str, body: dict[str, Any]) -> shapes.User:
 @accepts()
 def disable_user(user_id: str, body: dict[str, Any]) -> shapes.User:
     """Disable a user immediately. Their name and audit history are kept."""
-    return _change_user("user.disable", user_id, accounts.disable_user, asked=body)
+    return _change_user("user.disable", user_id, accounts.disable_user, request_body=body)
 
 
 @blueprint.post("/users/<user_id>/enable")
@@ -82,7 +82,7 @@ def disable_user(user_id: str, body: dict[str, Any]) -> shapes.User:
 @accepts()
 def enable_user(user_id: str, body: dict[str, Any]) -> shapes.User:
     """Enable a disabled user."""
-    return _change_user("user.enable", user_id, accounts.enable_user, asked=body)
+    return _change_user("user.enable", user_id, accounts.enable_user, request_body=body)
 
 
 @blueprint.post("/users/<user_id>/reset-password")
@@ -92,7 +92,7 @@ def reset_password(user_id: str, body: dict[str, Any]) -> shapes.UserWithLogin:
     """Clear a user's password and end their sessions. They set a new one at ``login_url``."""
     id_ = read_id(user_id, "user")
     unusable_hash = hash_random_password()
-    with ctx.acting("user.reset_password", id_, asked=body) as (conn, actor):
+    with ctx.acting("user.reset_password", id_, request_params=body) as (conn, actor):
         user, link = accounts.reset_password(conn, id_, unusable_hash, actor=actor)
     return _user_with_login_url(user, link)
 
@@ -103,23 +103,23 @@ def reset_password(user_id: str, body: dict[str, Any]) -> shapes.UserWithLogin:
 def end_sessions(user_id: str, body: dict[str, Any]) -> shapes.User:
     """End one or all of a user's sessions."""
 
-    def change(conn: Connection[Any], id_: UUID, *, actor: str) -> User:
+    def end_user_sessions(conn: Connection[Any], id_: UUID, *, actor: str) -> User:
         user = accounts.get_user(conn, id_)
         if "session_id" in body:
-            chosen = read_id(body["session_id"], "session")
-            logins.end_session(conn, id_, chosen, actor=actor)
+            session_id = read_id(body["session_id"], "session")
+            logins.end_session(conn, id_, session_id, actor=actor)
         else:
             logins.end_sessions(conn, id_, actor=actor)
         return user
 
-    return _change_user("user.end_sessions", user_id, change, asked=body)
+    return _change_user("user.end_sessions", user_id, end_user_sessions, request_body=body)
 
 
 def _change_user(
-    action: str, user_id: str, change: Callable[..., User], *, asked: dict[str, Any]
+    action: str, user_id: str, change: Callable[..., User], *, request_body: dict[str, Any]
 ) -> shapes.User:
     id_ = read_id(user_id, "user")
-    with ctx.acting(action, id_, asked=asked) as (conn, actor):
+    with ctx.acting(action, id_, request_params=request_body) as (conn, actor):
         user = change(conn, id_, actor=actor)
     return user_json(user)
 
@@ -148,7 +148,7 @@ def create_token(body: dict[str, Any]) -> Created[shapes.TokenWithText]:
     """
     days = body.get("days")
     try:
-        with ctx.acting("token.create", asked=body) as (conn, actor):
+        with ctx.acting("token.create", request_params=body) as (conn, actor):
             token, text = accounts.create_token(
                 conn,
                 body["name"],
@@ -172,7 +172,7 @@ def create_token(body: dict[str, Any]) -> Created[shapes.TokenWithText]:
 def revoke_token(token_id: str, body: dict[str, Any]) -> shapes.RevokedToken:
     """Revoke a token immediately. The tokens that it has made stay valid, and are listed."""
     id_ = read_id(token_id, "token")
-    with ctx.acting("token.revoke", id_, asked=body) as (conn, actor):
+    with ctx.acting("token.revoke", id_, request_params=body) as (conn, actor):
         token = accounts.revoke_token(conn, id_, actor=actor)
         children = accounts.list_descendant_tokens(conn, id_)
     return {**token_json(token), "children": [token_json(child) for child in children]}

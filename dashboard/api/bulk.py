@@ -58,8 +58,8 @@ def redraft_replay(replay_id: str, body: dict[str, Any]) -> Created[shapes.Detai
 
 
 def _draft_response(draft: Replay) -> Created[shapes.DetailedReplay]:
-    shown = convert.detailed_replay_json(draft, ops.bulk.list_replay_parts(ctx, draft))
-    return shown, 201, location(f"/api/v1/replays/{draft.id}")
+    document = convert.detailed_replay_json(draft, ops.bulk.list_replay_parts(ctx, draft))
+    return document, 201, location(f"/api/v1/replays/{draft.id}")
 
 
 @blueprint.post("/subscriptions/<subscription_id>/backfill")
@@ -97,7 +97,7 @@ def read_replay(replay_id: str) -> shapes.DetailedReplay:
 def start_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
     """Start a drafted replay. Starting it again has no effect."""
     id_ = read_id(replay_id, "replay")
-    begin = partial(
+    start_draft = partial(
         bulk.start_replay,
         replay_id=id_,
         reason=body.get("reason"),
@@ -105,7 +105,7 @@ def start_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
         newest_first=_is_newest_first(body),
         confirm=body.get("confirm"),
     )
-    return convert.replay_json(ops.bulk.start(ctx, Replay, id_, begin, asked=body))
+    return convert.replay_json(ops.bulk.start(ctx, Replay, id_, start_draft, asked=body))
 
 
 @blueprint.post("/replays/<replay_id>/pause")
@@ -179,10 +179,10 @@ def read_discard(discard_id: str) -> shapes.Discard:
 def start_discard(discard_id: str, body: dict[str, Any]) -> shapes.Discard:
     """Start a drafted discard. Starting it again has no effect."""
     id_ = read_id(discard_id, "discard")
-    begin = partial(
+    start_draft = partial(
         bulk.start, kind=Discard, id_=id_, reason=body.get("reason"), confirm=body.get("confirm")
     )
-    return convert.discard_json(ops.bulk.start(ctx, Discard, id_, begin, asked=body))
+    return convert.discard_json(ops.bulk.start(ctx, Discard, id_, start_draft, asked=body))
 
 
 @blueprint.post("/discards/<discard_id>/cancel")

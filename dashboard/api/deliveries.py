@@ -39,8 +39,8 @@ def list_deliveries() -> Listed[shapes.Delivery]:
 
     If no index covers the filter, a page may be short or empty and still have a next page.
     """
-    also = ("sort", "limit", "after", "before")
-    scope = DeliveryFilter.from_params(request.args.to_dict(flat=False), also=also)
+    extra_params = ("sort", "limit", "after", "before")
+    scope = DeliveryFilter.from_params(request.args.to_dict(flat=False), also=extra_params)
     order = request.args.get("sort", "newest")
     if order not in {"newest", "oldest"}:
         raise InvalidInputError("sort", "sort is newest or oldest")
@@ -74,8 +74,8 @@ def read_timeline(delivery_id: str) -> shapes.Timeline:
     """Get a delivery's history and an explanation of its state."""
     id_ = locate_delivery(delivery_id)
     with transaction() as conn:
-        story = timelines.read_detailed_delivery(conn, id_)
-    return convert.timeline_json(story.timeline, story.explanation)
+        detailed = timelines.read_detailed_delivery(conn, id_)
+    return convert.timeline_json(detailed.timeline, detailed.explanation)
 
 
 @blueprint.post("/deliveries/<delivery_id>/replay")
@@ -105,17 +105,17 @@ def read_attempt(delivery_id: str, number: str) -> shapes.Attempt:
     response = None
     fault = None
     with transaction() as conn:
-        story = timelines.read_detailed_delivery(conn, id_, limit=1)
+        detailed = timelines.read_detailed_delivery(conn, id_, limit=1)
         rows = timelines.read_attempt_rows(conn, id_, attempt)
-        event = get_event(conn, story.delivery.event_id)
+        event = get_event(conn, detailed.delivery.event_id)
         if g.actor.role.may(Role.OPERATOR):
             response, fault = read_visible_response(id_, attempt)
     exchange = read_exchange(
         rows,
         attempt,
-        delivery=story.delivery,
+        delivery=detailed.delivery,
         event=event,
-        subscription=story.about.subscription,
+        subscription=detailed.about.subscription,
         response=response,
     )
     return {

@@ -198,23 +198,23 @@ def _from_batch_error(
 def _from_fencepost_error(error: Exception) -> Problem:
     for kind, status, code in _STATUS_BY_ERROR:
         if isinstance(error, kind):
-            wait = _RETRY_AFTER_SECONDS if status == HTTPStatus.SERVICE_UNAVAILABLE else None
+            retry_after = _RETRY_AFTER_SECONDS if status == HTTPStatus.SERVICE_UNAVAILABLE else None
             if isinstance(error, errors.RateLimitedError):
-                wait = error.retry_after
+                retry_after = error.retry_after
             return Problem(
                 status,
                 code,
                 disclosure.message_for_caller(error),
                 field=error.field if isinstance(error, errors.InvalidInputError) else None,
                 line=error.line if isinstance(error, LineError) else None,
-                headers={} if wait is None else {"Retry-After": str(wait)},
+                headers={} if retry_after is None else {"Retry-After": str(retry_after)},
             )
     return _INTERNAL_ERROR_PROBLEM
 
 
 def _from_database_error(error: Exception) -> Problem:
-    if (ours := translate_db_error(error)) is not None:
-        return _from_fencepost_error(ours)
+    if (translated := translate_db_error(error)) is not None:
+        return _from_fencepost_error(translated)
     cause = error.orig if isinstance(error, DBAPIError) else error
     if isinstance(cause, psycopg.errors.ReadOnlySqlTransaction):
         return _unavailable_problem("database_unavailable", "The database is currently read-only.")

@@ -109,7 +109,7 @@ def remove_event_type(event_type: str, body: dict[str, Any]) -> Done:
 
     A private type is refused with 409, since removing it would open it to every tenant.
     """
-    with ctx.acting("event_type.remove", event_type, asked=body) as (conn, actor):
+    with ctx.acting("event_type.remove", event_type, request_params=body) as (conn, actor):
         event_types.remove_event_type(conn, event_type, actor=actor)
     return "", 204
 

@@ -90,7 +90,7 @@ def read_event(event_id: str) -> shapes.Event:
 def erase_event(event_id: str, body: dict[str, Any]) -> shapes.Event:
     """Permanently delete an event's payload, references and responses. Timelines are kept."""
     id_ = locate_event(event_id)
-    with ctx.acting("event.erase", id_, asked=body) as (conn, actor):
+    with ctx.acting("event.erase", id_, request_params=body) as (conn, actor):
         event = events.erase_event(conn, id_, actor=actor, reason=body.get("reason"))
         rows = deliveries.list_of_event(conn, id_)
         finding = events.read_schema_finding(conn, id_)
@@ -121,14 +121,14 @@ def publish_event(event_type: str) -> Accepted[shapes.Published]:
     check_type_in_path(event_type)
     content_type = _content_type()
     key = idempotency.read_key()
-    address = _routing_of_request()
+    envelope = _routing_of_request()
     body = read_body(producer.max_payload_bytes)
     if not body:
         raise ProblemError(400, "The body is empty; send the payload in it.", code="empty_body")
     content_type = payload_content_type(content_type, body)
-    event = NewEvent(event_type, body, content_type, key, *address)
+    event = NewEvent(event_type, body, content_type, key, *envelope)
 
-    def publish(homes: ops.publishing.Homes) -> Published:
+    def publish_on_home_node(homes: ops.publishing.Homes) -> Published:
         with (
             fleet.on(homes[event.tenant]),
             transaction(timeout=ops.batches.STATEMENT_TIMEOUT) as conn,
@@ -137,7 +137,7 @@ def publish_event(event_type: str) -> Accepted[shapes.Published]:
                 conn, [event], traceparent=_traceparent(), producer=producer
             )[0]
 
-    published = ops.publishing.publish_on_tenant_nodes(ctx, [event.tenant], publish)
+    published = ops.publishing.publish_on_tenant_nodes(ctx, [event.tenant], publish_on_home_node)
     return _published_event_json(published), 202
 
 
@@ -167,12 +167,12 @@ def publish_batch() -> Accepted[shapes.PublishedBatch]:
     if "Idempotency-Key" in request.headers:
         message = "A batch has no key of its own: give each line its idempotency_key."
         raise InvalidInputError("Idempotency-Key", message)
-    address = _routing_of_request()
+    envelope = _routing_of_request()
     settings = runtime().settings
     entries = parse_event_lines(read_body(settings.max_batch_bytes), settings.max_payload_bytes)
     if not entries:
         raise ProblemError(400, "The body is empty; send one event a line.", code="empty_body")
-    published = ops.batches.publish_batch(ctx, entries, address, _traceparent())
+    published = ops.batches.publish_batch(ctx, entries, envelope, _traceparent())
     return {"events": [_published_event_json(each) for each in published]}, 202
 
 
@@ -246,12 +246,12 @@ def refuse_own_deliveries() -> None:
     if delivery_id is None:
         return
 
-    def has_it() -> bool:
+    def node_has_delivery() -> bool:
         with suppress(NotFoundError):
             return bool(deliveries.get_delivery(connection(), delivery_id))
         return False
 
-    if not any(fleet.each(has_it)):
+    if not any(fleet.each(node_has_delivery)):
         return  # a delivery from another installation may be published here
     message = "This delivery came from this installation. Publishing it would loop forever."
     raise ProblemError(403, message, code="loop", field=header)

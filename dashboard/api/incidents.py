@@ -35,8 +35,8 @@ def list_incidents() -> Listed[shapes.Incident]:
 @requires_role("viewer")
 def read_incident(incident_id: str) -> shapes.DetailedIncident:
     """Get an incident with its timeline, and what has become of its events."""
-    story = ops.incidents.read_incident_report(ctx, read_id(incident_id, "incident"))
-    return convert.detailed_incident_json(story, for_customer=g.actor.is_customer)
+    report = ops.incidents.read_incident_report(ctx, read_id(incident_id, "incident"))
+    return convert.detailed_incident_json(report, for_customer=g.actor.is_customer)
 
 
 @blueprint.post("/incidents/<incident_id>/send-missing")

@@ -102,7 +102,7 @@ def poll_events(body: dict[str, Any]) -> shapes.PollResult:
         sub = find_subscription(connection(), body["subscription"], tenant)
         tenant = sub.tenant
 
-    def read() -> tuple[str, listen.PolledEvents, list[PolledEvent]]:
+    def poll_current_node() -> tuple[str, listen.PolledEvents, list[PolledEvent]]:
         node = current_node()
         source = _OWNER_NODE_KEY if node is None or node.is_owner else node.id.hex
         with transaction() as conn:
@@ -113,25 +113,27 @@ def poll_events(body: dict[str, Any]) -> shapes.PollResult:
             return source, poll, _read_payloads(conn, poll, source, with_refs=with_refs)
 
     # Poll all nodes, because a tenant may move to any of them.
-    polls = fleet.each(read, fleet.fleet().nodes)
+    polls = fleet.each(poll_current_node, fleet.fleet().nodes)
     merged = heapq.merge(*(some for *_, some in polls), key=lambda one: one.event.created_at)
-    found = list(islice(merged, listen.MAX_EVENTS_PER_POLL))
+    polled_events = list(islice(merged, listen.MAX_EVENTS_PER_POLL))
     target = str(sub.id) if sub else (tenant or "-")
-    audited = f"{g.actor.id} {target} {types}"
+    audit_subject = f"{g.actor.id} {target} {types}"
     audited_at = cursor.audited_at
     _, first_poll, _ = polls[0]
     now = first_poll.start.polled_at
-    if cursor.audited != audited or (found and now - audited_at > AUDIT_INTERVAL_SECONDS):
+    if cursor.audited != audit_subject or (
+        polled_events and now - audited_at > AUDIT_INTERVAL_SECONDS
+    ):
         audited_at = now
         params = {"event_types": types} if types else None
         with transaction() as conn:
             log_action(conn, actor=str(g.actor), action="listen.poll", target=target, params=params)
-    heard = _filter_and_transform_all(found, sub, tenant)
-    counts = Counter(one.source for one in found[: len(heard)])
+    requests = _filter_and_transform_all(polled_events, sub, tenant)
+    counts = Counter(one.source for one in polled_events[: len(requests)])
     positions |= {source: poll.after(counts[source]) for source, poll, _ in polls}
-    cursor = Cursor(positions.pop(_OWNER_NODE_KEY, None), audited, audited_at, positions)
+    cursor = Cursor(positions.pop(_OWNER_NODE_KEY, None), audit_subject, audited_at, positions)
     return {
-        "data": heard,
+        "data": requests,
         "cursor": _write_cursor(cursor),
         "tenant": tenant,
         "subscription": convert.subscription_json(sub) if sub else None,
@@ -176,7 +178,7 @@ def _read_payloads(
     conn: Connection[Any], poll: listen.PolledEvents, source: str, *, with_refs: bool
 ) -> list[PolledEvent]:
     """Load the events' payloads, up to the size limit. A reason replaces an unreadable payload."""
-    found: list[PolledEvent] = []
+    polled_events: list[PolledEvent] = []
     size = 0
     keyring = runtime().keyring
     for event in poll.events:
@@ -190,40 +192,40 @@ def _read_payloads(
         except UndecryptableError:
             payload = "its payload cannot be decrypted"
         except KeyUnavailableError as error:
-            if found:
+            if polled_events:
                 break  # return the events so far; the next poll reports the missing key
-            why = "" if g.actor.tenant else f": {error}"
-            raise KeyUnavailableError(f"The key of event {event.id} is missing{why}") from error
-        found.append(PolledEvent(event, payload, source, refs))
+            detail = "" if g.actor.tenant else f": {error}"
+            raise KeyUnavailableError(f"The key of event {event.id} is missing{detail}") from error
+        polled_events.append(PolledEvent(event, payload, source, refs))
         size += len(payload)
         if size > _MAX_RESPONSE_BYTES:
             break
-    return found
+    return polled_events
 
 
 def _filter_and_transform_all(
-    found: Sequence[PolledEvent], sub: Subscription | None, tenant: str | None
+    polled_events: Sequence[PolledEvent], sub: Subscription | None, tenant: str | None
 ) -> list[shapes.HeardEvent]:
     """Filter and transform events until the time limit. The rest are left to the next poll."""
-    heard: list[shapes.HeardEvent] = []
+    requests: list[shapes.HeardEvent] = []
     deadline = time.monotonic() + _MAX_TRANSFORM_SECONDS
-    for event, payload, _, refs in found:
-        about = event.id, event.event_type, event.created_at
+    for event, payload, _, refs in polled_events:
+        event_fields = event.id, event.event_type, event.created_at
         if isinstance(payload, str):
-            trial = ExpressionTrial(*about, "not_tried", payload)
+            trial = ExpressionTrial(*event_fields, "not_tried", payload)
             body = None
         else:
             if sub:
                 trial = _filter_and_transform_one(event, payload, refs, sub)
             else:
-                trial = ExpressionTrial(*about, "sent")
+                trial = ExpressionTrial(*event_fields, "sent")
             if trial.outcome == "not_tried":
-                if heard:
+                if requests:
                     break
                 raise OverloadedError(f"Expressions cannot be evaluated now: {trial.message}")
             body = trial.body or TransformedBody(event.content_type, payload)
         body = body if trial.outcome == "sent" else None
-        heard.append(
+        requests.append(
             convert.to_shape(
                 shapes.HeardEvent,
                 trial,
@@ -235,7 +237,7 @@ def _filter_and_transform_all(
         )
         if time.monotonic() > deadline:
             break
-    return heard
+    return requests
 
 
 def _filter_and_transform_one(

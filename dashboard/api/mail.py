@@ -21,8 +21,8 @@ from fencepost.shapes import convert
 def send_test_mail(body: dict[str, Any]) -> Created[shapes.TestMail]:
     """Queue a test message. A worker that has a mail server tries it once, within seconds."""
     message = ops.mail.queue_test_mail(ctx, body["recipient"])
-    shown = convert.to_shape(shapes.TestMail, message)
-    return shown, 201, location(f"/api/v1/mail/tests/{message.id}")
+    document = convert.to_shape(shapes.TestMail, message)
+    return document, 201, location(f"/api/v1/mail/tests/{message.id}")
 
 
 @blueprint.get("/mail/tests/<mail_id>")

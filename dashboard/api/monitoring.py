@@ -84,14 +84,14 @@ def _requested_tenant(query: DeliveryFilter) -> str | None:
 @requires_role("viewer")
 def list_workers() -> shapes.Workers:
     """List workers seen in the last few days and the latest fenced writes."""
-    found = ops.workers.read_workers(ctx, read_database_time(connection()))
+    listing = ops.workers.read_workers(ctx, read_database_time(connection()))
     return {
         "data": [
-            convert.worker_json(row, health=health, node=node) for row, health, node in found.rows
+            convert.worker_json(row, health=health, node=node) for row, health, node in listing.rows
         ],
         "fenced": [
             {"delivery_id": str(each.delivery_id), **convert.fenced_write_json(each)}
-            for each in found.fenced
+            for each in listing.fenced
         ],
     }
 
@@ -113,8 +113,8 @@ def list_alerts() -> shapes.Alerts:
 @takes(shapes.ActionQuery)
 def list_audit() -> Listed[shapes.Action]:
     """List audit log entries, newest first. Admins also see client addresses."""
-    also = ("limit", "after", "before")
-    scope = AuditLogFilter.from_params(request.args.to_dict(flat=False), also=also)
+    extra_params = ("limit", "after", "before")
+    scope = AuditLogFilter.from_params(request.args.to_dict(flat=False), also=extra_params)
     window = decode_pagination(scope.fingerprint())
     page = ops.audit.list_audit_entries(
         ctx, scope, limit=window.limit, after=window.after, before=window.before

@@ -127,14 +127,16 @@ def is_documented_route(rule: Rule) -> bool:
 
 def _describe_operation(rule: Rule, view: View, schemas: SchemaRegistry) -> Document:
     role = declared_role(view)
-    summary, _, more = (inspect.getdoc(view) or "").replace("``", "`").partition("\n")
-    also = " Customers may use it." if rule.endpoint in customers.PORTAL_ROUTE_BY_API_ROUTE else ""
-    needs = "" if role == PUBLIC_ROLE else f"\n\nNeeds the role {role}.{also}"
+    summary, _, details = (inspect.getdoc(view) or "").replace("``", "`").partition("\n")
+    customer_note = (
+        " Customers may use it." if rule.endpoint in customers.PORTAL_ROUTE_BY_API_ROUTE else ""
+    )
+    role_note = "" if role == PUBLIC_ROLE else f"\n\nNeeds the role {role}.{customer_note}"
     operation: Document = {
         "operationId": view.__name__,
         "tags": [_operation_tag(rule, view)],
         "summary": summary.rstrip("."),
-        "description": f"{more.strip()}{needs}".strip(),
+        "description": f"{details.strip()}{role_note}".strip(),
         "parameters": [
             *_path_parameters(rule),
             *_query_parameters(view),
@@ -145,12 +147,12 @@ def _describe_operation(rule: Rule, view: View, schemas: SchemaRegistry) -> Docu
         operation["security"] = []
     if body := _describe_request_body(view, schemas):
         operation["requestBody"] = body
-    answers = {
+    successes = {
         each.status: _describe_response(each.status, each.shape, schemas)
         for each in declared_responses(view)
     }
     problems = _error_responses_by_status(rule, view, schemas, has_body=bool(body))
-    responses = {**problems, **answers}
+    responses = {**problems, **successes}
     operation["responses"] = {str(status): responses[status] for status in sorted(responses)}
     return operation
 
@@ -184,7 +186,7 @@ def _query_parameters(view: View) -> Iterator[Document]:
     shape = getattr(view, "query_shape", dict).__name__
     for parameter in declared_query_parameters(view).values():
         schema = deepcopy(dict(parameter.schema))
-        described = {"description": field_description(shape, parameter.name, schema)}
+        description = {"description": field_description(shape, parameter.name, schema)}
         schema.pop("description", None)
         if parameter.is_repeatable:  # document only the array form, which covers a single value
             (schema,) = (each for each in schema["anyOf"] if each["type"] == "array")
@@ -193,7 +195,7 @@ def _query_parameters(view: View) -> Iterator[Document]:
             "name": parameter.name,
             "in": "query",
             **required,
-            **described,
+            **description,
             "schema": adapt_for_code_generators(schema, is_request=True),
         }
 
@@ -228,15 +230,15 @@ def _describe_request_body(view: View, schemas: SchemaRegistry) -> Document | No
 
 
 def _describe_response(status: int, shape: Any, schemas: SchemaRegistry) -> Document:  # noqa: ANN401  # any type
-    answer: Document = {
+    response: Document = {
         "description": title_for_status(status),
         **_describe_response_headers(status),
     }
     if shape is not None:
-        answer["content"] = {_JSON_MEDIA_TYPE: {"schema": schemas.register_and_get_ref(shape)}}
+        response["content"] = {_JSON_MEDIA_TYPE: {"schema": schemas.register_and_get_ref(shape)}}
     elif status != HTTPStatus.NO_CONTENT:
-        answer["content"] = {"text/plain": {"schema": {"type": "string"}}}
-    return answer
+        response["content"] = {"text/plain": {"schema": {"type": "string"}}}
+    return response
 
 
 def _describe_error_response(status: int, schemas: SchemaRegistry) -> Document:

@@ -60,8 +60,8 @@ def read_body(limit: int) -> bytes:
     if encoding not in _UNCOMPRESSED_ENCODINGS:
         message = "Send the body as it is: Content-Encoding is not accepted."
         raise ProblemError(415, message, field="Content-Encoding")
-    announced = request.content_length
-    if announced is not None and announced > limit:
+    content_length = request.content_length
+    if content_length is not None and content_length > limit:
         raise _body_too_large_error(limit)
     # The extra byte distinguishes an oversized body from one that fits exactly.
     request.max_content_length = limit + 1
@@ -69,7 +69,7 @@ def read_body(limit: int) -> bytes:
         body = _read_stream(request.stream, limit)
     except TimeoutError:
         raise ProblemError(408, "The body did not arrive in time.") from None
-    if announced is not None and len(body) < announced:
+    if content_length is not None and len(body) < content_length:
         raise _broken_body_error()
     return body
 
@@ -135,7 +135,7 @@ def accepts(shape: type[Any] = EmptyRequest, *, validate: bool = True) -> Callab
 
     def decorate(view: View) -> View:
         @wraps(view)
-        def reading(**arguments: object) -> object:
+        def view_with_body(**arguments: object) -> object:
             if validate:
                 body = read_validated_body(shape)
             else:
@@ -144,8 +144,8 @@ def accepts(shape: type[Any] = EmptyRequest, *, validate: bool = True) -> Callab
             g.fields_sent = dict(body)
             return view(body=body, **arguments)
 
-        reading.body_shape = shape  # type: ignore[attr-defined]  # openapi.py documents it
-        return reading  # type: ignore[return-value]  # the same view, its body filled in
+        view_with_body.body_shape = shape  # type: ignore[attr-defined]  # openapi.py documents it
+        return view_with_body  # type: ignore[return-value]  # the same view, its body filled in
 
     return decorate
 
@@ -322,8 +322,9 @@ def takes(shape: type[Any]) -> Callable[[View], View]:
 def declared_query_parameters(view: Callable[..., Any]) -> Mapping[str, Parameter]:
     """Return a route's declared query parameters by name."""
     is_creating = f"api.{view.__name__}" in idempotency.ROUTES_ACCEPTING_KEY
-    default_shape: type[Any] = IdempotencyParameters if is_creating else NoParameters
-    return _parameters_from_type(getattr(view, "query_shape", default_shape))
+    default_shape = IdempotencyParameters if is_creating else NoParameters
+    shape: type = getattr(view, "query_shape", default_shape)
+    return _parameters_from_type(shape)
 
 
 @cache
@@ -344,9 +345,9 @@ def check_current_query() -> None:
 
 def check_query_parameters(view: Callable[..., Any], args: MultiDict[str, str]) -> None:
     """Raise ``InvalidInputError`` for unknown, wrongly repeated, blank or missing parameters."""
-    known = declared_query_parameters(view)
+    declared = declared_query_parameters(view)
     for name, values in args.lists():
-        parameter = known.get(name)
+        parameter = declared.get(name)
         if parameter is None:
             raise InvalidInputError(name, "There is no such parameter here.")
         if len(values) > 1 and not parameter.is_repeatable:
@@ -355,7 +356,7 @@ def check_query_parameters(view: Callable[..., Any], args: MultiDict[str, str]) 
             raise InvalidInputError(name, "This parameter holds a NUL.")
         if not all(values):
             raise InvalidInputError(name, f"{name} is blank. Give it a value, or leave it out.")
-    for name, parameter in known.items():
+    for name, parameter in declared.items():
         if parameter.is_required and name not in args:
             raise InvalidInputError(name, f"The parameter {name} is missing.")
 

@@ -44,8 +44,10 @@ def declared_responses(view: Callable[..., Any]) -> Iterator[RouteResponse]:
     annotation = get_type_hints(view, include_extras=True)["return"]
     is_union = get_origin(annotation) in {Union, UnionType}
     alternatives = get_args(annotation) if is_union else (annotation,)
-    for each in alternatives:
-        shape, *others = get_args(each) if get_origin(each) is tuple else (each,)
+    for alternative in alternatives:
+        shape, *others = (
+            get_args(alternative) if get_origin(alternative) is tuple else (alternative,)
+        )
         statuses = [get_args(other)[0] for other in others if get_origin(other) is Literal]
         is_json = hasattr(get_origin(shape) or shape, "__required_keys__")
         status = statuses[0] if statuses else 200
@@ -78,15 +80,17 @@ def decode_pagination(scope: str) -> DecodedPagination:
 def as_page(page: Page[Row], to_json: Callable[[Row], Shape], *, scope: str) -> Listed[Shape]:
     """Return ``{"data", "next", "prev"}`` and the matching ``Link`` header."""
     cursors = runtime().pagination_cursors()
-    following = cursors.write(page.next, scope=scope)
-    previous = cursors.write(page.prev, scope=scope)
-    pages = (("next", "after", following), ("prev", "before", previous))
+    next_cursor = cursors.write(page.next, scope=scope)
+    prev_cursor = cursors.write(page.prev, scope=scope)
+    pages = (("next", "after", next_cursor), ("prev", "before", prev_cursor))
     links = [f'<{_page_url(name, cursor)}>; rel="{rel}"' for rel, name, cursor in pages if cursor]
     data = [to_json(row) for row in page.rows]
     headers = {"Link": ", ".join(links)} if links else {}
-    return {"data": data, "next": following, "prev": previous}, headers
+    return {"data": data, "next": next_cursor, "prev": prev_cursor}, headers
 
 
 def _page_url(parameter: str, cursor: str) -> str:
-    kept = [pair for pair in request.args.items(multi=True) if pair[0] not in {"after", "before"}]
-    return f"{request.script_root}{request.path}?{urlencode([*kept, (parameter, cursor)])}"
+    other_params = [
+        pair for pair in request.args.items(multi=True) if pair[0] not in {"after", "before"}
+    ]
+    return f"{request.script_root}{request.path}?{urlencode([*other_params, (parameter, cursor)])}"

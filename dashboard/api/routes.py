@@ -52,11 +52,11 @@ def _rename_builtin_event_types(response: Response) -> Response:
 @blueprint.errorhandler(idempotency.KeyUsedError)
 def _replay_response(_error: Exception) -> Response:
     try:
-        first = idempotency.first_response()
+        stored_response = idempotency.first_response()
     except idempotency.ResponseLostError as error:
         return error_response(ProblemError(409, str(error), code="answer_lost"))
     except Exception as error:  # noqa: BLE001  # no other Flask handler would catch it
         return error_response(error)
     # Propagate edits again and warn of lagging nodes: a node may still lack the first call's edit.
     ctx.report_lag(ctx.put_in_force())
-    return first
+    return stored_response

@@ -64,31 +64,31 @@ class SchemaRegistry:
         """Register a shape's schema and return its ``$ref``. ``is_closed`` forbids extra fields."""
         template = _SCHEMA_REF_PREFIX + "{name}"
         (schema,), components = msgspec.json.schema_components([shape], ref_template=template)
-        for name, each in components.items():
-            each["title"] = _public_schema_name(name)
-            for field, value in each["properties"].items():
+        for name, component in components.items():
+            component["title"] = _public_schema_name(name)
+            for field, value in component["properties"].items():
                 value["description"] = field_description(name, field, value)
             # Responses allow extra fields, or some clients would fail on fields added later.
-            each["additionalProperties"] = not is_closed
+            component["additionalProperties"] = not is_closed
             if is_closed:
-                _make_clients_omit_unset(each)
+                _make_clients_omit_unset(component)
             self.components[_public_schema_name(name)] = adapt_for_code_generators(
-                each, is_request=is_closed
+                component, is_request=is_closed
             )
         return adapt_for_code_generators(schema)
 
 
 def _public_schema_name(name: str) -> str:
-    if listed := re.fullmatch(r"Listing_(\w+)_", name):
-        return f"{_public_schema_name(listed[1])}Page"
+    if match := re.fullmatch(r"Listing_(\w+)_", name):
+        return f"{_public_schema_name(match[1])}Page"
     return _PUBLIC_NAME_BY_CLASS.get(name, name)
 
 
 def field_description(shape: str, name: str, schema: Document) -> str:
     """Return a field's own description, or else the shared description for that field name."""
-    own = (each.get("description") for each in (schema, *schema.get("anyOf", ())))
-    found = next((text for text in own if text not in (None, shapes.MOMENT)), None)
-    return found or describe_field([shape, *_BASE_SHAPES.get(shape, ())], name)
+    descriptions = (each.get("description") for each in (schema, *schema.get("anyOf", ())))
+    description = next((text for text in descriptions if text not in (None, shapes.MOMENT)), None)
+    return description or describe_field([shape, *_BASE_SHAPES.get(shape, ())], name)
 
 
 def _make_clients_omit_unset(body: Document) -> None:
@@ -101,9 +101,9 @@ def _make_clients_omit_unset(body: Document) -> None:
         if name in body["required"]:
             continue
         field["x-omitempty"] = True
-        for each in (field, *field.get("anyOf", ())):
-            if "default" in each:
-                field["description"] += f"; default {json.dumps(each.pop('default'))}"
+        for variant in (field, *field.get("anyOf", ())):
+            if "default" in variant:
+                field["description"] += f"; default {json.dumps(variant.pop('default'))}"
 
 
 def adapt_for_code_generators(root: Document, *, is_request: bool = False) -> Document:
@@ -150,6 +150,6 @@ def _walk_schemas(schema: object) -> Iterator[Document]:
     if isinstance(schema, dict):
         yield schema
         parts = [schema.get("items"), schema.get("additionalProperties"), *schema.get("anyOf", ())]
-        parts += (each.get("items") for each in schema.get("allOf", ()))
-        for each in (*parts, *schema.get("properties", {}).values()):
-            yield from _walk_schemas(each)
+        parts += (child.get("items") for child in schema.get("allOf", ()))
+        for child in (*parts, *schema.get("properties", {}).values()):
+            yield from _walk_schemas(child)

@@ -87,5 +87,7 @@ def _retry_or_discard_rows(
     source: str, verb: Literal["retry", "discard"], body: dict[str, Any]
 ) -> shapes.ChosenRows:
     ids = [read_id(text, "refused row") for text in body.get("ids", ())]
-    choice = ops.sources.select_refused_rows(ids, body.get("code"), is_all=body.get("all", False))
+    choice = ops.sources.select_refused_rows(
+        ids, body.get("code"), select_all=body.get("all", False)
+    )
     return {"count": ops.sources.retry_or_discard_rows(ctx, source, verb, choice)}

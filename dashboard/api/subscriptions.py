@@ -70,9 +70,9 @@ def create_subscription(body: dict[str, Any]) -> Created[shapes.SubscriptionWith
         for name, value in body.items()
         if value is not None or name not in WRITABLE_FIELDS
     }
-    added, secret = ops.subscriptions.add(ctx, body, if_exists="add")
-    path = f"/api/v1/subscriptions/{added.id}"
-    return {**_as_json(added), "secret": str(secret)}, 201, location(path)
+    subscription, secret = ops.subscriptions.add(ctx, body, if_exists="add")
+    path = f"/api/v1/subscriptions/{subscription.id}"
+    return {**_as_json(subscription), "secret": str(secret)}, 201, location(path)
 
 
 @blueprint.post("/subscriptions/try")
@@ -131,7 +131,7 @@ def update_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Su
 def remove_subscription(subscription_id: str, body: dict[str, Any]) -> Done:
     """Remove a subscription and dead-letter its pending deliveries. History is kept."""
     id_ = read_id(subscription_id, "subscription")
-    with ctx.acting("subscription.remove", id_, asked=body) as (conn, actor):
+    with ctx.acting("subscription.remove", id_, request_params=body) as (conn, actor):
         subscriptions.remove_subscription(conn, id_, actor=actor)
     return "", 204
 
@@ -143,7 +143,7 @@ def pause_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Sub
     """Pause a subscription, so that its deliveries wait, or turn it off, so that it gets none."""
     stop = subscriptions.turn_off if body.get("off") else subscriptions.pause_subscription
     id_ = read_id(subscription_id, "subscription")
-    with ctx.acting("subscription.pause", id_, asked=body) as (conn, actor):
+    with ctx.acting("subscription.pause", id_, request_params=body) as (conn, actor):
         sub = stop(conn, id_, reason=body.get("reason"), actor=actor)
     return _as_json(sub)
 
@@ -167,7 +167,7 @@ def resume_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Su
 def reveal_secret(subscription_id: str, body: dict[str, Any]) -> shapes.SubscriptionWithSecret:
     """Get the current signing secret. The access is recorded in the audit log."""
     id_ = read_id(subscription_id, "subscription")
-    with ctx.acting("subscription.reveal_secret", id_, asked=body) as (conn, actor):
+    with ctx.acting("subscription.reveal_secret", id_, request_params=body) as (conn, actor):
         sub, secret = subscriptions.reveal_secret(
             conn, runtime().endpoint_keyring, id_, actor=actor
         )
@@ -193,7 +193,7 @@ def rotate_secret(subscription_id: str, body: dict[str, Any]) -> shapes.Subscrip
 def revoke_secret(subscription_id: str, body: dict[str, Any]) -> shapes.RevokedSecrets:
     """Revoke old secrets that are still valid after a rotation."""
     id_ = read_id(subscription_id, "subscription")
-    with ctx.acting("subscription.revoke_secret", id_, asked=body) as (conn, actor):
+    with ctx.acting("subscription.revoke_secret", id_, request_params=body) as (conn, actor):
         revoked = subscriptions.revoke_old_secrets(conn, id_, actor=actor)
         sub = subscriptions.get_subscription(conn, id_)
     return {**_as_json(sub), "revoked": revoked}
@@ -212,10 +212,10 @@ def test_subscription(subscription_id: str, body: dict[str, Any]) -> Accepted[sh
 def _as_json(sub: Subscription) -> shapes.Subscription:
     url = unmasked_url(sub.id)
     healths = ops.health.try_read_listed_health(ctx, [sub])
-    shown = convert.subscription_json(sub, url=url, diagnosis=healths.get(sub.id))
+    document = convert.subscription_json(sub, url=url, diagnosis=healths.get(sub.id))
     if sub.state == "paused":
         waiting = ops.pauses.count_waiting_deliveries(
             ctx, ops.pauses.subscription_backlog_filter(sub.id)
         )
-        shown["waiting"] = convert.waiting_deliveries_json(*waiting)
-    return {**shown, "warnings": list(unknown_pattern_warnings(sub.event_types).values())}
+        document["waiting"] = convert.waiting_deliveries_json(*waiting)
+    return {**document, "warnings": list(unknown_pattern_warnings(sub.event_types).values())}

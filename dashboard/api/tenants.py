@@ -44,13 +44,13 @@ def list_tenants() -> Listed[shapes.Tenant]:
     """List tenants by id, without removed ones."""
     window = decode_pagination("tenants")
     with transaction() as conn:
-        if own := resolve_acting_tenant(None):
-            page = Page([tenants.get_tenant(conn, own)], None, None)
+        if own_tenant := resolve_acting_tenant(None):
+            page = Page([tenants.get_tenant(conn, own_tenant)], None, None)
         else:
             page = tenants.list_tenants(
                 conn, limit=window.limit, after=window.after, before=window.before
             )
-    if not own:
+    if not own_tenant:
         nodes = fleet.fleet()
         if nodes and current_node() != nodes.owner:
             # Mark the list as incomplete: only the owner lists the tenants that just have events.
@@ -78,9 +78,11 @@ def create_tenant(body: dict[str, Any]) -> Created[shapes.Tenant]:
 @requires_role("viewer")
 def read_tenant(tenant: str) -> shapes.DetailedTenant:
     """Get a tenant with its backlog and failures or, if it was removed, the erasure's progress."""
-    found = ops.tenants.read(ctx, tenant)
-    activity = ops.tenants.read_activity(ctx, found)
-    return detailed_tenant_json(found, activity, ops.health.of_tenants(ctx, [found]).get(found.id))
+    record = ops.tenants.read(ctx, tenant)
+    activity = ops.tenants.read_activity(ctx, record)
+    return detailed_tenant_json(
+        record, activity, ops.health.of_tenants(ctx, [record]).get(record.id)
+    )
 
 
 @blueprint.patch("/tenants/<tenant:tenant>")
@@ -91,7 +93,7 @@ def update_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
 
     The tenant need not have an event or a subscription yet.
     """
-    with ctx.acting("tenant.update", tenant, asked=body) as (conn, actor):
+    with ctx.acting("tenant.update", tenant, request_params=body) as (conn, actor):
         updated = tenants.update_tenant(conn, tenant, body, actor=actor)
     return _as_json(updated)
 
@@ -114,7 +116,7 @@ def remove_tenant(tenant: str, body: dict[str, Any]) -> Accepted[shapes.Tenant]:
 @accepts(shapes.Reason)
 def pause_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
     """Pause a tenant. Its own deliveries wait until it is resumed; those to `*` go on."""
-    with ctx.acting("tenant.pause", tenant, asked=body) as (conn, actor):
+    with ctx.acting("tenant.pause", tenant, request_params=body) as (conn, actor):
         paused = tenants.pause_tenant(conn, tenant, reason=body.get("reason"), actor=actor)
     return _as_json(paused)
 
@@ -136,7 +138,7 @@ def create_portal_link(tenant: str, body: dict[str, Any]) -> shapes.PortalLink:
     Redirect your customer to it, or show it in a frame. Outside a frame, only the button on its
     page uses it up. The narrowest token for this is an admin's with the scope `portal-links`.
     """
-    with ctx.acting("tenant.portal_link", tenant, asked=body) as (conn, actor):
+    with ctx.acting("tenant.portal_link", tenant, request_params=body) as (conn, actor):
         link = accounts.make_portal_link(
             conn,
             tenant,
@@ -154,17 +156,17 @@ def create_portal_link(tenant: str, body: dict[str, Any]) -> shapes.PortalLink:
 @accepts(shapes.PortalUser)
 def end_portal_sessions(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
     """End the portal sessions and unused links of a tenant, or of one of its users."""
-    with ctx.acting("tenant.end_sessions", tenant, asked=body) as (conn, actor):
-        found = tenants.get_tenant(conn, tenant)
+    with ctx.acting("tenant.end_sessions", tenant, request_params=body) as (conn, actor):
+        record = tenants.get_tenant(conn, tenant)
         accounts.end_portal_sessions(conn, tenant, user=body.get("user"), actor=actor)
-    return _as_json(found)
+    return _as_json(record)
 
 
 def _as_json(tenant: Tenant) -> shapes.Tenant:
-    shown = tenant_json(tenant, ops.health.of_tenants(ctx, [tenant]).get(tenant.id))
+    document = tenant_json(tenant, ops.health.of_tenants(ctx, [tenant]).get(tenant.id))
     if tenant.state == "paused":
         waiting = ops.pauses.count_waiting_deliveries(
             ctx, ops.pauses.tenant_backlog_filter(tenant.id)
         )
-        shown["waiting"] = waiting_deliveries_json(*waiting)
-    return shown
+        document["waiting"] = waiting_deliveries_json(*waiting)
+    return document

@@ -58,10 +58,10 @@ class Axis:
         width = 0.0
         if self._cuts:
             width = min(_CUT_WIDTH_PERCENT, _MAX_TOTAL_CUT_WIDTH / len(self._cuts))
-        scaled = self.end - self.start - sum(b - a for a, b in self._cuts)
-        if not scaled:
+        scaled_ms = self.end - self.start - sum(b - a for a, b in self._cuts)
+        if not scaled_ms:
             width = 100.0 / len(self._cuts)
-        self._per_ms = (100.0 - width * len(self._cuts)) / scaled if scaled else 0.0
+        self._per_ms = (100.0 - width * len(self._cuts)) / scaled_ms if scaled_ms else 0.0
         self._times: list[int] = []
         self._places: list[float] = []
         at = self.start
@@ -103,24 +103,24 @@ class Axis:
     @property
     def ticks(self) -> Iterator[Tick]:
         """As many ticks at round times as fit, away from the intervals that are not to scale."""
-        scaled = 100.0 / self._per_ms if self._per_ms else 0.0
+        full_width_ms = 100.0 / self._per_ms if self._per_ms else 0.0
         step = next(
-            (each for each in _TICK_STEPS_MS if each * _TARGET_TICK_COUNT >= scaled),
+            (each for each in _TICK_STEPS_MS if each * _TARGET_TICK_COUNT >= full_width_ms),
             _TICK_STEPS_MS[-1],
         )
-        last = -_MIN_TICK_GAP_PERCENT
+        last_x = -_MIN_TICK_GAP_PERCENT
         for time in self._tick_candidates(step):
             x = self.x(time)
             is_clear = all(
                 abs(x - cut.x - cut.width / 2) >= _MIN_TICK_GAP_PERCENT / 2 for cut in self.cuts
             )
             if (
-                x - last >= _MIN_TICK_GAP_PERCENT
+                x - last_x >= _MIN_TICK_GAP_PERCENT
                 and x <= 100 - _MIN_TICK_GAP_PERCENT / 2
                 and is_clear
             ):
                 yield Tick(x, presentation.format_axis_offset(time))
-                last = x
+                last_x = x
 
     def _tick_candidates(self, step: int) -> Iterator[int]:
         """Yield the start of each uncut interval and the multiples of ``step`` in it."""

@@ -210,14 +210,18 @@ def _stack_around_zero(
     peak = min(scale.y(numbers[first]), zero - _MIN_BAR_HEIGHT) if numbers[first] else zero
     yield BarSection(first, numbers[first], round(peak, 2), round(zero - peak, 2))
     depth = 0
-    to_come = sum(numbers[key] > 0 for key in others)
+    sections_left = sum(numbers[key] > 0 for key in others)
     for key in others:
         depth += numbers[key]
         bottom = top
         if numbers[key]:
-            to_come -= 1
+            sections_left -= 1
             bottom = round(
-                min(max(scale.y(-depth), top + _MIN_BAR_HEIGHT), 100 - to_come * _MIN_BAR_HEIGHT), 2
+                min(
+                    max(scale.y(-depth), top + _MIN_BAR_HEIGHT),
+                    100 - sections_left * _MIN_BAR_HEIGHT,
+                ),
+                2,
             )
         yield BarSection(key, numbers[key], top, round(bottom - top, 2))
         top = bottom
@@ -226,11 +230,11 @@ def _stack_around_zero(
 def _summarize_step_values(
     keys: Mapping[str, str], values: Mapping[str, float | None], count: int | None, write: Format
 ) -> str:
-    known = ((name, values[key]) for key, name in keys.items())
-    told = [f"{name} {write(value)}" for name, value in known if value is not None]
+    labelled_values = ((name, values[key]) for key, name in keys.items())
+    phrases = [f"{name} {write(value)}" for name, value in labelled_values if value is not None]
     if count is None:
-        return ", ".join(told) or "no data"
-    return ", ".join([*told, f"n {count:,}"]) if count else "no data"
+        return ", ".join(phrases) or "no data"
+    return ", ".join([*phrases, f"n {count:,}"]) if count else "no data"
 
 
 def format_time_step(at: datetime, step: timedelta, zone: tzinfo = UTC) -> str:
@@ -294,22 +298,24 @@ def linear_scale(highest: float, *, write: Format) -> Scale:
     top = _round_up(highest)
     ticks = (Tick(0.0, write(top)), Tick(50.0, write(top / 2)), Tick(100.0, write(0)))
     # Skip the middle tick if it would be a fractional count.
-    shown = ticks if top % 2 == 0 or top < 1 else ticks[::2]
-    return Scale(y=lambda value: round(100 - 100 * value / top, 2), ticks=shown)
+    shown_ticks = ticks if top % 2 == 0 or top < 1 else ticks[::2]
+    return Scale(y=lambda value: round(100 - 100 * value / top, 2), ticks=shown_ticks)
 
 
 def two_sided_scale(highest: float, deepest: float) -> Scale:
     """Return a scale for counts above a zero line, and as negative values below it."""
     unit = _round_up(max(1, (highest + deepest) / 4))
-    least = _MIN_AXIS_SIDE_FRACTION * max(1, highest + deepest)
-    top = max(highest, least, 1)
-    depth = max(deepest, least) if deepest else 0
+    min_side = _MIN_AXIS_SIDE_FRACTION * max(1, highest + deepest)
+    top = max(highest, min_side, 1)
+    depth = max(deepest, min_side) if deepest else 0
 
-    def y(value: float) -> float:
+    def y_percent(value: float) -> float:
         return round(100 * (top - value) / (top + depth), 2)
 
     marks = (n * unit for n in range(int(top // unit), -int(depth // unit) - 1, -1))
-    return Scale(y=y, ticks=tuple(Tick(y(mark), format_count(abs(mark))) for mark in marks))
+    return Scale(
+        y=y_percent, ticks=tuple(Tick(y_percent(mark), format_count(abs(mark))) for mark in marks)
+    )
 
 
 def log_scale(values: Iterable[float], *, named: Mapping[float, str]) -> Scale:
@@ -318,36 +324,47 @@ def log_scale(values: Iterable[float], *, named: Mapping[float, str]) -> Scale:
     ``named`` maps possible ticks, ascending, to labels. The scale starts and ends on a tick.
     """
     marks = list(named)
-    given = [value for value in values if value > 0]
-    low = max((mark for mark in marks if given and mark <= min(given)), default=marks[0])
-    high = min((mark for mark in marks if given and mark >= max(given)), default=marks[-1])
-    if not given or low >= high:
+    positive_values = [value for value in values if value > 0]
+    low = max(
+        (mark for mark in marks if positive_values and mark <= min(positive_values)),
+        default=marks[0],
+    )
+    high = min(
+        (mark for mark in marks if positive_values and mark >= max(positive_values)),
+        default=marks[-1],
+    )
+    if not positive_values or low >= high:
         place = marks.index(low)
         low = marks[max(0, place - 1)]
         high = marks[min(place + 1, len(marks) - 1)]
-    shown = [mark for mark in marks if low <= mark <= high]
-    every = math.ceil(len(shown) / _MAX_TICKS)
+    marks_in_range = [mark for mark in marks if low <= mark <= high]
+    stride = math.ceil(len(marks_in_range) / _MAX_TICKS)
 
-    def y(value: float) -> float:
+    def y_percent(value: float) -> float:
         inside = min(max(value, low), high)
         return round(100 - 100 * math.log(inside / low) / math.log(high / low), 2)
 
-    return Scale(y=y, ticks=tuple(Tick(y(mark), named[mark]) for mark in shown[::every]))
+    return Scale(
+        y=y_percent,
+        ticks=tuple(Tick(y_percent(mark), named[mark]) for mark in marks_in_range[::stride]),
+    )
 
 
 def time_axis_ticks(
-    begins: Sequence[datetime], step: timedelta, zone: tzinfo = UTC
+    step_starts: Sequence[datetime], step: timedelta, zone: tzinfo = UTC
 ) -> Iterator[Tick]:
     """Yield as many ticks at round times as fit."""
-    if not begins:
+    if not step_starts:
         return
-    first = begins[0].astimezone(UTC)
-    whole = step * len(begins)
-    gap = next((each for each in _TICK_STEPS if each * _MAX_TICKS >= whole), _TICK_STEPS[-1])
+    first = step_starts[0].astimezone(UTC)
+    total_span = step * len(step_starts)
+    gap = next((each for each in _TICK_STEPS if each * _MAX_TICKS >= total_span), _TICK_STEPS[-1])
     # Step in local wall-clock time, so that ticks stay on round times across a DST change.
     local = first.astimezone(zone).replace(hour=0, minute=0, second=0, microsecond=0)
     local += gap * ((first.astimezone(zone) - local) // gap)
-    while (x := 100 * ((local.astimezone(UTC) - first) / whole)) <= 100 - _LABEL_MARGIN_PERCENT:
+    while (
+        x := 100 * ((local.astimezone(UTC) - first) / total_span)
+    ) <= 100 - _LABEL_MARGIN_PERCENT:
         exists = local.astimezone(UTC).astimezone(zone) == local
         if x >= _LABEL_MARGIN_PERCENT and exists:
             time = f"{local:%H:%M}{_utc_suffix(local)}"

@@ -144,9 +144,9 @@ class Charts:
     def time_series(self) -> TimeSeries:
         """Totals for the period, and per-step figures for the selected segment."""
         period = self._period
-        whole = self._reads.add(read_figures, period.window, period.sub, tenant=period.whose)
+        read_totals = self._reads.add(read_figures, period.window, period.sub, tenant=period.whose)
         series = self._read(period.window, period.step, period.drawn.since)
-        return replace(series, whole=whole())
+        return replace(series, whole=read_totals())
 
     @cached_property
     def outcomes(self) -> BarChart:
@@ -193,8 +193,8 @@ class Charts:
         began = min(first_subscription_time() or g.now, next(active, g.now))
         earlier = None
         if (series := self._earlier_series) is not None:
-            before = self._backlog_sizes(series, self.comparison.drawn.until)
-            earlier = self._align_earlier_values("backlog", before, format_count)
+            earlier_backlog = self._backlog_sizes(series, self.comparison.drawn.until)
+            earlier = self._align_earlier_values("backlog", earlier_backlog, format_count)
         earlier_sizes = earlier.known if earlier else ()
         return lines_and_bars.lay_out_line_chart(
             [
@@ -260,8 +260,8 @@ class Charts:
     @cached_property
     def ranges(self) -> Scale:
         """The log scale on which the duration percentiles of all states are drawn."""
-        found = (percentile_values(each).values() for each in self.figures.percentiles())
-        values = [value for each in found for value in each if value is not None]
+        value_groups = (percentile_values(each).values() for each in self.figures.percentiles())
+        values = [value for each in value_groups for value in each if value is not None]
         return lines_and_bars.log_scale(values, named=_DURATION_TICK_LABELS)
 
     @property
@@ -311,18 +311,18 @@ class Charts:
     @property
     def marks(self) -> Sequence[IncidentMarker]:
         """The incident markers on the outcomes chart. The newest open incident gets the label."""
-        found = self.incidents
-        ids = {incident.subscription_id for incident in found}
+        period_incidents = self.incidents
+        ids = {incident.subscription_id for incident in period_incidents}
         names = subscription_names(ids, with_tenants=not self._period.whose)
-        labelled = next((incident for incident in found if incident.is_open), None)
+        labelled = next((incident for incident in period_incidents if incident.is_open), None)
         return [
             IncidentMarker(
                 x,
                 incident,
                 f"{names.get(incident.subscription_id, 'A subscription')} starts failing",
-                incident is (labelled or found[0]),
+                incident is (labelled or period_incidents[0]),
             )
-            for incident in found
+            for incident in period_incidents
             if (x := self.outcomes.x(incident.began_at)) is not None
         ]
 

@@ -35,30 +35,36 @@ class RetryBreakdown:
 
 
 def read_retry_breakdown(
-    period: Period, unhealthy: Sequence[UUID], whole: Figures | None
+    period: Period, unhealthy: Sequence[UUID], period_totals: Figures | None
 ) -> RetryBreakdown:
     """Find the subscriptions that retried most in a period. ``unhealthy`` is sorted worst first.
 
-    Pass the period's figures as ``whole`` if they are already loaded.
+    Pass the period's figures as ``period_totals`` if they are already loaded.
     """
-    named = select_subscription_ids(period.whose).add_columns(
+    query = select_subscription_ids(period.whose).add_columns(
         Subscription.name, Subscription.tenant
     )
     if period.sub is not None:
-        named = named.where(Subscription.id == period.sub)
-    oldest = named.order_by(Subscription.id).limit(_MAX_SUBSCRIPTIONS_EXAMINED)
-    worst = named.where(equals_any_id(Subscription.id, unhealthy[:_MAX_SUBSCRIPTIONS_EXAMINED]))
+        query = query.where(Subscription.id == period.sub)
+    oldest = query.order_by(Subscription.id).limit(_MAX_SUBSCRIPTIONS_EXAMINED)
+    worst = query.where(equals_any_id(Subscription.id, unhealthy[:_MAX_SUBSCRIPTIONS_EXAMINED]))
     subs = {row.id: row for row in db.session.execute(oldest.union_all(worst))}
-    reads = ops.statistics.QueryBatch(ctx, period.whose)
+    batch = ops.statistics.QueryBatch(ctx, period.whose)
     window = period.window
     tenant = period.whose
-    whole = whole or reads.add(read_figures, window, period.sub, of=COUNTERS_ONLY, tenant=tenant)()
-    each = reads.add(
+    period_totals = (
+        period_totals
+        or batch.add(read_figures, window, period.sub, of=COUNTERS_ONLY, tenant=tenant)()
+    )
+    figures_by_id = batch.add(
         read_subscription_figures, window, list(subs), of=COUNTERS_ONLY, tenant=tenant
     )()
-    retrying = (id_ for id_ in subs if each[id_].retries)
-    top = sorted(retrying, key=lambda id_: -each[id_].retries)[:_MAX_SUBSCRIPTIONS_SHOWN]
-    shown = Figures.added_up(each[id_] for id_ in top)
-    rest = Figures(retries=whole.retries - shown.retries, ended=whole.ended - shown.ended)
-    rows = [(subs[id_], each[id_].retry_rate or 0) for id_ in top]
+    retrying = (id_ for id_ in subs if figures_by_id[id_].retries)
+    top = sorted(retrying, key=lambda id_: -figures_by_id[id_].retries)[:_MAX_SUBSCRIPTIONS_SHOWN]
+    top_figures = Figures.added_up(figures_by_id[id_] for id_ in top)
+    rest = Figures(
+        retries=period_totals.retries - top_figures.retries,
+        ended=period_totals.ended - top_figures.ended,
+    )
+    rows = [(subs[id_], figures_by_id[id_].retry_rate or 0) for id_ in top]
     return RetryBreakdown(sorted(rows, key=lambda row: -row[1]), rest.retry_rate)

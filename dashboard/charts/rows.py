@@ -91,7 +91,7 @@ def lay_out_row_timeline(
 ) -> RowTimeline:
     """Lay out a delivery's attempts, waits and outcome."""
 
-    def x(at: datetime) -> float:
+    def x_percent_at(at: datetime) -> float:
         return scale.x((at - row.created_at).total_seconds())
 
     is_open = row.current_state not in FINISHED
@@ -102,20 +102,22 @@ def lay_out_row_timeline(
     due = _next_attempt_time(row, now)
     stop_at = now if is_open else last_at
     return RowTimeline(
-        stop=x(stop_at),
+        stop=x_percent_at(stop_at),
         is_open=is_open,
         requests=[
-            RequestSpan(x(sent.at), x(end.at), end.state == Fact.LEASE_EXPIRED)
+            RequestSpan(
+                x_percent_at(sent.at), x_percent_at(end.at), end.state == Fact.LEASE_EXPIRED
+            )
             for sent, end in itertools.pairwise(trail)
             if sent.state == State.ATTEMPTED
         ],
-        sending=x(last_at) if is_sending else None,
+        sending=x_percent_at(last_at) if is_sending else None,
         points=[
-            (x(mark.at), _MARKER_STYLE_BY_STATE[mark.state])
+            (x_percent_at(mark.at), _MARKER_STYLE_BY_STATE[mark.state])
             for mark in marks
             if mark.state in _MARKER_STYLE_BY_STATE
         ],
-        due=x(due) if due else None,
+        due=x_percent_at(due) if due else None,
     )
 
 

@@ -69,38 +69,39 @@ def lay_out_delivery_strips(
     """
     origins = [each.origin for each in timelines.values() if each.origin is not None]
     origin = min(origins, default=None)
-    placed = {
+    offset_segments = {
         id_: [(_offset_ms(timeline, origin), segment) for segment in timeline.segments]
         for id_, timeline in timelines.items()
     }
-    shown = [
+    spans = [
         (offset + segment.start_ms, offset + segment.end_ms, segment)
-        for segments in placed.values()
+        for segments in offset_segments.values()
         for offset, segment in segments
         if segment.kind is not SegmentKind.PARKED
     ]
-    end = max((stop for _, stop, _ in shown), default=1)
-    parked, idle = _parked_and_idle_periods(shown, end)
+    end = max((stop for _, stop, _ in spans), default=1)
+    parked, idle = _parked_and_idle_periods(spans, end)
     cuts = idle if is_compressed else parked
     axis = Axis(0, end, cuts)
     return DeliveryStripChart(
         of={
-            id_: _lay_out_strip(timelines[id_], segments, axis) for id_, segments in placed.items()
+            id_: _lay_out_strip(timelines[id_], segments, axis)
+            for id_, segments in offset_segments.items()
         },
         ticks=tuple(axis.ticks),
         cuts=tuple(axis.cuts),
         can_compress=idle != parked,
-        is_open=any(segment.is_open for *_, segment in shown),
+        is_open=any(segment.is_open for *_, segment in spans),
     )
 
 
 def _parked_and_idle_periods(
-    shown: Sequence[tuple[int, int, Segment]], end: int
+    spans: Sequence[tuple[int, int, Segment]], end: int
 ) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
     """Return when all deliveries are parked, and the long periods in which all wait."""
-    alive = [(start, stop) for start, stop, _ in shown]
+    alive = [(start, stop) for start, stop, _ in spans]
     active = [
-        (start, stop) for start, stop, segment in shown if segment.kind not in _IDLE_SEGMENT_KINDS
+        (start, stop) for start, stop, segment in spans if segment.kind not in _IDLE_SEGMENT_KINDS
     ]
     parked = list(subtract_intervals([(0, end)], alive)) if alive else []
     idle = list(_long_gaps(subtract_intervals([(0, end)], active), end)) if active else []
@@ -130,7 +131,7 @@ def _lay_out_strip(
         start = offset + segment.start_ms
         x = axis.x(start)
         label = presentation.segment_label(segment)
-        took = presentation.milliseconds(segment.duration_ms)
+        duration_text = presentation.milliseconds(segment.duration_ms)
         suffix = " so far" if segment.is_open else ""
         mark = StripSegment(
             kind=segment.kind,
@@ -139,7 +140,7 @@ def _lay_out_strip(
             width=round(axis.x(start + segment.duration_ms) - x, 3),
             start_ms=start,
             duration_ms=segment.duration_ms,
-            title=f"{label} {took}{suffix}",
+            title=f"{label} {duration_text}{suffix}",
             end=presentation.outcome_icon(timeline.row_that_ended(segment)),
         )
         marks.append(mark)

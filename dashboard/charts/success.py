@@ -48,11 +48,16 @@ def read_success_charts(ids: Sequence[UUID]) -> Mapping[UUID, EndpointSuccessCha
         ctx, read_subscription_series, day, HALF_HOUR, ids, tenant=g.actor.tenant
     )
 
-    def bar(place: int, of: Figures) -> Bar:
-        return Bar(place, day.since + place * HALF_HOUR, of.delivered, of.delivered + of.failed)
+    def build_bar(place: int, figures: Figures) -> Bar:
+        return Bar(
+            place,
+            day.since + place * HALF_HOUR,
+            figures.delivered,
+            figures.delivered + figures.failed,
+        )
 
     bars: dict[UUID, list[Bar]] = {id_: [] for id_ in ids}
     for id_, place in sorted(sums):
         if sums[id_, place].delivered or sums[id_, place].failed:
-            bars[id_].append(bar(place, sums[id_, place]))
+            bars[id_].append(build_bar(place, sums[id_, place]))
     return {id_: EndpointSuccessChart(each) for id_, each in bars.items()}

@@ -120,16 +120,16 @@ def lay_out_waterfall(
 
     ``is_compressed`` cuts long idle periods. ``is_whole`` keeps a long timeline from collapsing.
     """
-    shown = split_into_stages(timeline)
-    attempts = sorted({stage.attempt for stage in shown if stage.attempt and stage.was_sent})
+    stages = split_into_stages(timeline)
+    attempts = sorted({stage.attempt for stage in stages if stage.attempt and stage.was_sent})
     if attempt is not None:
-        shown = stages_of_attempt(shown, attempt)
-    segments = [segment for stage in shown for _, segment in stage.segments]
+        stages = stages_of_attempt(stages, attempt)
+    segments = [segment for stage in stages for _, segment in stage.segments]
     axis = _build_time_axis(segments, is_compressed=is_compressed)
     growing = [each.end_ms for each in segments if each.is_open and each.end_ms < axis.end]
-    row_stages: Sequence[Stage | CollapsedStages] = shown
+    row_stages: Sequence[Stage | CollapsedStages] = stages
     if not is_whole:
-        row_stages = list(collapse_middle_stages(shown))
+        row_stages = list(collapse_middle_stages(stages))
     return Waterfall(
         rows=tuple(_lay_out_stage_rows(timeline, row_stages, axis)),
         ticks=tuple(axis.ticks),
@@ -161,8 +161,8 @@ def _build_time_axis(segments: Sequence[Segment], *, is_compressed: bool) -> Axi
         for each in segments
     ):
         # Extend the axis, so that the bar of an unfinished segment can grow until the next redraw.
-        drawn = end - start - sum(stop - begin for begin, stop in cuts)
-        end += max(_MIN_HEADROOM_MS, int(drawn * _HEADROOM_FRACTION))
+        scaled_ms = end - start - sum(stop - begin for begin, stop in cuts)
+        end += max(_MIN_HEADROOM_MS, int(scaled_ms * _HEADROOM_FRACTION))
     return Axis(start, end, cuts)
 
 
@@ -176,22 +176,27 @@ def _compressed_intervals(segments: Sequence[Segment], *, is_compressed: bool) -
     active = [
         each for each in segments if each.kind not in _IDLE_SEGMENT_KINDS and each.duration_ms
     ]
-    long = _LONG_IDLE_FACTOR * max(1, sum(each.duration_ms for each in active))
+    min_idle_ms = _LONG_IDLE_FACTOR * max(1, sum(each.duration_ms for each in active))
     idle = [
         (each.start_ms, each.end_ms)
         for each in segments
         if each.kind in _IDLE_SEGMENT_KINDS
         and each.duration_ms
-        and (_is_always_compressed(each) or (is_compressed and active and each.duration_ms > long))
+        and (
+            _is_always_compressed(each)
+            or (is_compressed and active and each.duration_ms > min_idle_ms)
+        )
     ]
-    lanes = [(each.start_ms, each.end_ms) for each in active if each.kind is SegmentKind.FENCED]
-    return list(subtract_intervals(idle, lanes))
+    fenced_intervals = [
+        (each.start_ms, each.end_ms) for each in active if each.kind is SegmentKind.FENCED
+    ]
+    return list(subtract_intervals(idle, fenced_intervals))
 
 
 def _lay_out_stage_rows(
-    timeline: Timeline, shown: Sequence[Stage | CollapsedStages], axis: Axis
+    timeline: Timeline, stages: Sequence[Stage | CollapsedStages], axis: Axis
 ) -> Iterator[StageRow | CollapsedStagesRow]:
-    for number, stage in enumerate(shown):
+    for number, stage in enumerate(stages):
         if isinstance(stage, CollapsedStages):
             x = axis.x(stage.start_ms)
             yield CollapsedStagesRow(stage, x, round(axis.x(stage.end_ms) - x, 3))
@@ -282,7 +287,7 @@ class SegmentTimeShare:
 def split_into_stages(timeline: Timeline) -> list[Stage]:
     """Divide a timeline into its stages, in order."""
     result: list[Stage] = []
-    late = {(each.worker_id, each.fencing_token) for each in timeline.fenced}
+    fenced_leases = {(each.worker_id, each.fencing_token) for each in timeline.fenced}
     for index, segment in enumerate(timeline.segments):
         ending = timeline.row_that_ended(segment)
         if not result or not _continues_stage(result[-1], segment):
@@ -297,19 +302,22 @@ def split_into_stages(timeline: Timeline) -> list[Stage]:
             stage.title, stage.look, stage.outcome = _describe_attempt_outcome(segment, ending)
         if not ending:
             continue
-        if extra := _operator_or_lost_worker_stage(timeline, segment, ending, late):
+        if extra := _operator_or_lost_worker_stage(timeline, segment, ending, fenced_leases):
             result.append(extra)
     return result
 
 
 def _operator_or_lost_worker_stage(
-    timeline: Timeline, segment: Segment, ending: TrailRow, late: Collection[tuple[str, int]]
+    timeline: Timeline,
+    segment: Segment,
+    ending: TrailRow,
+    fenced_leases: Collection[tuple[str, int]],
 ) -> Stage | None:
     """Return the stage for an operator's action, or for a worker that was never heard of again."""
     if ending.state in _OPERATOR_FACTS and not customer_wording.failed_filter_condition(ending):
         return _operator_stage(timeline, ending)
     lease = (ending.worker_id or "", ending.fencing_token or 0)
-    if ending.state == Fact.LEASE_EXPIRED and ending.worker_id and lease not in late:
+    if ending.state == Fact.LEASE_EXPIRED and ending.worker_id and lease not in fenced_leases:
         return _lost_worker_stage(segment)
     return None
 
@@ -384,27 +392,27 @@ def _describe_attempt_outcome(
     match ending.state:
         case State.DELIVERED:
             remark = ", not read to its end" if ending.is_closed_early else ""
-            said = f"delivered {ending.http_status_code or ''}{remark}".strip()
+            outcome_text = f"delivered {ending.http_status_code or ''}{remark}".strip()
         case Fact.FAILED:
-            said = f"failed: {_failure_label(ending)}"
+            outcome_text = f"failed: {_failure_label(ending)}"
         case Fact.LEASE_EXPIRED:
-            said = "lease lost"
+            outcome_text = "lease lost"
         case Fact.RELEASED:
             reason = str((ending.detail or {}).get("reason"))
-            said = f"released: {reason.replace('_', ' ')}"
+            outcome_text = f"released: {reason.replace('_', ' ')}"
         case Fact.DISCARDED if customer_wording.failed_filter_condition(ending):
-            said = look.label
+            outcome_text = look.label
         case Fact.REPLAYED | Fact.DISCARDED:
             title = f"Before attempt {segment.attempt}"
-            said = "ended by an operator"
+            outcome_text = "ended by an operator"
         case _:
             look = presentation.segment_style(segment.kind)
-            said = ""
-    if said and is_portal():
-        said = customer_wording.describe_trail_row(ending)
-    if segment.kind is SegmentKind.PREPARING and said:
+            outcome_text = ""
+    if outcome_text and is_portal():
+        outcome_text = customer_wording.describe_trail_row(ending)
+    if segment.kind is SegmentKind.PREPARING and outcome_text:
         title = f"Before attempt {segment.attempt}"
-    return title, look, said
+    return title, look, outcome_text
 
 
 def _failure_label(row: TrailRow) -> str:
@@ -496,19 +504,21 @@ def time_per_segment_kind(timeline: Timeline) -> Sequence[SegmentTimeShare]:
     for segment in timeline.segments:
         if segment.kind is not SegmentKind.FENCED:
             totals[segment.kind] = totals.get(segment.kind, 0) + segment.duration_ms
-    whole = sum(totals.values())
-    if not whole:
+    total_ms = sum(totals.values())
+    if not total_ms:
         return []
     result = []
     x = 0.0
-    widths = {kind: max(_MIN_VISIBLE_WIDTH, 100 * spent / whole) for kind, spent in totals.items()}
+    widths = {
+        kind: max(_MIN_VISIBLE_WIDTH, 100 * spent / total_ms) for kind, spent in totals.items()
+    }
     scale = 100 / sum(widths.values())
     for kind, spent in totals.items():
         width = widths[kind] * scale
         look = presentation.segment_style(kind)
         took = presentation.milliseconds(spent)
         result.append(
-            SegmentTimeShare(look, kind, took, 100 * spent / whole, round(x, 3), round(width, 3))
+            SegmentTimeShare(look, kind, took, 100 * spent / total_ms, round(x, 3), round(width, 3))
         )
         x += width
     return result

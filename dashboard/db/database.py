@@ -110,7 +110,7 @@ def init_app(app: Flask, settings: Settings) -> None:
         }
     db.init_app(app)
 
-    def confine(conn: SQLAlchemyConnection) -> None:
+    def confine_to_request_tenant(conn: SQLAlchemyConnection) -> None:
         if has_request_context() and _TENANT_ENVIRON_KEY in request.environ:
             connections.confine_to_tenant(
                 unwrap_psycopg_connection(conn),
@@ -120,12 +120,12 @@ def init_app(app: Flask, settings: Settings) -> None:
 
     def new_engine(open_: Open) -> Engine:
         engine = create_engine("postgresql+psycopg://", **_pool_options(open_))
-        event.listen(engine, "begin", confine)
+        event.listen(engine, "begin", confine_to_request_tenant)
         return engine
 
     with app.app_context():
         for engine in db.engines.values():
-            event.listen(engine, "begin", confine)
+            event.listen(engine, "begin", confine_to_request_tenant)
         app.extensions["fencepost_pools"] = Pools(
             db.engine,
             settings.database_url,
@@ -229,10 +229,10 @@ def translating_db_errors(timeout: str = PAGE_QUERY_TIMEOUT) -> Iterator[None]:
     try:
         yield
     except (psycopg.Error, DBAPIError, PoolExhaustedError) as error:
-        ours = translate_db_error(error, timeout)
-        if ours is None:
+        translated = translate_db_error(error, timeout)
+        if translated is None:
             raise
-        raise ours from error
+        raise translated from error
 
 
 def explain_missing_migration(error: Exception) -> Exception:
@@ -264,8 +264,8 @@ def translate_db_error(
         return OutageError()
     # A "wrong node" error here means that an edit reached a node other than the owner. Publishing
     # translates that error itself, to WrongNodeError.
-    if elsewhere := wrong_node(error):
-        return OwnerAwayError(elsewhere.node)
+    if wrong_node_error := wrong_node(error):
+        return OwnerAwayError(wrong_node_error.node)
     return unstorable_text_error(cause)
 
 

@@ -86,13 +86,13 @@ def each(work: Callable[[], T], among: Sequence[Node] | None = None) -> list[T]:
 
 def _run_on_reachable(work: Callable[[], T], among: Sequence[Node]) -> dict[Node, T]:
     """Run ``work`` on the request's own node in this thread, and on each other in a new thread."""
-    own = current_node()
-    reachable = [node for node in among if node == own or not pools().is_away(node)]
-    started = {node: _start_thread_on_node(node, work) for node in reachable if node != own}
+    own_node = current_node()
+    reachable = [node for node in among if node == own_node or not pools().is_away(node)]
+    futures = {node: _start_thread_on_node(node, work) for node in reachable if node != own_node}
     results: dict[Node, T] = {}
-    for node in sorted(reachable, key=lambda node: node != own):
+    for node in sorted(reachable, key=lambda node: node != own_node):
         with suppress(NodeAwayError), _detecting_node_outage(node):
-            results[node] = work() if node == own else started[node].result()
+            results[node] = work() if node == own_node else futures[node].result()
     return results
 
 
@@ -131,16 +131,16 @@ def _take_node_slot(node: Node) -> None:
     have to wait for those requests.
     """
     release_node_slot()
-    seats = pools().of(node).seats
-    if not seats.acquire(timeout=_SLOT_TIMEOUT_SECONDS):
+    slots = pools().of(node).seats
+    if not slots.acquire(timeout=_SLOT_TIMEOUT_SECONDS):
         raise DatabaseUnavailableError("Timed out waiting for a database connection.")
-    request.environ[_NODE_SLOT_KEY] = seats
+    request.environ[_NODE_SLOT_KEY] = slots
 
 
 def release_node_slot(_error: BaseException | None = None) -> None:
     """Release the slot that this request took on a node through ``use_node``."""
-    if seats := request.environ.pop(_NODE_SLOT_KEY, None):
-        seats.release()
+    if slots := request.environ.pop(_NODE_SLOT_KEY, None):
+        slots.release()
 
 
 def run_with_failover(work: Callable[[], T], *, may_repeat: bool = True) -> T:
@@ -184,16 +184,16 @@ def unreachable_node_names() -> list[str]:
 def add_node_warning_headers(conventions: Conventions, response: Response) -> Response:
     """Add headers that report nodes whose data is missing, or which have not applied the edit."""
 
-    def mark(header: str, names: Sequence[str]) -> None:
+    def set_nodes_header(header: str, names: Sequence[str]) -> None:
         if may_see_node_names():
             response.headers[header] = ", ".join(names)
         else:
             response.headers[conventions.prefixed_header_name(header)] = "*"
 
     if behind := request.environ.get(_EDIT_PENDING_NODES_KEY):
-        mark(NOT_IN_FORCE, behind)
+        set_nodes_header(NOT_IN_FORCE, behind)
     if absent := away():
-        mark(NODES_AWAY, absent)
+        set_nodes_header(NODES_AWAY, absent)
         if "HX-Request" in request.headers:
             response.headers.setdefault("HX-Trigger", "live:nodes")
     return response
@@ -204,10 +204,10 @@ def add_node_warning_headers(conventions: Conventions, response: Response) -> Re
 
 def use_owner_node() -> None:
     """Send the rest of this request's queries to the owner, or raise OwnerAwayError."""
-    if known := fleet():
-        if pools().is_away(known.owner):
-            raise OwnerAwayError(known.owner.name)
-        use_node(known.owner)
+    if nodes := fleet():
+        if pools().is_away(nodes.owner):
+            raise OwnerAwayError(nodes.owner.name)
+        use_node(nodes.owner)
 
 
 def note_edit_pending_on_nodes(names: Sequence[str]) -> None:

@@ -103,8 +103,8 @@ class ReservingPool(QueuePool):
 
 @event.listens_for(ReservingPool, "checkin")  # codespell:ignore
 def _release_page_slot(_conn: object, entry: ConnectionPoolEntry) -> None:
-    if for_pages := (entry.record_info or {}).pop(IS_PAGE_ENVIRON_KEY, None):
-        for_pages.release()
+    if page_slots := (entry.record_info or {}).pop(IS_PAGE_ENVIRON_KEY, None):
+        page_slots.release()
 
 
 class NodePool:
@@ -173,12 +173,12 @@ class NodePool:
             conn.close()
         raise DatabaseUnavailableError("The database is not a node of this fleet.")
 
-    def _is_expected_node(self, found: Fleet) -> bool:
-        """Return whether the database that reported ``found`` is still this pool's node.
+    def _is_expected_node(self, reported_fleet: Fleet) -> bool:
+        """Return whether the database that reported ``reported_fleet`` is still this pool's node.
 
         A database that reports no fleet still counts as the owner, but not as any other node.
         """
-        return found.here.id == self.node.id if found else self.node.is_owner
+        return reported_fleet.here.id == self.node.id if reported_fleet else self.node.is_owner
 
     def _run_health_checks(self) -> None:
         conn = None
@@ -202,14 +202,14 @@ class NodePool:
             conn.close()
 
     def _check(self, conn: Connection[Any]) -> None:
-        asked_at = time.monotonic()
+        read_at = time.monotonic()
         # A statement timeout, such as behind a migration's lock, still proves that the node is up.
         with suppress(psycopg.errors.QueryCanceled):
-            found = read_fleet(conn)
-            if not self._is_expected_node(found):
+            reported_fleet = read_fleet(conn)
+            if not self._is_expected_node(reported_fleet):
                 raise DatabaseUnavailableError("it has left the fleet")
             if self.node.is_owner:
-                self._pools.apply_node_list(found, asked_at)
+                self._pools.apply_node_list(reported_fleet, read_at)
         if self.is_away:
             self.is_away = False
             log.info("node.back node=%s", self.node.name)
@@ -263,40 +263,38 @@ class Pools:
     def reread_node_list(self) -> None:
         """Read the node list from the database now. If that fails, keep the previous list."""
         node = self.first_reachable_node()
-        asked_at = time.monotonic()
+        read_at = time.monotonic()
         with suppress(*DATABASE_ERRORS):
             with self.borrow_connection(node) as conn:
-                found = read_fleet(conn)
-            if found or node is None or node.is_owner:
-                self.apply_node_list(found, asked_at, is_from_entry=node is None)
+                nodes = read_fleet(conn)
+            if nodes or node is None or node.is_owner:
+                self.apply_node_list(nodes, read_at, is_from_entry=node is None)
 
-    def apply_node_list(
-        self, found: Fleet, asked_at: float, *, is_from_entry: bool = False
-    ) -> None:
+    def apply_node_list(self, nodes: Fleet, read_at: float, *, is_from_entry: bool = False) -> None:
         """Open and close pools to match a list of nodes, unless a more recent list is known."""
         with self._lock:
-            is_outdated = asked_at < self._read_at and (self.known or not found)
+            is_outdated = read_at < self._read_at and (self.known or not nodes)
             if self._is_closed or is_outdated:
                 return
-            self._read_at = asked_at
-            old = self._pools
-            if found == self.known:
+            self._read_at = read_at
+            old_pools = self._pools
+            if nodes == self.known:
                 return
             # For the node that FENCEPOST_DATABASE_URL leads to, try that URL first: it may go
             # through a connection pooler.
-            own = {found.here: [self._url]} if is_from_entry and found else {}
+            entry_urls = {nodes.here: [self._url]} if is_from_entry and nodes else {}
             self._pools = {
-                node: old.get(node)
-                or NodePool(node, self, [*own.get(node, ()), node.url(self._url)])
-                for node in found
+                node: old_pools.get(node)
+                or NodePool(node, self, [*entry_urls.get(node, ()), node.url(self._url)])
+                for node in nodes
             }
-            self.known = found
+            self.known = nodes
             self.homes.clear()
-        for node in old.keys() - set(found):
-            old[node].close()
+        for node in old_pools.keys() - set(nodes):
+            old_pools[node].close()
         if is_from_entry:
             self._entry.dispose()
-        log.info("fleet.changed nodes=%s", ",".join(node.name for node in found) or "-")
+        log.info("fleet.changed nodes=%s", ",".join(node.name for node in nodes) or "-")
 
     def of(self, node: Node) -> NodePool:
         """Return a node's pool, or raise OutageError if the node has just left the fleet."""
@@ -313,19 +311,19 @@ class Pools:
     @contextmanager
     def borrow_connection(self, node: Node | None) -> Iterator[Connection[Any]]:
         """Yield a pooled connection that is not bound to a tenant, and roll back afterwards."""
-        with self.engine(node).connect() as lent:
-            conn = cast("Connection[Any]", lent.connection.driver_connection)
+        with self.engine(node).connect() as pooled:
+            conn = cast("Connection[Any]", pooled.connection.driver_connection)
             try:
                 yield conn
             finally:
                 if conn.closed:
-                    lent.invalidate()
+                    pooled.invalidate()
 
     def first_reachable_node(self) -> Node | None:
         """Return the owner, or while that is away another node. None on a single database."""
-        known = self.known
-        fallback = known.owner if known else None
-        return next((node for node in known if not self.is_away(node)), fallback)
+        nodes = self.known
+        fallback = nodes.owner if nodes else None
+        return next((node for node in nodes if not self.is_away(node)), fallback)
 
     def reachable_url(self) -> str:
         """Return a connection string for ``first_reachable_node``."""
@@ -389,8 +387,8 @@ def refresh_fleet() -> Fleet:
 
 def current_node() -> Node | None:
     """Return the node that ``db.session`` uses, or None on a single database."""
-    if (visit := OTHER_NODE_SCOPE.get()) is not None:
-        return visit.node
+    if (scope := OTHER_NODE_SCOPE.get()) is not None:
+        return scope.node
     if not has_request_context():
         return None
     if NODE_ENVIRON_KEY not in request.environ:

@@ -78,8 +78,8 @@ class Admission:
                 key = credential_cache_key(
                     text.strip().decode("latin-1"), in_portal=pattern is _PORTAL_COOKIE_PATTERN
                 )
-                if found := self.known.get(key):
-                    tenant, may_publish = found
+                if cached := self.known.get(key):
+                    tenant, may_publish = cached
                     is_publishing = may_publish and _PUBLISH_REQUEST_LINE.match(head) is not None
                     return TenantRequestClass(tenant, is_publishing)
         return None
@@ -106,14 +106,14 @@ def init_app(app: Flask) -> None:
 
 def note_tenant_and_take_slot(tenant: str | None, *, may_publish: bool = False) -> None:
     """Cache the authenticated credential's tenant, and wait for a quota slot if none is held."""
-    known = _admission_state().known
+    credential_cache = _admission_state().known
     if tenant is None:
         # Forget the credential, so that a revoked token or session cannot use its tenant's quota.
-        known.pop(_request_credential_key(), None)
+        credential_cache.pop(_request_credential_key(), None)
         return
-    if len(known) >= _MAX_CACHED_CREDENTIALS:
-        known.clear()
-    known[_request_credential_key()] = tenant, may_publish
+    if len(credential_cache) >= _MAX_CACHED_CREDENTIALS:
+        credential_cache.clear()
+    credential_cache[_request_credential_key()] = tenant, may_publish
     if _HAS_SLOT_KEY not in request.environ:
         db.session.close()
         _take_quota_slot(tenant, may_publish=may_publish)
@@ -141,16 +141,16 @@ def _admit_request() -> None:
         if not threads.acquire(blocking=False):
             raise OverloadedError("Too many requests right now; try again in a few seconds.")
         _held_slots().callback(threads.release)
-    if found := _admission_state().known.get(_request_credential_key()):
-        tenant, may_publish = found
+    if cached := _admission_state().known.get(_request_credential_key()):
+        tenant, may_publish = cached
         _take_quota_slot(tenant, may_publish=may_publish)
 
 
 def _take_quota_slot(tenant: str, *, may_publish: bool) -> None:
     is_publishing = may_publish and request.endpoint in PUBLISHING_ROUTES
-    shares = _admission_state().publishing if is_publishing else _admission_state().pages
+    quotas = _admission_state().publishing if is_publishing else _admission_state().pages
     try:
-        _held_slots().enter_context(shares.turn(tenant))
+        _held_slots().enter_context(quotas.turn(tenant))
     except QuotaExceededError:
         raise quota_exceeded_error() from None
     request.environ[_HAS_SLOT_KEY] = True
@@ -159,14 +159,14 @@ def _take_quota_slot(tenant: str, *, may_publish: bool) -> None:
 def _hold_slot_for_download(response: Response) -> Response:
     """Hold the quota slot until a CSV export is fully sent. Live streams have their own limit."""
     if response.mimetype == "text/csv" and response.is_streamed:
-        held = _held_slots().pop_all()
-        response.response = _stream_then_release(response.response, held)
-        response.call_on_close(held.close)  # also release the slot if the body is never read
+        slots = _held_slots().pop_all()
+        response.response = _stream_then_release(response.response, slots)
+        response.call_on_close(slots.close)  # also release the slot if the body is never read
     return response
 
 
-def _stream_then_release(parts: Iterable[str | bytes], held: ExitStack) -> Iterator[bytes]:
-    with held:
+def _stream_then_release(parts: Iterable[str | bytes], slots: ExitStack) -> Iterator[bytes]:
+    with slots:
         yield from cast("Iterable[bytes]", parts)
 
 

@@ -125,11 +125,11 @@ def parse_request_head(data: bytes) -> RequestHead | None:
     end = start + int(length)
     if not start < end <= _MAX_REQUEST_BYTES:
         return None
-    compared = "\n".join(
+    cache_key_text = "\n".join(
         [prefix, version, *[headers.get(name, "\0") for name in CACHE_KEY_HEADERS]]
     )
     # Hash the headers, so that the cache of accepted callers holds no API token.
-    key = hashlib.blake2s(compared.encode()).digest()
+    key = hashlib.blake2s(cache_key_text.encode()).digest()
     return RequestHead(
         unquote(event_type), query, version, headers, connection != "close", start, end, key
     )
@@ -260,16 +260,16 @@ class FastPath:
 
     def _read(self, conn: TConn, data: bytes, until: float) -> None:
         try:
-            more = conn.sock.recv(_MAX_REQUEST_BYTES, socket.MSG_DONTWAIT)
+            received = conn.sock.recv(_MAX_REQUEST_BYTES, socket.MSG_DONTWAIT)
         except BlockingIOError:
             self._wait(conn, data, until)
             return
         except OSError:
-            more = b""
-        if more and not data:
-            self._enter_waiting_room(conn, more, partial(self._start, conn, more))
-        elif more:
-            self._take_or_pass_to_view(conn, data + more, until)
+            received = b""
+        if received and not data:
+            self._enter_waiting_room(conn, received, partial(self._start, conn, received))
+        elif received:
+            self._take_or_pass_to_view(conn, data + received, until)
         elif data:
             self._pass_to_view(conn, data)
         else:
@@ -364,8 +364,8 @@ class FastPath:
         worker = self._worker
         return bool(worker.alive and len(worker.keepalived_conns) < worker.max_keepalived)
 
-    def _release_connections(self, answered: list[tuple[TConn, bool]]) -> None:
-        for conn, keeps_alive in answered:
+    def _release_connections(self, connections: list[tuple[TConn, bool]]) -> None:
+        for conn, keeps_alive in connections:
             if keeps_alive:
                 conn.init()
                 self._worker.finish_request(conn, self._kept_alive)
@@ -395,27 +395,27 @@ class FastPath:
                     return
 
     def _commit_batch(self, committer: Committer, batch: list[_Request]) -> None:
-        in_loop = self._worker.method_queue.defer
+        defer_to_event_loop = self._worker.method_queue.defer
         try:
-            ids = committer.publish([each.call for each in batch])
+            ids = committer.publish([queued.call for queued in batch])
         except Exception as error:  # noqa: BLE001  # the error becomes each request's response
-            in_loop(
+            defer_to_event_loop(
                 self._release_connections,
-                [(each.conn, self._send_error(each, error)) for each in batch],
+                [(queued.conn, self._send_error(queued, error)) for queued in batch],
             )
             return
         answered = []
-        for each, id_ in zip(batch, ids, strict=True):
+        for queued, id_ in zip(batch, ids, strict=True):
             if id_ is None:
-                in_loop(self._pass_to_view, each.conn, each.data)
+                defer_to_event_loop(self._pass_to_view, queued.conn, queued.data)
             else:
                 body = f'{{"id":"{id_}","duplicate":false}}\n'
                 answered.append(
-                    (each.conn, self._send(each, "202 ACCEPTED", _JSON_CONTENT_TYPE_LINE, body))
+                    (queued.conn, self._send(queued, "202 ACCEPTED", _JSON_CONTENT_TYPE_LINE, body))
                 )
-        in_loop(self._release_connections, answered)
+        defer_to_event_loop(self._release_connections, answered)
 
-    def _send_error(self, to: _Request, error: Exception) -> bool:
+    def _send_error(self, queued: _Request, error: Exception) -> bool:
         try:
             with self._app.app_context():
                 response = errors.error_response(error)
@@ -423,20 +423,20 @@ class FastPath:
             log.exception("api.defect")
             return False
         headers = _format_headers(response, without={"Content-Length", "Cache-Control"})
-        return self._send(to, response.status, headers, response.get_data(as_text=True))
+        return self._send(queued, response.status, headers, response.get_data(as_text=True))
 
-    def _send(self, to: _Request, status: str, headers: str, body: str) -> bool:
+    def _send(self, queued: _Request, status: str, headers: str, body: str) -> bool:
         """Respond without blocking, and return whether to keep the connection."""
-        keeps_alive = to.head.keeps_alive and self._may_keep_alive()
+        keeps_alive = queued.head.keeps_alive and self._may_keep_alive()
         connection = "keep-alive" if keeps_alive else "close"
         response = (
-            f"{to.head.version} {status}\r\nServer: {SERVER}\r\n"
+            f"{queued.head.version} {status}\r\nServer: {SERVER}\r\n"
             f"Date: {_format_http_date(int(time.time()))}\r\n"
             f"Connection: {connection}\r\n"
-            f"{headers}Content-Length: {len(body)}\r\n{to.accepted.headers}\r\n{body}"
+            f"{headers}Content-Length: {len(body)}\r\n{queued.accepted.headers}\r\n{body}"
         ).encode("latin-1")
         try:
-            sent = to.conn.sock.send(response, socket.MSG_DONTWAIT)
+            sent = queued.conn.sock.send(response, socket.MSG_DONTWAIT)
         except OSError:  # the client is gone, or has long stopped reading
             return False
         return bool(keeps_alive and sent == len(response))

@@ -50,7 +50,7 @@ class Committer:
         valid = [(index, each) for index, each in enumerate(sealed) if each]
         batch = [(calls[index], each) for index, each in valid]
         try:
-            stamp, places = publish_http_batch(
+            stamp, published_numbers = publish_http_batch(
                 conn, batch, stamp=self._stamp, node=self._producer.node
             )
         except psycopg.Error as error:
@@ -64,8 +64,8 @@ class Committer:
             self._stamp = stamp
             self._producer = self._runtime.producer()
             return self.publish(calls, may_retry=False) if may_retry else ids
-        for place in places:
-            index, event = valid[place - 1]
+        for number in published_numbers:
+            index, event = valid[number - 1]
             ids[index] = event.id
         return ids
 

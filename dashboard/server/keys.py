@@ -23,13 +23,13 @@ def prefetch_kms_keys() -> None:
 
     Call this before binding the request to a tenant, whose database role cannot list the keys.
     """
-    state = runtime()
+    app_runtime = runtime()
     if request.endpoint in admission.PUBLISHING_ROUTES:
-        if state.keyring.is_kms_first:
+        if app_runtime.keyring.is_kms_first:
             db.session.close()
-            state.keyring.prefetch(())
+            app_runtime.keyring.prefetch(())
     elif request.endpoint not in admission.HEALTH_PROBE_ROUTES:
-        for ring in (state.keyring, state.endpoint_keyring):
+        for ring in (app_runtime.keyring, app_runtime.endpoint_keyring):
             if ring.wrapped is not None:
                 key_ids = _read_wrapped_key_ids(ring.wrapped.purpose)
                 db.session.close()
@@ -37,8 +37,8 @@ def prefetch_kms_keys() -> None:
 
 
 def _read_wrapped_key_ids(purpose: Purpose) -> list[str]:
-    def read() -> list[str]:
+    def read_key_ids() -> list[str]:
         with transaction() as conn:
             return list(fetch_column(conn, _SQL.read_wrapped_keys, {"purpose": purpose}))
 
-    return fleet.run_with_failover(read)
+    return fleet.run_with_failover(read_key_ids)

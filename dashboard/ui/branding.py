@@ -20,12 +20,12 @@ _MIN_CONTRAST: Final = 4.6  # WCAG AA's contrast ratio of 4.5, plus a margin for
 
 def branded_static_files(settings: Settings) -> dict[str, bytes]:
     """Return the static files that the settings add, by name."""
-    found = {}
+    files = {}
     if settings.portal_accent:
-        found["accent.css"] = _stylesheet(settings.portal_accent).encode()
+        files["accent.css"] = _stylesheet(settings.portal_accent).encode()
     if settings.portal_logo and not logo_origin(settings):
-        found[logo_name(settings)] = Path(settings.portal_logo).read_bytes()
-    return found
+        files[logo_name(settings)] = Path(settings.portal_logo).read_bytes()
+    return files
 
 
 def logo_name(settings: Settings) -> str:
@@ -39,9 +39,9 @@ def logo_origin(settings: Settings) -> str | None:
     return f"https://{urlsplit(logo).netloc}" if "://" in logo else None
 
 
-def contrast(one: str, other: str) -> float:
+def contrast(first_colour: str, second_colour: str) -> float:
     """Return the WCAG 2 contrast ratio of two ``#rrggbb`` colours."""
-    darker, lighter = sorted(map(_luminance, (one, other)))
+    darker, lighter = sorted(map(_luminance, (first_colour, second_colour)))
     return (lighter + 0.05) / (darker + 0.05)
 
 

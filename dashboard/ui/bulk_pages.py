@@ -42,28 +42,30 @@ def scope_in_words(action: BulkAction) -> str:
     missed = bulk.time_from_filter(action.filter, bulk.MISSED_SINCE_KEY)
     since = missed or bulk.time_from_filter(action.filter, bulk.FAILED_SINCE_KEY)
     if since or is_portal():
-        whom = ", ".join(
+        recipients = ", ".join(
             subscription_names(
                 parse_ids("sub", action.filter.get("sub", ())), with_tenants=True
             ).values()
         )
         if since is None:
-            return f"Selected deliveries to {whom}" if whom else "Selected deliveries"
-        if not whom and not is_portal():
-            whom = ", ".join(f"tenant {each}" for each in action.filter.get("tenant", ()))
-        whom = whom or f"all {noun_for_audience('subscriptions')}"
+            return f"Selected deliveries to {recipients}" if recipients else "Selected deliveries"
+        if not recipients and not is_portal():
+            recipients = ", ".join(f"tenant {each}" for each in action.filter.get("tenant", ()))
+        recipients = recipients or f"all {noun_for_audience('subscriptions')}"
         period = f"since {presentation.format_time_to_minute(since)}"
         if until := bulk.time_from_filter(action.filter, "to"):
             first, last = map(presentation.format_time_to_minute, (since, until))
             period = f"from {first} to {last}"
         outcome = "Missed" if missed else "Failed"
-        return f"{outcome} {period}, for {whom}"
+        return f"{outcome} {period}, for {recipients}"
     return describe_filter(DeliveryFilter.from_json(dict(action.filter)))
 
 
-def draft(make: Callable[..., BulkAction]) -> BaseResponse:
+def draft(create_draft: Callable[..., BulkAction]) -> BaseResponse:
     """Create a draft from the submitted form and redirect to its confirmation page."""
-    return redirect_to_draft(make(ctx, read_bulk_action_scope(request.form), may_leave_out=True))
+    return redirect_to_draft(
+        create_draft(ctx, read_bulk_action_scope(request.form), may_leave_out=True)
+    )
 
 
 def redirect_to_draft(action: BulkAction) -> BaseResponse:
@@ -72,11 +74,11 @@ def redirect_to_draft(action: BulkAction) -> BaseResponse:
 
 
 def render_confirmation_form(
-    action: BulkAction, *, faults: Mapping[str, str] | None, status: int, **more: object
+    action: BulkAction, *, faults: Mapping[str, str] | None, status: int, **extra_context: object
 ) -> Response:
     """Render a draft's confirmation form.
 
-    ``more`` must include ``effect`` (what happens to a delivery) and ``reasons`` (why some
+    ``extra_context`` must include ``effect`` (what happens to a delivery) and ``reasons`` (why some
     deliveries are skipped).
     """
     return render_page_or_fragment(
@@ -92,32 +94,37 @@ def render_confirmation_form(
         faults=faults,
         given=request.form or _draft_form_values(action),
         confirm_from=TYPED_CONFIRM_THRESHOLD,
-        **more,
+        **extra_context,
     )
 
 
 def start(
-    kind: type[B], id_: str, begin: Callable[..., B], show: Callable[..., Response]
+    kind: type[B], id_: str, start_action: Callable[..., B], render_form: Callable[..., Response]
 ) -> BaseResponse:
-    """Start a draft by calling ``begin``, or render its form again with ``show`` on an error.
+    """Start a draft by calling ``start_action``, or render its form again with ``render_form`` on an error.
 
     The scope always comes from the draft, never from the form.
     """
-    typed = parse_confirmation_count(request.form.get("confirm", ""))
+    typed_count = parse_confirmation_count(request.form.get("confirm", ""))
     action = find_bulk_action(kind, id_)
     reason = request.form.get("reason")
     if is_portal():
         reason = "requested in the portal"
     try:
-        check_confirmation_count(action.eligible, typed)
-        begin = partial(begin, action, reason=reason, confirm=typed)
+        check_confirmation_count(action.eligible, typed_count)
+        start_action = partial(start_action, action, reason=reason, confirm=typed_count)
         ops.bulk.start(
-            ctx, kind, action.id, begin, asked={"reason": reason}, timeout=ONE_OFF_QUERY_TIMEOUT
+            ctx,
+            kind,
+            action.id,
+            start_action,
+            asked={"reason": reason},
+            timeout=ONE_OFF_QUERY_TIMEOUT,
         )
     except InvalidInputError as error:
-        return show(action, faults={error.field: str(error)}, status=422)
+        return render_form(action, faults={error.field: str(error)}, status=422)
     except RateLimitedError as error:
-        response = show(action, faults={"limit": str(error)}, status=429)
+        response = render_form(action, faults={"limit": str(error)}, status=429)
         response.headers["Retry-After"] = str(error.retry_after)
         return response
     except ConflictError:
@@ -126,7 +133,7 @@ def start(
             action.eligible and action.expires_at > read_database_time(connection())
         ):
             raise
-        return show(action, status=409)  # the draft has expired, or no delivery is eligible
+        return render_form(action, status=409)  # the draft has expired, or no delivery is eligible
     return redirect_after_post(_bulk_action_url(action))
 
 

@@ -54,17 +54,17 @@ def find(name: str) -> str:
 
 def build_filter_picker(name: str, *, is_open: bool = False) -> FilterPicker:
     """Return the picker for ``tenant`` or ``sub``. It searches only while it is open."""
-    wanted = _read_query_parameter(f"find_{name}")
+    search_text = _read_query_parameter(f"find_{name}")
     chosen = _read_query_parameter(name)
-    is_open = is_open or bool(wanted) or request.args.get("find") == name
+    is_open = is_open or bool(search_text) or request.args.get("find") == name
     search = _search_tenants if name == "tenant" else _search_subscriptions
-    found = search(wanted) if is_open else {}
+    matches = search(search_text) if is_open else {}
     choices = {"": "All"}
     if chosen:
         choices[chosen] = chosen if name == "tenant" else _subscription_name(chosen)
-    choices |= dict(list(found.items())[:MAX_MATCHES_SHOWN])
+    choices |= dict(list(matches.items())[:MAX_MATCHES_SHOWN])
     label = "Tenant" if name == "tenant" else noun_for_audience("Subscription")
-    return FilterPicker(name, label, chosen, choices, wanted, list(found), is_open)
+    return FilterPicker(name, label, chosen, choices, search_text, list(matches), is_open)
 
 
 def _read_query_parameter(name: str) -> str:
@@ -73,8 +73,8 @@ def _read_query_parameter(name: str) -> str:
 
 def _search_tenants(part: str) -> dict[str, str]:
     """Return the tenants whose id contains ``part``, with an exact match first."""
-    found = find_tenants(connection(), part, first=[part], limit=MAX_MATCHES_SHOWN + 1)
-    return {each.id: each.id for each in found}
+    tenants = find_tenants(connection(), part, first=[part], limit=MAX_MATCHES_SHOWN + 1)
+    return {each.id: each.id for each in tenants}
 
 
 def _search_subscriptions(part: str) -> dict[str, str]:

@@ -51,32 +51,36 @@ class CauseSection:
 
 def read_displayed_hashes() -> list[str]:
     """Return the hashes of the sections and groups that the browser shows, in display order."""
-    marks = request.args.get("shown", "")
-    return [marks[at : at + _GROUP_HASH_LENGTH] for at in range(0, len(marks), _GROUP_HASH_LENGTH)]
+    hashes = request.args.get("shown", "")
+    return [
+        hashes[at : at + _GROUP_HASH_LENGTH] for at in range(0, len(hashes), _GROUP_HASH_LENGTH)
+    ]
 
 
 def arrange_groups_by_cause(
     grouped: DeadGroups,
     causes: Sequence[SharedCause],
-    chosen: DeliveryFilter,
+    list_filter: DeliveryFilter,
     *,
     before: Sequence[str] = (),
 ) -> list[CauseSection]:
     """Arrange groups in sections by cause. Those already shown (``before``) keep their order."""
-    places = {mark: place for place, mark in enumerate(before)}
+    places = {mark: display_position for display_position, mark in enumerate(before)}
 
-    def place(each: CauseSection | ShownGroup) -> int:
+    def display_position(each: CauseSection | ShownGroup) -> int:
         return places.get(each.mark, len(before))
 
     sections = {(one.error, one.status): CauseSection(one.error, one.status, one) for one in causes}
-    for row in sorted((_to_shown_group(group, chosen) for group in grouped.rows), key=place):
+    for row in sorted(
+        (_to_shown_group(group, list_filter) for group in grouped.rows), key=display_position
+    ):
         key = row.group.error, row.group.status
         sections.setdefault(key, CauseSection(*key)).groups.append(row)
-    return sorted(sections.values(), key=place)
+    return sorted(sections.values(), key=display_position)
 
 
-def _to_shown_group(group: DeadGroup, chosen: DeliveryFilter) -> ShownGroup:
-    scope = group.scope(chosen)
+def _to_shown_group(group: DeadGroup, list_filter: DeliveryFilter) -> ShownGroup:
+    scope = group.scope(list_filter)
     mark = _hash_group_key(group.subscription_id, group.error, group.status)
     params = None if scope is None else scope.to_params()
     return ShownGroup(group, mark, params)
@@ -100,10 +104,10 @@ class ReplayableByHealth:
         counts = Counter[Health]()
         names = {}
         for group in grouped.rows:
-            found = healths.get(group.subscription_id)
-            if found and not group.obstacle:
-                counts[found.health] += group.count
-                if found.health is Health.FAILING:
-                    names[group.subscription_id] = found.full_name
+            diagnosis = healths.get(group.subscription_id)
+            if diagnosis and not group.obstacle:
+                counts[diagnosis.health] += group.count
+                if diagnosis.health is Health.FAILING:
+                    names[group.subscription_id] = diagnosis.full_name
         ready = counts[Health.HEALTHY] + counts[Health.RECOVERING]
         return cls(ready, counts[Health.FAILING], names)

@@ -199,8 +199,8 @@ def _handle_fencepost_error(error: FencepostError) -> Response:
     message = disclosure.message_for_caller(error)
     if isinstance(error, NodeAwayError):
         is_owner_away = isinstance(error, OwnerAwayError)
-        plain = OwnerAwayError.FOR_CUSTOMERS if is_owner_away else _NODE_AWAY_MESSAGE
-        return error_page(status, message, for_customers=plain)
+        customer_message = OwnerAwayError.FOR_CUSTOMERS if is_owner_away else _NODE_AWAY_MESSAGE
+        return error_page(status, message, for_customers=customer_message)
     if isinstance(error, DatabaseUnavailableError) and not isinstance(error, StatementTimeoutError):
         db.session().invalidate()  # discard the connection: SQLAlchemy may not know it is dead
         g.pop("actor", None)
@@ -212,9 +212,9 @@ def _handle_fencepost_error(error: FencepostError) -> Response:
 
 
 def _handle_database_error(error: Exception) -> Response:
-    ours = translate_db_error(error) or explain_missing_migration(error)
-    if isinstance(ours, FencepostError):
-        return _handle_fencepost_error(ours)
+    translated = translate_db_error(error) or explain_missing_migration(error)
+    if isinstance(translated, FencepostError):
+        return _handle_fencepost_error(translated)
     cause = error.orig if isinstance(error, DBAPIError) else error
     if isinstance(cause, psycopg.errors.ReadOnlySqlTransaction):
         return error_page(503, "The database is read-only right now.")
@@ -225,9 +225,9 @@ def _handle_database_error(error: Exception) -> Response:
 
 def _handle_unexpected_error(error: Exception) -> Response:
     """Log the traceback under a random id, and show the user only that id."""
-    incident = secrets.token_hex(4)
-    log.error("web.defect incident=%s path=%s", incident, request.path, exc_info=error)
-    return error_page(500, f"An unexpected error occurred. It was logged as {incident}.")
+    error_id = secrets.token_hex(4)
+    log.error("web.defect incident=%s path=%s", error_id, request.path, exc_info=error)
+    return error_page(500, f"An unexpected error occurred. It was logged as {error_id}.")
 
 
 def home_path() -> str:
@@ -235,38 +235,38 @@ def home_path() -> str:
     return "/subscriptions" if is_portal() else "/overview"
 
 
-def safe_redirect_path(wanted: str | None, root: str = "") -> str:
-    """Return ``wanted`` if it is a dashboard path below ``root``, otherwise the home page.
+def safe_redirect_path(target: str | None, root: str = "") -> str:
+    """Return ``target`` if it is a dashboard path below ``root``, otherwise the home page.
 
     Checking the host is not enough: ``////evil.example`` has none, but Werkzeug redirects to it as
     ``//evil.example``.
     """
     home = root + home_path()
-    if wanted is None or not wanted.startswith("/") or wanted[1:2] in {"/", "\\"}:
+    if target is None or not target.startswith("/") or target[1:2] in {"/", "\\"}:
         return home
-    if "\\" in wanted or _SPACE_OR_CONTROL.search(wanted):
+    if "\\" in target or _SPACE_OR_CONTROL.search(target):
         return home
     try:
-        parts = urlsplit(wanted)
+        parts = urlsplit(target)
     except ValueError:
         return home
     is_ours = is_path_under(posixpath.normpath(unquote(parts.path)), root)
     if parts.scheme or parts.netloc or not is_ours:
         return home
-    return wanted
+    return target
 
 
 def login_url() -> str:
     """Return a login URL that leads back to the current page, never to a fragment or a POST."""
     root = request.script_root
-    shown = request.headers.get("HX-Current-URL")
-    if shown is not None:
-        parts = urlsplit(shown)
-        wanted = f"{parts.path}?{parts.query}" if parts.query else parts.path
+    browser_url = request.headers.get("HX-Current-URL")
+    if browser_url is not None:
+        parts = urlsplit(browser_url)
+        return_path = f"{parts.path}?{parts.query}" if parts.query else parts.path
     elif request.method == "GET":
-        wanted = auth.page_url()
+        return_path = auth.page_url()
     else:
-        wanted = root + home_path()
-    target = safe_redirect_path(wanted, root)
+        return_path = root + home_path()
+    target = safe_redirect_path(return_path, root)
     is_home = target == root + home_path()
     return url_for("session.login", next=None if is_home else target)

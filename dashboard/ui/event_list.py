@@ -48,45 +48,45 @@ def read_event_filter(args: MultiDict[str, str]) -> tuple[EventFilter, str]:
 
     Raises InvalidInputError.
     """
-    given = {name: args.getlist(name) for name in _FILTER_PARAMETERS}
-    for name, values in given.items():
+    params = {name: args.getlist(name) for name in _FILTER_PARAMETERS}
+    for name, values in params.items():
         if len(values) > 1:
             raise InvalidInputError(name, f"{name} is given more than once")
-    asked = DeliveryFilter.from_params(given)
-    times = resolve_relative_times(connection(), asked)
+    parsed = DeliveryFilter.from_params(params)
+    times = resolve_relative_times(connection(), parsed)
     scope = EventFilter(
-        tenant=next(iter(asked.tenant), None),
-        q=asked.q,
+        tenant=next(iter(parsed.tenant), None),
+        q=parsed.q,
         since=cast("datetime | None", times.since),
         until=cast("datetime | None", times.until),
-        type=next(iter(asked.type), None),
+        type=next(iter(parsed.type), None),
     )
-    return scope, f"events {asked.fingerprint()}"
+    return scope, f"events {parsed.fingerprint()}"
 
 
 def load_list_context() -> dict[str, Any]:
     """Load the template context of the list that this request asks for."""
-    typed = {name: request.args.get(name, "").strip() for name in _FILTER_PARAMETERS}
-    chosen: dict[str, Any] = {name: value for name, value in typed.items() if value}
-    scope, mark = read_event_filter(MultiDict(chosen))
+    raw_params = {name: request.args.get(name, "").strip() for name in _FILTER_PARAMETERS}
+    params: dict[str, Any] = {name: value for name, value in raw_params.items() if value}
+    scope, cursor_scope = read_event_filter(MultiDict(params))
     cursors = runtime().pagination_cursors()
     after = request.args.get("after") or None
     limit = rows_per_page()
     page = ops.event_log.list_page(
-        ctx, scope, limit=limit, after=cursors.read(after, scope=mark, field="after")
+        ctx, scope, limit=limit, after=cursors.read(after, scope=cursor_scope, field="after")
     )
     names = subscription_names(
         {each.subscription_id for row in page.rows for each in row.deliveries[:1]}
     )
-    following = cursors.write(page.next, scope=mark)
-    stop = page.next if len(page.rows) < limit else None
+    next_cursor = cursors.write(page.next, scope=cursor_scope)
+    scan_end = page.next if len(page.rows) < limit else None
     return {
-        "url": url_for("events.index", **chosen, after=after),
-        "chosen": chosen,
+        "url": url_for("events.index", **params, after=after),
+        "chosen": params,
         "rows": [_build_event_row(logged, names) for logged in page.rows],
-        "newest_url": after and url_for("events.index", **chosen),
-        "older_url": following and url_for("events.index", **chosen, after=following),
-        "looked_to": stop and time_of(cast("UUID", stop.id)),
+        "newest_url": after and url_for("events.index", **params),
+        "older_url": next_cursor and url_for("events.index", **params, after=next_cursor),
+        "looked_to": scan_end and time_of(cast("UUID", scan_end.id)),
     }
 
 
@@ -94,32 +94,32 @@ def _build_event_row(logged: LoggedEvent, names: Mapping[UUID, str]) -> EventRow
     event = logged.event
     routing = logged.routing
     label = ProducerIdentifiers.of(logged.refs, event.idempotency_key).text
-    looks = [presentation.status(delivery) for delivery in logged.deliveries]
-    if not looks:
+    styles = [presentation.status(delivery) for delivery in logged.deliveries]
+    if not styles:
         is_pending = routing is EventRoutingStatus.PENDING
         look = presentation.PENDING_STYLE if is_pending else presentation.NOT_SENT_STYLE
         return EventRow(event, label, routing, look, why_unsent(event, routing))
-    if len(looks) > 1:
-        counts = Counter(look.label.lower() for look in looks)
+    if len(styles) > 1:
+        counts = Counter(look.label.lower() for look in styles)
         outcome = ", ".join(f"{count} {status}" for status, count in counts.items())
-        if len(looks) == MAX_LISTED_PER_EVENT:
+        if len(styles) == MAX_LISTED_PER_EVENT:
             outcome += f" among its first {MAX_LISTED_PER_EVENT}"
     else:
         outcome = names.get(logged.deliveries[0].subscription_id, "a removed subscription")
     worst = min(
-        looks, key=lambda look: (_TONES_WORST_FIRST.index(look.tone), look.label == "Delivered")
+        styles, key=lambda look: (_TONES_WORST_FIRST.index(look.tone), look.label == "Delivered")
     )
     return EventRow(event, label, routing, worst, outcome)
 
 
 def why_unsent(event: Event, routing: EventRoutingStatus) -> str:
     """Tell an operator why an event has no delivery, without a full stop."""
-    whose = f"of {event.tenant}" if event.tenant else "without a tenant"
+    tenant_phrase = f"of {event.tenant}" if event.tenant else "without a tenant"
     reasons = {
         EventRoutingStatus.PENDING: "It waits for a worker to create its deliveries",
         EventRoutingStatus.FILTERED: "The filter of each subscription to its type left it out",
-        EventRoutingStatus.NOT_SUBSCRIBED: f"No subscription {whose} had chosen this type",
-        EventRoutingStatus.NO_ENDPOINT: f"There was no subscription {whose}",
+        EventRoutingStatus.NOT_SUBSCRIBED: f"No subscription {tenant_phrase} had chosen this type",
+        EventRoutingStatus.NO_ENDPOINT: f"There was no subscription {tenant_phrase}",
         EventRoutingStatus.PRIVATE_TYPE: f"Its type is private, and was not open to {event.tenant}",
     }
     if routing is EventRoutingStatus.NO_ENDPOINT and not event.tenant:

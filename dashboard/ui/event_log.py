@@ -53,21 +53,21 @@ def load_log_context(limit: int = ROWS_PER_PAGE, *, is_paged: bool = True) -> di
 
     A refresh lists only what existed when the page was loaded, so that no line moves.
     """
-    show = read_query_choice("show", tuple(STATUS_TAB_LABELS))
+    tab = read_query_choice("show", tuple(STATUS_TAB_LABELS))
     q = filters.text("q", request.args.get("q", "").strip() or None)
     cursors = runtime().pagination_cursors()
-    scope = f"log {show} {q}"
+    scope = f"log {tab} {q}"
     cursor = (request.args.get("after") or None) if is_paged else None
     after = cursors.read(cursor, scope=scope, field="after")
     until = _page_loaded_at()
-    lines, onwards = _read_page_of_lines(show, q, limit, after, until)
-    has_news = until is not None and not after and _has_lines_since(until, show, q)
-    params: dict[str, Any] = {"show": None if show == "all" else show, "q": q}
-    pinned = presentation.rfc3339(until or g.now) if lines else None
-    following = cursors.write(onwards, scope=scope)
+    lines, next_position = _read_page_of_lines(tab, q, limit, after, until)
+    has_news = until is not None and not after and _has_lines_since(until, tab, q)
+    params: dict[str, Any] = {"show": None if tab == "all" else tab, "q": q}
+    loaded_at = presentation.rfc3339(until or g.now) if lines else None
+    next_cursor = cursors.write(next_position, scope=scope)
     return {
         "shows": STATUS_TAB_LABELS,
-        "show": show,
+        "show": tab,
         "q": q,
         "lines": lines,
         "names": subscription_names(
@@ -76,13 +76,13 @@ def load_log_context(limit: int = ROWS_PER_PAGE, *, is_paged: bool = True) -> di
         "has_news": has_news,
         "has_failed": any(line.look.tone == "bad" for line in lines),
         "newest": url_for("events.index", **params) if after else None,
-        "older": following and url_for("events.index", **params, after=following),
+        "older": next_cursor and url_for("events.index", **params, after=next_cursor),
         "log_params": params,
         "log_url": url_for(
             "events.log_region",
             **params,
             after=cursor,
-            loaded=pinned,
+            loaded=loaded_at,
             short=None if limit == ROWS_PER_PAGE else 1,
         ),
     }
@@ -94,32 +94,34 @@ def _page_loaded_at() -> datetime | None:
     return loaded if isinstance(loaded, datetime) else None
 
 
-def _has_lines_since(since: datetime, show: str, q: str | None) -> bool:
-    newest, _ = _read_page_of_lines(show, q, 1, None, None)
+def _has_lines_since(since: datetime, tab: str, q: str | None) -> bool:
+    newest, _ = _read_page_of_lines(tab, q, 1, None, None)
     return any(line.at >= since for line in newest)
 
 
 def _read_page_of_lines(
-    show: str, q: str | None, limit: int, after: KeysetPosition | None, until: datetime | None
+    tab: str, q: str | None, limit: int, after: KeysetPosition | None, until: datetime | None
 ) -> tuple[list[LogLine], KeysetPosition | None]:
     page: Page[Any]
-    if show == "all":
+    if tab == "all":
         page = ops.event_log.list_page(ctx, EventFilter(q=q, until=until), limit=limit, after=after)
         return lines_of_events(page.rows), page.next
     scope = ops.deliveries.list_filter_for_caller(
-        ctx, replace(_DELIVERY_FILTERS_BY_TAB[show], q=q, until=until)
+        ctx, replace(_DELIVERY_FILTERS_BY_TAB[tab], q=q, until=until)
     )
     page = ops.deliveries.list_page(ctx, scope, limit=limit, after=after)
-    return list(_lines_of_deliveries(page.rows, is_by_entry=show == "failed").values()), page.next
+    return list(_lines_of_deliveries(page.rows, is_by_entry=tab == "failed").values()), page.next
 
 
 def lines_of_events(events: Sequence[LoggedEvent]) -> list[LogLine]:
     """Return the log lines of the events, in the events' order."""
-    sent = _lines_of_deliveries([each for logged in events for each in logged.deliveries])
-    return [line for logged in events for line in _lines_of_one_event(logged, sent)]
+    delivery_lines = _lines_of_deliveries([each for logged in events for each in logged.deliveries])
+    return [line for logged in events for line in _lines_of_one_event(logged, delivery_lines)]
 
 
-def _lines_of_one_event(logged: LoggedEvent, sent: Mapping[UUID, LogLine]) -> Iterator[LogLine]:
+def _lines_of_one_event(
+    logged: LoggedEvent, delivery_lines: Mapping[UUID, LogLine]
+) -> Iterator[LogLine]:
     event = logged.event
     label = ProducerIdentifiers.of(logged.refs, event.idempotency_key).text
     is_pending = logged.routing is EventRoutingStatus.PENDING
@@ -127,10 +129,10 @@ def _lines_of_one_event(logged: LoggedEvent, sent: Mapping[UUID, LogLine]) -> It
     line = LogLine(
         event.id, event.event_type, label, event.created_at, look, logged.routing.why or ""
     )
-    yield from (replace(sent[each.id], at=event.created_at) for each in logged.deliveries)
+    yield from (replace(delivery_lines[each.id], at=event.created_at) for each in logged.deliveries)
     for each in logged.filtered:
-        says = f"Filtered out: {each.condition} is false"
-        yield replace(line, says=says, subscription_id=each.subscription_id)
+        text = f"Filtered out: {each.condition} is false"
+        yield replace(line, says=text, subscription_id=each.subscription_id)
     if not (logged.deliveries or logged.filtered):
         yield line
 

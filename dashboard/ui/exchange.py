@@ -151,10 +151,12 @@ def read_exchange(
 def response_body_encoding(response: StoredResponse) -> BodyEncoding:
     """Return the body encoding that a response's headers declare."""
 
-    def header(name: str) -> str:
+    def header_value(name: str) -> str:
         return ", ".join(value for key, value in response.headers if key.lower() == name)
 
-    return BodyEncoding(header("content-type"), header("content-encoding"), response.is_truncated)
+    return BodyEncoding(
+        header_value("content-type"), header_value("content-encoding"), response.is_truncated
+    )
 
 
 def _request_phases(detail: Mapping[str, object]) -> Iterator[RequestPhase]:
@@ -170,10 +172,12 @@ def _rebuild_request_headers(
     """Rebuild a request's headers from the subscription as it is now, with secrets masked."""
     at = int(sent.created_at.timestamp())
     signature = subscription.signature
-    shown = signature.sign(["-"], message_id=str(event.id), timestamp=at, body=b"")
-    secret = {signature.header, "webhook-signature"}
-    signature_headers = [(name, MASK if name in secret else value) for name, value in shown]
-    _, *others = request_headers(
+    dummy_signature = signature.sign(["-"], message_id=str(event.id), timestamp=at, body=b"")
+    secret_header_names = {signature.header, "webhook-signature"}
+    signature_headers = [
+        (name, MASK if name in secret_header_names else value) for name, value in dummy_signature
+    ]
+    _, *other_headers = request_headers(
         subscription,
         runtime().settings.conventions,
         content_type=event.content_type,
@@ -197,7 +201,7 @@ def _rebuild_request_headers(
         yield "Content-Type", (transformed or event).content_type
         size = len(transformed.data) if transformed else event.payload_bytes
         yield "Content-Length", str(size)
-    yield from others
+    yield from other_headers
 
 
 def _masked_secret_headers(subscription: Subscription, mask: str) -> list[tuple[str, str]]:
@@ -265,14 +269,14 @@ def decode_body(data: bytes, encoding: BodyEncoding) -> DecodedBody:
 
 def _decompress_body(data: bytes, coding: str) -> tuple[bytes, bool]:
     """Return the data, decompressed if possible, and whether any input was left over."""
-    for form in _ZLIB_WBITS_BY_ENCODING.get(coding, ()):
-        unpacking = zlib.decompressobj(form)
+    for wbits in _ZLIB_WBITS_BY_ENCODING.get(coding, ()):
+        decompressor = zlib.decompressobj(wbits)
         try:
-            plain = unpacking.decompress(data, MAX_DECOMPRESSED_BYTES)
+            plain = decompressor.decompress(data, MAX_DECOMPRESSED_BYTES)
         except zlib.error:
             continue
         if plain:
-            return plain, bool(unpacking.unconsumed_tail or unpacking.unused_data)
+            return plain, bool(decompressor.unconsumed_tail or decompressor.unused_data)
     return data, False
 
 
@@ -374,8 +378,8 @@ def body_excerpt(data: bytes, encoding: BodyEncoding = _UNKNOWN_ENCODING) -> str
     if text.lstrip().startswith("<"):
         title = _HTML_TITLE_PATTERN.search(text)
         text = html.unescape(title[1]) if title else ""
-    words = escape_to_one_line(" ".join(text.split()))
-    return words if len(words) <= _MAX_EXCERPT_CHARS else f"{words[:_MAX_EXCERPT_CHARS]}…"
+    excerpt = escape_to_one_line(" ".join(text.split()))
+    return excerpt if len(excerpt) <= _MAX_EXCERPT_CHARS else f"{excerpt[:_MAX_EXCERPT_CHARS]}…"
 
 
 def _indent_json(text: str) -> str | None:
@@ -398,8 +402,8 @@ def _indent_json(text: str) -> str | None:
             depth += 1
         if depth > _MAX_JSON_DEPTH:
             return None
-    shown = "".join(pieces)
-    return shown if "\n" in shown and shown != text.strip() else None
+    indented = "".join(pieces)
+    return indented if "\n" in indented and indented != text.strip() else None
 
 
 def _hex_dump_lines(data: bytes) -> Iterator[str]:
@@ -407,5 +411,7 @@ def _hex_dump_lines(data: bytes) -> Iterator[str]:
     for at in range(0, len(data), _HEX_DUMP_BYTES_PER_LINE):
         line = data[at : at + _HEX_DUMP_BYTES_PER_LINE]
         pairs = " ".join(f"{byte:02x}" for byte in line)
-        shown = "".join(chr(byte) if byte in _PRINTABLE_ASCII_RANGE else "." for byte in line)
-        yield f"{at:08x}  {pairs:<{3 * _HEX_DUMP_BYTES_PER_LINE - 1}}  {shown}"
+        ascii_column = "".join(
+            chr(byte) if byte in _PRINTABLE_ASCII_RANGE else "." for byte in line
+        )
+        yield f"{at:08x}  {pairs:<{3 * _HEX_DUMP_BYTES_PER_LINE - 1}}  {ascii_column}"

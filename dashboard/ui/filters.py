@@ -106,7 +106,7 @@ def active_filter_chips(
     endpoint: str,
     params: Mapping[str, list[str]],
     names: Mapping[UUID, str],
-    kept: Mapping[str, Any],
+    preserved_params: Mapping[str, Any],
 ) -> Sequence[Chip]:
     """Return a chip for each active filter value."""
     result = []
@@ -114,21 +114,26 @@ def active_filter_chips(
     for name, values in params.items():
         for value in values:
             others = [other for other in values if other != value]
-            rest: dict[str, Any] = {**params, **kept, name: others}
+            rest: dict[str, Any] = {**params, **preserved_params, name: others}
             has_button = name in _FILTER_BAR_PARAMS and not others
             is_in_bar = is_tab if name == "state" else has_button
-            shown = _format_filter_value(name, value, names)
+            value_label = _format_filter_value(name, value, names)
             url = url_for(endpoint, **rest)
-            result.append(Chip(noun_for_audience(_PARAMETER_LABELS[name]), shown, url, is_in_bar))
+            result.append(
+                Chip(noun_for_audience(_PARAMETER_LABELS[name]), value_label, url, is_in_bar)
+            )
     return result
 
 
 def url_with_absolute_times(
-    conn: Connection[Any], endpoint: str, chosen: DeliveryFilter, kept: Mapping[str, Any]
+    conn: Connection[Any],
+    endpoint: str,
+    list_filter: DeliveryFilter,
+    preserved_params: Mapping[str, Any],
 ) -> str:
     """Return the absolute URL of a list, with relative times converted to timestamps."""
-    pinned: dict[str, Any] = to_params(resolve_relative_times(conn, chosen))
-    return url_for(endpoint, _external=True, **pinned, **kept)
+    pinned: dict[str, Any] = to_params(resolve_relative_times(conn, list_filter))
+    return url_for(endpoint, _external=True, **pinned, **preserved_params)
 
 
 def _format_filter_value(name: str, value: str, names: Mapping[UUID, str]) -> str:
@@ -157,13 +162,13 @@ def read_filter(source: MultiDict[str, str] | None = None) -> DeliveryFilter:
     """Parse a filter from ``source`` or the query string. Raises InvalidInputError."""
     if source is None:
         source = request.args
-    given = source.to_dict(flat=False)
+    params = source.to_dict(flat=False)
     if is_portal():
-        given = {name: given[name] for name in _PORTAL_PARAMS if name in given}
+        params = {name: params[name] for name in _PORTAL_PARAMS if name in params}
         if status := names.read_query_choice("status", ("", *_STATES_BY_PORTAL_STATUS)):
-            given |= {"state": list(_STATES_BY_PORTAL_STATUS[status]), "discarded": ["0"]}
+            params |= {"state": list(_STATES_BY_PORTAL_STATUS[status]), "discarded": ["0"]}
     return ops.deliveries.list_filter_for_caller(
-        ctx, DeliveryFilter.from_params(given, known_only=True)
+        ctx, DeliveryFilter.from_params(params, known_only=True)
     )
 
 
@@ -178,9 +183,9 @@ def to_params(scope: DeliveryFilter) -> dict[str, list[str]]:
     return params
 
 
-def narrow_to_dead_letters(chosen: DeliveryFilter) -> DeliveryFilter:
+def narrow_to_dead_letters(list_filter: DeliveryFilter) -> DeliveryFilter:
     """Narrow a filter to dead letters that have not been discarded."""
-    return replace(chosen, state=(State.DLQ,), discarded=False)
+    return replace(list_filter, state=(State.DLQ,), discarded=False)
 
 
 def read_bulk_action_scope(form: MultiDict[str, str]) -> DeliveryFilter:
@@ -189,14 +194,14 @@ def read_bulk_action_scope(form: MultiDict[str, str]) -> DeliveryFilter:
     The filter comes as separate fields, or as a query string in ``filter``. Its states and tenants
     also apply to picked rows, so a dead letter that has since been delivered is skipped.
     """
-    written = form.get("filter")
-    given = form if written is None else MultiDict(parse_qsl(written))
-    scope = read_filter(given)
+    filter_query = form.get("filter")
+    params = form if filter_query is None else MultiDict(parse_qsl(filter_query))
+    scope = read_filter(params)
     if form.get("all"):
         # Accept ref_hash too: the form of an expired draft resubmits it, because a draft stores
         # only the hashes of the reference that it filters by.
         return replace(
-            scope, ref_hash=scope.ref_hash or parse_ids("ref_hash", given.getlist("ref_hash"))
+            scope, ref_hash=scope.ref_hash or parse_ids("ref_hash", params.getlist("ref_hash"))
         )
     picked = parse_ids("pick", form.getlist("pick"))
     if not picked:
@@ -209,7 +214,7 @@ def read_bulk_action_scope(form: MultiDict[str, str]) -> DeliveryFilter:
 def describe_filter(scope: DeliveryFilter) -> str:
     """Describe a scope, with subscription names instead of ids."""
     names = subscription_names(set(scope.sub), with_tenants=True)
-    chosen = ", ".join(names.get(each, str(each)) for each in scope.sub)
+    subscription_list = ", ".join(names.get(each, str(each)) for each in scope.sub)
     causes = " or ".join(f"“{presentation.error_class_label(each)}”" for each in scope.err)
     bounds = {"from": scope.since, "to": scope.until}
     times = [
@@ -220,11 +225,11 @@ def describe_filter(scope: DeliveryFilter) -> str:
     scope = replace(scope, err=(), since=None, until=None)
     if scope.is_by_entry:
         subject = "dead letters"
-        one = "dead letter"
+        singular = "dead letter"
         rest = replace(scope, sub=(), state=(), discarded=None)
     else:
         subject = "deliveries"
-        one = "delivery"
+        singular = "delivery"
         others = set(State) - set(scope.state)
         if others == {State.DELIVERED}:
             subject = "undelivered deliveries"
@@ -234,9 +239,9 @@ def describe_filter(scope: DeliveryFilter) -> str:
         subject = f"{len(rest.id)} selected {subject}"
         rest = replace(rest, id=())
     elif rest.id:
-        subject = f"{one} {rest.id[0]}"
+        subject = f"{singular} {rest.id[0]}"
         rest = replace(rest, id=())
-    conditions = [f"subscription {chosen}"] if chosen else []
+    conditions = [f"subscription {subscription_list}"] if subscription_list else []
     conditions += times
     if rest != DeliveryFilter():
         conditions.append(rest.in_words())
@@ -249,11 +254,11 @@ def describe_filter(scope: DeliveryFilter) -> str:
 
 def parse_confirmation_count(text: str) -> int | None:
     """Parse the typed confirmation count. Return None if it is not a number."""
-    typed = text.replace(",", "").strip()
-    return int(typed) if typed.isascii() and typed.isdecimal() else None
+    digits = text.replace(",", "").strip()
+    return int(digits) if digits.isascii() and digits.isdecimal() else None
 
 
-def check_confirmation_count(eligible: int, typed: int | None) -> None:
+def check_confirmation_count(eligible: int, typed_count: int | None) -> None:
     """Raise InvalidInputError if a large bulk action was not confirmed with its count."""
-    if eligible >= TYPED_CONFIRM_THRESHOLD and typed != eligible:
+    if eligible >= TYPED_CONFIRM_THRESHOLD and typed_count != eligible:
         raise InvalidInputError("confirm", f"Type {eligible} to confirm.")

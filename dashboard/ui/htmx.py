@@ -80,7 +80,7 @@ def render_refreshing_block(
 ) -> Response:
     """Render a self-refreshing block, or return 304 if the browser has this ``version`` of it."""
     build = current_app.extensions["fencepost_assets"].build
-    shown = (
+    etag_inputs = (
         build,
         g.actor.tenant,
         str(zones.request_zone()),
@@ -88,7 +88,7 @@ def render_refreshing_block(
         fleet.away(),
         version,
     )
-    tag = hashlib.sha256(repr(shown).encode()).hexdigest()[:24]
+    tag = hashlib.sha256(repr(etag_inputs).encode()).hexdigest()[:24]
     if not g.get("is_shared") and request.if_none_match.contains_weak(tag):
         response = make_response("", 304)
     else:
@@ -107,7 +107,7 @@ def shared(view: Callable[..., Response]) -> Callable[..., Response]:
 
     @wraps(view)
     def wrapper(**values: str) -> Response:
-        def work() -> Response:
+        def render_once() -> Response:
             g.now = read_database_time(connection())
             g.is_shared = True
             response = fleet.add_node_warning_headers(
@@ -124,7 +124,7 @@ def shared(view: Callable[..., Response]) -> Callable[..., Response]:
             zones.request_zone(),
             *layout.current_preferences().values(),
         )
-        rendered = runtime().coalescer.ask(key, work)
+        rendered = runtime().coalescer.ask(key, render_once)
         response = Response(rendered.data, rendered.status, rendered.headers)
         if _BLANK_CSRF_INPUT in rendered.data:
             field = get_template_attribute("_ui.html", "token")()
@@ -150,5 +150,5 @@ def _render_block(template: str, block: str, context: dict[str, Any]) -> str:
 
 
 def _current_browser_url() -> str:
-    shown = urlsplit(request.headers.get("HX-Current-URL", ""))
-    return f"{shown.path}?{shown.query}" if shown.query else shown.path
+    parts = urlsplit(request.headers.get("HX-Current-URL", ""))
+    return f"{parts.path}?{parts.query}" if parts.query else parts.path

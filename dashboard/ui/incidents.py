@@ -64,21 +64,21 @@ def read_incident_filter(args: MultiDict[str, str]) -> tuple[IncidentFilter, str
 
     Raises InvalidInputError.
     """
-    given = {name: args.getlist(name) for name in ("tenant", "sub", "from", "to", "unsettled")}
-    for name, values in given.items():
+    params = {name: args.getlist(name) for name in ("tenant", "sub", "from", "to", "unsettled")}
+    for name, values in params.items():
         if len(values) > 1:
             raise InvalidInputError(name, f"{name} is given more than once")
-    is_unsettled = filters.parse_flag("unsettled", next(iter(given.pop("unsettled")), None))
-    asked = DeliveryFilter.from_params(given)
-    times = resolve_relative_times(connection(), asked)
+    is_unsettled = filters.parse_flag("unsettled", next(iter(params.pop("unsettled")), None))
+    parsed = DeliveryFilter.from_params(params)
+    times = resolve_relative_times(connection(), parsed)
     scope = IncidentFilter(
-        sub=next(iter(asked.sub), None),
-        tenant=next(iter(asked.tenant), None),
+        sub=next(iter(parsed.sub), None),
+        tenant=next(iter(parsed.tenant), None),
         since=cast("datetime | None", times.since),
         until=cast("datetime | None", times.until),
         only="unsettled" if is_unsettled else None,
     )
-    return scope, f"incidents {asked.fingerprint()} {scope.only}"
+    return scope, f"incidents {parsed.fingerprint()} {scope.only}"
 
 
 def stage_badge(incident: Incident) -> StateStyle:
@@ -113,10 +113,10 @@ class OutcomeCount(NamedTuple):
     url: str | None
 
 
-def delivery_counts_by_outcome(story: IncidentReport) -> list[OutcomeCount]:
+def delivery_counts_by_outcome(report: IncidentReport) -> list[OutcomeCount]:
     """Return the counts of the deliveries that an incident affected, in total and by outcome."""
-    account = story.account
-    id_ = story.incident.id
+    account = report.account
+    id_ = report.incident.id
     labels = {
         "arrived": "Arrived since",
         "waiting": "Waiting",
@@ -127,7 +127,7 @@ def delivery_counts_by_outcome(story: IncidentReport) -> list[OutcomeCount]:
     touched = f"{account.touched:,}"
     if account.is_capped:
         touched += "+"
-    found = [
+    counts = [
         OutcomeCount(
             "touched", "Events affected", touched, _delivery_list_url(DeliveryFilter(incident=id_))
         )
@@ -136,8 +136,8 @@ def delivery_counts_by_outcome(story: IncidentReport) -> list[OutcomeCount]:
         has_list = not (is_portal() and name == "discarded")
         url = _delivery_list_url(affected_delivery_filters(id_)[name]) if has_list else None
         text = presentation.format_capped_count(getattr(account, name), MAX_DELIVERIES_COUNTED)
-        found.append(OutcomeCount(name, label, text, url))
-    return found
+        counts.append(OutcomeCount(name, label, text, url))
+    return counts
 
 
 def _delivery_list_url(scope: DeliveryFilter) -> str:
@@ -154,42 +154,44 @@ class NextStep:
     button: str | None = None
 
 
-def next_step(story: IncidentReport) -> NextStep | None:
+def next_step(report: IncidentReport) -> NextStep | None:
     """Return what to do now, or None if nothing is left to do."""
-    incident = story.incident
-    account = story.account
-    if story.subscription.removed_at or not (incident.is_open or account.missing):
+    incident = report.incident
+    account = report.account
+    if report.subscription.removed_at or not (incident.is_open or account.missing):
         return None
-    if story.is_tenant_paused:
+    if report.is_tenant_paused:
         return NextStep(
             f"Nothing is sent while the {noun_for_audience('tenant')} is paused.", "warn"
         )
-    send = f"Send {format_missing_count(account)} now" if account.missing else None
-    if story.is_paused:
+    send_label = f"Send {format_missing_count(account)} now" if account.missing else None
+    if report.is_paused:
         resume = f"Resume and send {format_missing_count(account)}" if account.missing else "Resume"
         return NextStep("Nothing is sent while it is paused. Repair it first.", "warn", resume)
-    if incident.is_open and not story.is_endpoint_answering:
-        then = " Then send what is missing." if account.missing else ""
-        button = None if story.is_replaying else send
-        return NextStep(f"{_repair_advice(story)}{then}".strip(), "bad", button)
-    return _next_step_after_recovery(story, send)
+    if incident.is_open and not report.is_endpoint_answering:
+        follow_up = " Then send what is missing." if account.missing else ""
+        button = None if report.is_replaying else send_label
+        return NextStep(f"{_repair_advice(report)}{follow_up}".strip(), "bad", button)
+    return _next_step_after_recovery(report, send_label)
 
 
-def _next_step_after_recovery(story: IncidentReport, send: str | None) -> NextStep:
-    account = story.account
-    if account.dead and not story.is_replaying:
-        return NextStep("What has failed is not sent again until you ask for it.", "warn", send)
+def _next_step_after_recovery(report: IncidentReport, send_label: str | None) -> NextStep:
+    account = report.account
+    if account.dead and not report.is_replaying:
+        return NextStep(
+            "What has failed is not sent again until you ask for it.", "warn", send_label
+        )
     if account.missing:
-        button = None if story.is_replaying else send
+        button = None if report.is_replaying else send_label
         return NextStep("The rest is on its way.", "busy", button)
     return NextStep(
         f"The incident ends after {QUIET_TIME_TO_RECOVER.seconds} s without a failure.", "busy"
     )
 
 
-def _repair_advice(story: IncidentReport) -> str:
-    incident = story.incident
-    failure = story.last_failure
+def _repair_advice(report: IncidentReport) -> str:
+    incident = report.incident
+    failure = report.last_failure
     if is_portal():
         return customer_wording.suggest_fix(
             incident.status, incident.cause, failure and failure.message
@@ -210,9 +212,9 @@ class TimelineLine:
     quote: str | None = None
 
 
-def timeline_lines(story: IncidentReport) -> Sequence[TimelineLine]:
+def timeline_lines(report: IncidentReport) -> Sequence[TimelineLine]:
     """Return the incident's timeline, worded for an operator or, in the portal, a customer."""
-    return [_build_timeline_line(entry) for entry in timeline(story, for_customer=is_portal())]
+    return [_build_timeline_line(entry) for entry in timeline(report, for_customer=is_portal())]
 
 
 def _build_timeline_line(entry: TimelineEntry) -> TimelineLine:

@@ -106,8 +106,8 @@ class Navigation:
         """The environments that the database accepts, if a mismatch with ours stops the workers."""
         name = runtime().settings.environment
         with suppress(NodeAwayError):
-            found = ctx.each(lambda conn: environment.read_accepted(conn, name))
-            return next((each for each in found if each and each.mismatch), None)
+            per_node = ctx.each(lambda conn: environment.read_accepted(conn, name))
+            return next((each for each in per_node if each and each.mismatch), None)
         return None
 
     @cached_property
@@ -195,7 +195,7 @@ def _may_see_operator_details(actor: Actor | None) -> bool:
 def _template_context() -> dict[str, Any]:
     actor: Actor | None = g.get("actor")
     name = request.blueprint or ""
-    belongs_to = _PORTAL_NAV_SECTIONS if is_portal() else _NAV_SECTIONS
+    nav_sections = _PORTAL_NAV_SECTIONS if is_portal() else _NAV_SECTIONS
     return {
         "actor": actor,
         "may": lambda role: actor is not None and actor.role.may(Role(role)),
@@ -209,7 +209,7 @@ def _template_context() -> dict[str, Any]:
         # The nodes that the view could not reach, noted before the navigation runs its own queries.
         "nodes_missed": fleet.away(),
         "now": g.get("now"),
-        "section": f"{belongs_to.get(name, name)}.index",  # the navigation link to highlight
+        "section": f"{nav_sections.get(name, name)}.index",  # the navigation link to highlight
         "prefs": current_preferences(),
         "own_zone": zones.preferred_zone_name(),
     }
@@ -287,13 +287,13 @@ def preferred_time_window() -> timedelta | None:
 
 def read_preferences_form() -> Mapping[str, str]:
     """Parse the preferences form. Raises InvalidInputError."""
-    given = {name: request.form.get(name, one.default) for name, one in PREFERENCES.items()}
-    for name, value in given.items():
+    values = {name: request.form.get(name, one.default) for name, one in PREFERENCES.items()}
+    for name, value in values.items():
         if name == "zone" and value not in PREFERENCES[name].values:
             raise InvalidInputError(name, "zone is browser, UTC or a name such as Europe/Berlin")
         if value not in PREFERENCES[name].values:
             raise InvalidInputError(name, f"{name} is one of {', '.join(PREFERENCES[name].values)}")
-    return given
+    return values
 
 
 def preference_cookie_name(name: str) -> str:
@@ -313,8 +313,8 @@ class Assets:
         self.names: dict[str, str] = {}  # maps each file's name to its name with a content hash
         self._files: dict[str, bytes] = {}
         paths = (path for path in sorted(folder.rglob("*")) if path.suffix in _SERVED_SUFFIXES)
-        found = {str(path.relative_to(folder)): path.read_bytes() for path in paths}
-        for name, content in {**found, **(added or {})}.items():
+        folder_files = {str(path.relative_to(folder)): path.read_bytes() for path in paths}
+        for name, content in {**folder_files, **(added or {})}.items():
             stem, _, suffix = name.rpartition(".")
             hashed = f"{stem}.{hashlib.sha256(content).hexdigest()[:12]}.{suffix}"
             self.names[name] = name if name.endswith(_FONT_SUFFIX) else hashed

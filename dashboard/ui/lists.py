@@ -105,35 +105,41 @@ def read_listing(
     endpoint: str,
     *,
     is_dlq: bool = False,
-    usual: timedelta | None = None,
-    kept: Mapping[str, Any] | None = None,
+    default_window: timedelta | None = None,
+    preserved_params: Mapping[str, Any] | None = None,
 ) -> Listing:
     """Load the page that the query string asks for. Raises InvalidInputError.
 
-    ``usual`` is the time window if there is no filter at all; ``from=`` means all time. ``kept``
+    ``default_window`` is the time window if there is no filter at all; ``from=`` means all time. ``preserved_params``
     holds parameters other than filters that every link preserves.
     """
-    wanted = _read_filter_or_default(usual)
-    scope = narrow_to_dead_letters(wanted) if is_dlq else wanted
-    chosen = replace(wanted, state=(), discarded=None) if is_dlq else wanted
+    requested_filter = _read_filter_or_default(default_window)
+    scope = narrow_to_dead_letters(requested_filter) if is_dlq else requested_filter
+    user_filter = (
+        replace(requested_filter, state=(), discarded=None) if is_dlq else requested_filter
+    )
     limit = _read_page_size()
-    mark = scope.fingerprint()
+    fingerprint = scope.fingerprint()
     after, before = _read_cursors()
-    params = to_params(chosen)
-    kept = kept or {}
-    to_share = url_with_absolute_times(conn, endpoint, chosen, kept)
+    params = to_params(user_filter)
+    preserved_params = preserved_params or {}
+    share_url = url_with_absolute_times(conn, endpoint, user_filter, preserved_params)
     page = _read_page(scope, limit, after=after, before=before)
-    is_usual = usual is not None and chosen == DeliveryFilter(since=usual)
-    filter_params: Mapping[str, Any] = {} if is_usual else _params_or_all_time(params, usual)
-    query = {**filter_params, **kept}
+    is_default_window = default_window is not None and user_filter == DeliveryFilter(
+        since=default_window
+    )
+    filter_params: Mapping[str, Any] = (
+        {} if is_default_window else _params_or_all_time(params, default_window)
+    )
+    query = {**filter_params, **preserved_params}
     if limit != rows_per_page():
         query["limit"] = limit
 
-    def address(**cursor: str | None) -> str:
+    def page_url(**cursor: str | None) -> str:
         return url_for(endpoint, **{**query, **cursor})
 
-    def cursor_of(position: KeysetPosition | None) -> str | None:
-        return runtime().pagination_cursors().write(position, scope=mark)
+    def encode_cursor(position: KeysetPosition | None) -> str | None:
+        return runtime().pagination_cursors().write(position, scope=fingerprint)
 
     names = subscription_names({*scope.sub, *(row.subscription_id for row in page.rows)})
     is_first_page = not (after or before)
@@ -143,28 +149,34 @@ def read_listing(
     return Listing(
         scope=scope,
         params=params,
-        chips=[] if is_usual else active_filter_chips(endpoint, params, names, kept),
+        chips=[]
+        if is_default_window
+        else active_filter_chips(endpoint, params, names, preserved_params),
         rows=page.rows,
         matched=ListCount(len(page.rows), False) if is_counted else count_list(scope),
         looked_to=stopped_at,
-        url=address(after=after, before=before),
-        clear_url=url_for(endpoint, **kept),
-        newest_url=None if is_first_page else address(),
-        prev_url=address(before=cursor_of(page.prev)) if page.prev else None,
-        next_url=address(after=cursor_of(page.next)) if page.next else None,
-        oldest_url=address(before=LAST_PAGE_CURSOR) if page.next else None,
-        pinned_url=to_share,
-        mark=mark,
-        top=cursor_of(scope.sort_key_of(page.rows[0])) if page.rows else None,
+        url=page_url(after=after, before=before),
+        clear_url=url_for(endpoint, **preserved_params),
+        newest_url=None if is_first_page else page_url(),
+        prev_url=page_url(before=encode_cursor(page.prev)) if page.prev else None,
+        next_url=page_url(after=encode_cursor(page.next)) if page.next else None,
+        oldest_url=page_url(before=LAST_PAGE_CURSOR) if page.next else None,
+        pinned_url=share_url,
+        mark=fingerprint,
+        top=encode_cursor(scope.sort_key_of(page.rows[0])) if page.rows else None,
         names=names,
     )
 
 
-def _read_filter_or_default(usual: timedelta | None) -> DeliveryFilter:
-    wanted = read_filter()
-    if usual is not None and wanted == DeliveryFilter() and "from" not in request.args:
-        return replace(wanted, since=usual)
-    return wanted
+def _read_filter_or_default(default_window: timedelta | None) -> DeliveryFilter:
+    requested_filter = read_filter()
+    if (
+        default_window is not None
+        and requested_filter == DeliveryFilter()
+        and "from" not in request.args
+    ):
+        return replace(requested_filter, since=default_window)
+    return requested_filter
 
 
 def _read_cursors() -> tuple[str | None, str | None]:
@@ -191,10 +203,10 @@ def _read_page(
 
 
 def _params_or_all_time(
-    params: Mapping[str, list[str]], usual: timedelta | None
+    params: Mapping[str, list[str]], default_window: timedelta | None
 ) -> Mapping[str, Any]:
     """Return a filter's parameters, or ``from=`` if it has none, to bypass the default window."""
-    return {"from": [""]} if usual and not params else params
+    return {"from": [""]} if default_window and not params else params
 
 
 def _oldest_scanned_time(page: Page[Delivery], limit: int) -> datetime | None:
@@ -260,8 +272,8 @@ class ListCount:
     @property
     def in_short(self) -> str:
         """The count for a button, with a plus sign if there may be more."""
-        written = presentation.format_capped_count(self.count, MAX_ROWS_COUNTED)
-        return written if self.is_whole else f"{written}+"
+        text = presentation.format_capped_count(self.count, MAX_ROWS_COUNTED)
+        return text if self.is_whole else f"{text}+"
 
 
 def count_list(scope: DeliveryFilter) -> ListCount:
@@ -273,8 +285,8 @@ def count_list(scope: DeliveryFilter) -> ListCount:
     matches = merge_capped_counts(counts, MAX_ROWS_COUNTED)
     if fleet.away():
         return ListCount(matches.count, matches.count > MAX_ROWS_COUNTED)
-    about = _estimate_count(scope) if matches.count > MAX_ROWS_COUNTED else None
-    return ListCount(matches.count, matches.is_whole, about)
+    estimate = _estimate_count(scope) if matches.count > MAX_ROWS_COUNTED else None
+    return ListCount(matches.count, matches.is_whole, estimate)
 
 
 def _estimate_count(scope: DeliveryFilter) -> int | None:
@@ -291,14 +303,16 @@ def _estimate_count(scope: DeliveryFilter) -> int | None:
     tenant = next(iter(scope.tenant), g.actor.tenant)
     subs: Sequence[UUID | None] = scope.sub or (None,)
 
-    def read() -> int:
+    def count_received_on_node() -> int:
         conn = connection()
         return sum(
             read_figures(conn, window, sub, of=COUNTERS_ONLY, tenant=tenant).received
             for sub in subs
         )
 
-    count = sum(fleet.each(read, ops.deliveries.nodes_for_list_filter(ctx, scope)))
+    count = sum(
+        fleet.each(count_received_on_node, ops.deliveries.nodes_for_list_filter(ctx, scope))
+    )
     if count <= MAX_ROWS_COUNTED:
         return None
     return round(count, _SIGNIFICANT_DIGITS - len(str(count)))
@@ -316,13 +330,13 @@ def as_csv(scope: DeliveryFilter, *, name: str) -> Response:
         if total is not None:
             name += f"-of-{total}"
     # Read the first batch before streaming starts, so that a failure still gets an error page.
-    first = _read_export_batch(scope, None)
+    first_batch = _read_export_batch(scope, None)
     if away := fleet.away():
         if g.actor.tenant:
             name += "-incomplete"
         else:
             name += f"-without-node-{'-and-'.join(away)}"
-    return csv_download(stream_with_context(_stream_csv_chunks(scope, first)), name=name)
+    return csv_download(stream_with_context(_stream_csv_chunks(scope, first_batch)), name=name)
 
 
 def csv_download(parts: Iterable[str], *, name: str) -> Response:
@@ -349,12 +363,12 @@ def escape_csv_cell(value: object) -> str:
 def _count_exactly(scope: DeliveryFilter) -> int | None:
     """Return the exact count, or None if counting takes too long."""
 
-    def count() -> int:
+    def count_on_node() -> int:
         with transaction(timeout=_COUNT_TIMEOUT, conn=runtime().replica.connection()) as conn:
             return deliveries.count_capped(conn, scope, _NO_COUNT_LIMIT)
 
     try:
-        return sum(fleet.each(count, ops.deliveries.nodes_for_list_filter(ctx, scope)))
+        return sum(fleet.each(count_on_node, ops.deliveries.nodes_for_list_filter(ctx, scope)))
     except StatementTimeoutError:
         return None
 
@@ -370,7 +384,7 @@ def _stream_csv_chunks(scope: DeliveryFilter, page: Page[Delivery]) -> Iterator[
     columns = slice(None) if has_tenants() else all_but_tenant
     db.session.remove()
     yield csv_lines([(*_CSV_COLUMNS[columns], "references")])
-    left = MAX_EXPORT_ROWS
+    rows_left = MAX_EXPORT_ROWS
     away = fleet.away()
     while True:
         names = subscription_names({row.subscription_id for row in page.rows})
@@ -386,9 +400,9 @@ def _stream_csv_chunks(scope: DeliveryFilter, page: Page[Delivery]) -> Iterator[
                 row.last_status, row.last_error, row.dead_reason, format_timestamp(row.created_at),
                 "" if row.dead_at is None else format_timestamp(row.dead_at), row.tenant,
             ][columns] + [", ".join(refs)]
-            for row, refs in zip(page.rows[:left], references, strict=False)
+            for row, refs in zip(page.rows[:rows_left], references, strict=False)
         )  # fmt: skip
-        left -= len(page.rows)
-        if page.next is None or left <= 0:
+        rows_left -= len(page.rows)
+        if page.next is None or rows_left <= 0:
             return
         page = _read_export_batch(scope, page.next)

@@ -34,7 +34,7 @@ def as_html(text: object) -> Markup:
         if token.type in {"heading_open", "heading_close"}:
             token.tag = "p"
             token.attrs = {"class": "heading"} if token.nesting > 0 else {}
-        for link in (each for each in token.children or () if each.type == "link_open"):
+        for link in (child for child in token.children or () if child.type == "link_open"):
             link.attrs |= {"target": "_blank", "rel": "noopener noreferrer"}
     return Markup(parser.renderer.render(tokens, parser.options, {}))  # noqa: S704 - HTML is escaped
 

@@ -71,11 +71,11 @@ def subscription_choices() -> Sequence[tuple[UUID, str]]:
     return choices
 
 
-def read_id(text: str, thing: str) -> UUID:
+def read_id(text: str, noun: str) -> UUID:
     """Parse an id from a URL path. A malformed id raises NotFoundError."""
     id_ = parse_id(text)
     if id_ is None:
-        raise NotFoundError(f"There is no {thing} {text[:80]}.")
+        raise NotFoundError(f"There is no {noun} {text[:80]}.")
     return id_
 
 
@@ -93,22 +93,23 @@ def read_attempt_number(text: str) -> int:
 
 def read_query_choice(name: str, values: Sequence[str]) -> str:
     """Return a query parameter that must be one of ``values``. The first is the default."""
-    given = request.args.get(name) or values[0]
-    if given not in values:
+    value = request.args.get(name) or values[0]
+    if value not in values:
         raise InvalidInputError(name, f"{name} is one of {', '.join(filter(None, values))}")
-    return given
+    return value
 
 
 def pack_ids(ids: Iterable[UUID]) -> str:
     """Encode ids compactly, so that a hundred fit in a request line."""
-    return "".join(
-        base64.urlsafe_b64encode(each.bytes).decode()[:_PACKED_ID_LENGTH] for each in ids
-    )
+    return "".join(base64.urlsafe_b64encode(id_.bytes).decode()[:_PACKED_ID_LENGTH] for id_ in ids)
 
 
 def unpack_ids(text: str) -> list[UUID]:
     """Decode the output of ``pack_ids``. Raises InvalidInputError."""
-    parts = [text[at : at + _PACKED_ID_LENGTH] for at in range(0, len(text), _PACKED_ID_LENGTH)]
+    parts = [
+        text[offset : offset + _PACKED_ID_LENGTH]
+        for offset in range(0, len(text), _PACKED_ID_LENGTH)
+    ]
     try:
         if len(parts) > _MAX_PACKED_IDS:
             parts = [""]  # too many ids: an empty part fails to decode, which raises the error

@@ -96,20 +96,20 @@ class Period:
         since, until = map(format_time_to_minute, (self.window.since, self.window.until))
         return f"{since} to {until}"
 
-    def params(self, **other: str | None) -> dict[str, Any]:
-        """Return the canonical query parameters, overridden by ``other``, without defaults."""
-        given: dict[str, str | None] = {
+    def params(self, **overrides: str | None) -> dict[str, Any]:
+        """Return the canonical query parameters, overridden by ``overrides``, without defaults."""
+        params: dict[str, str | None] = {
             "tenant": self.tenant,
             "sub": None if self.sub is None else str(self.sub),
             "from": None if self.is_default else self.text,
             "to": next(iter(read.format_time_bound(self.until)), None),
             "seg": self.seg,
             "vs": self.vs,
-            **other,
+            **overrides,
         }
         return {
             name: value
-            for name, value in given.items()
+            for name, value in params.items()
             if value and (name, value) != ("seg", END_TO_END_KIND)
         }
 
@@ -122,17 +122,17 @@ class Period:
         )
 
     def list_url(
-        self, figure: str, *, from_ms: float | None = None, sub: UUID | None = None
+        self, metric: str, *, from_ms: float | None = None, sub: UUID | None = None
     ) -> str:
         """Return the URL of the deliveries that a metric counts, from ``from_ms`` up if given."""
-        counted = self.counted
+        window = self.counted
         params: dict[str, Any] = {
             "tenant": None if self.tenant == EVERY_TENANT else self.tenant,
             "sub": sub or self.sub,
-            "from": read.format_time_bound(counted.since),
-            "to": None if self.until is None else read.format_time_bound(counted.until),
+            "from": read.format_time_bound(window.since),
+            "to": None if self.until is None else read.format_time_bound(window.until),
             "min_ms": None if from_ms is None else int(from_ms / (1 + RELATIVE_ERROR)),
-            "counted": figure,
+            "counted": metric,
         }
         return url_for("deliveries.index", **params)
 
@@ -157,19 +157,19 @@ def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> Period
     ``allow_every`` accepts the tenant ``*``, which only subscriptions have.
     """
     tenant = _read_tenant(allow_every=allow_every)
-    if sub is None and (given := request.args.get("sub")):
-        (sub,) = read.parse_ids("sub", [given])
-    asked = read.parse_time_bound("from", request.args.get("from") or None)
+    if sub is None and (sub_param := request.args.get("sub")):
+        (sub,) = read.parse_ids("sub", [sub_param])
+    requested_since = read.parse_time_bound("from", request.args.get("from") or None)
     until = read.parse_time_bound("to", request.args.get("to") or None)
     seg = read_query_choice(
         "seg", (END_TO_END_KIND, *(kind for kind in MEASURES_IN_SEGMENT if kind != END_TO_END_KIND))
     )
     now = cast("datetime", g.now)
     # Only full pages fit the default period to the data. They pass it to their fragments (/_f/).
-    default = None if asked else DEFAULT_PERIOD
-    if not request.path.startswith("/_f/") and asked in {None, DEFAULT_PERIOD}:
+    default = None if requested_since else DEFAULT_PERIOD
+    if not request.path.startswith("/_f/") and requested_since in {None, DEFAULT_PERIOD}:
         default = _choose_default_period(sub, tenant, now) if until is None else DEFAULT_PERIOD
-    since = asked or default or DEFAULT_PERIOD
+    since = requested_since or default or DEFAULT_PERIOD
     start = _to_absolute_time(since, now)
     end = now if until is None else _to_absolute_time(until, now)
     window = TimeWindow(start, end)
@@ -189,10 +189,10 @@ def _read_tenant(*, allow_every: bool) -> str | None:
 
 def _choose_default_period(sub: UUID | None, tenant: str | None, now: datetime) -> timedelta:
     """Choose a default period: shorter if all deliveries are recent, longer if all are old."""
-    whose = tenant or g.actor.tenant
+    effective_tenant = tenant or g.actor.tenant
     times = [
         time_of(id_)
-        for ids in fleet.each(partial(_first_and_last_delivery_ids, sub, whose))
+        for ids in fleet.each(partial(_first_and_last_delivery_ids, sub, effective_tenant))
         for id_ in ids
     ]
     if not times:
@@ -206,13 +206,15 @@ def _choose_default_period(sub: UUID | None, tenant: str | None, now: datetime) 
 
 
 def _first_and_last_delivery_ids(sub: UUID | None, tenant: str | None) -> list[UUID]:
-    ids = select(Delivery.id).limit(1)
+    query = select(Delivery.id).limit(1)
     if sub is not None:
-        ids = ids.where(Delivery.subscription_id == sub)
+        query = query.where(Delivery.subscription_id == sub)
     elif tenant is not None:
-        ids = ids.where(Delivery.tenant == tenant)
-    ends = (ids.order_by(order).scalar_subquery() for order in (Delivery.id, Delivery.id.desc()))
-    return [id_ for id_ in db.session.execute(select(*ends)).one() if id_]
+        query = query.where(Delivery.tenant == tenant)
+    subqueries = (
+        query.order_by(order).scalar_subquery() for order in (Delivery.id, Delivery.id.desc())
+    )
+    return [id_ for id_ in db.session.execute(select(*subqueries)).one() if id_]
 
 
 def _to_absolute_time(bound: datetime | timedelta, now: datetime) -> datetime:

@@ -36,22 +36,26 @@ class EventTypeGroup:
 def event_groups() -> list[EventTypeGroup]:
     """Group the catalogue's event types. A type without a group goes under its name's prefix."""
     types = described_types()
-    sizes = Counter(_prefix_pattern(each) for each in types)
-    members = defaultdict(list)
-    for each in types:
-        if each.group:
-            name = each.group
-        elif _prefix_pattern(each):
-            name = each.name.split(".")[0]
+    count_by_wildcard = Counter(_prefix_pattern(event_type) for event_type in types)
+    types_by_group = defaultdict(list)
+    for event_type in types:
+        if event_type.group:
+            name = event_type.group
+        elif _prefix_pattern(event_type):
+            name = event_type.name.split(".")[0]
         else:
             name = "Other"
-        members[name].append(each)
+        types_by_group[name].append(event_type)
     groups = []
-    for name in sorted(members, key=str.casefold):
-        family, *others = {_prefix_pattern(each) for each in members[name]}
-        is_whole = not others and sizes[family] == len(members[name]) > 1
-        pattern = family if is_whole else None
-        groups.append(EventTypeGroup(name, members[name], pattern))
+    for name in sorted(types_by_group, key=str.casefold):
+        wildcard, *other_wildcards = {
+            _prefix_pattern(event_type) for event_type in types_by_group[name]
+        }
+        is_exact_match = (
+            not other_wildcards and count_by_wildcard[wildcard] == len(types_by_group[name]) > 1
+        )
+        pattern = wildcard if is_exact_match else None
+        groups.append(EventTypeGroup(name, types_by_group[name], pattern))
     return groups
 
 
@@ -85,11 +89,11 @@ def picker_form(saved: str) -> Form:
     groups = event_groups()
     patterns = read_patterns() if request.method == "POST" else saved
     chosen = patterns.split()
-    boxes = {box for group in groups for box in ("*", *group.checkbox_values)}
+    checkbox_values = {box for group in groups for box in ("*", *group.checkbox_values)}
     return Form(
         groups,
         set(chosen),
-        typed=[each for each in chosen if each not in boxes],
+        typed=[each for each in chosen if each not in checkbox_values],
         warned=g.get("warned", request.form.get("warned", "")),
         is_short=sum(len(group.types) for group in groups) <= _MAX_TYPES_EXPANDED,
     )
@@ -114,18 +118,22 @@ def read_patterns(saved: str = "") -> str:
 
 def unknown_pattern_warnings(patterns: Sequence[str]) -> dict[str, str]:
     """Return a warning for each pattern that matches no type that any node knows."""
-    unknown = unknown_type_warnings(connection(), patterns)
+    warnings = unknown_type_warnings(connection(), patterns)
     # A tenant sees only the catalogue's types, so only an operator's check asks every node.
-    if unknown and g.actor.tenant is None and fleet.nodes_for_request():
-        found = fleet.each(lambda: unknown_type_warnings(connection(), unknown))
-        return {each: text for each, text in unknown.items() if all(each in one for one in found)}
-    return unknown
+    if warnings and g.actor.tenant is None and fleet.nodes_for_request():
+        node_results = fleet.each(lambda: unknown_type_warnings(connection(), warnings))
+        return {
+            pattern: text
+            for pattern, text in warnings.items()
+            if all(pattern in result for result in node_results)
+        }
+    return warnings
 
 
 def confirm_unknown_patterns(patterns: Sequence[str], saved: Collection[str] = ()) -> None:
     """Raise InvalidInputError the first time that a new, valid pattern matches no known type."""
-    unknown = unknown_pattern_warnings([each for each in patterns if each not in saved])
-    if unknown.keys() - request.form.get("warned", "").split():
-        g.warned = " ".join(unknown)
+    warnings = unknown_pattern_warnings([each for each in patterns if each not in saved])
+    if warnings.keys() - request.form.get("warned", "").split():
+        g.warned = " ".join(warnings)
         advice = "Nothing was saved. Correct it, or save again to keep it."
-        raise InvalidInputError("event_types", " ".join([*unknown.values(), advice]))
+        raise InvalidInputError("event_types", " ".join([*warnings.values(), advice]))

@@ -86,13 +86,13 @@ def format_exact_time(moment: datetime) -> str:
 def localize_timestamps(sentence: str) -> str:
     """Convert the UTC timestamps in a sentence to the reader's time zone."""
 
-    def localize(found: re.Match[str]) -> str:
+    def localize_match(match: re.Match[str]) -> str:
         try:
-            return format_exact_time(datetime.fromisoformat(found[0]))
+            return format_exact_time(datetime.fromisoformat(match[0]))
         except ValueError:  # the text only looks like a date; a user may have typed it
-            return found[0]
+            return match[0]
 
-    return _UTC_TIME_PATTERN.sub(localize, sentence)
+    return _UTC_TIME_PATTERN.sub(localize_match, sentence)
 
 
 def _to_reader_zone(moment: datetime) -> datetime:
@@ -119,11 +119,11 @@ def format_relative_time(moment: datetime, now: datetime) -> str:
     seconds = gap.total_seconds()
     if abs(seconds) < 1:
         return "just now" if seconds >= 0 else "now"
-    words = _format_in_largest_unit(abs(seconds))
+    text = _format_in_largest_unit(abs(seconds))
     minutes = abs(seconds) % _HOUR_SECONDS // _MINUTE_SECONDS
     if abs(seconds) >= _HOUR_SECONDS and minutes:
-        words += f" {minutes:.0f} min"
-    return f"{words} ago" if seconds > 0 else f"in {words}"
+        text += f" {minutes:.0f} min"
+    return f"{text} ago" if seconds > 0 else f"in {text}"
 
 
 def when(moment: datetime, now: datetime) -> str:
@@ -163,15 +163,15 @@ def format_axis_offset(ms: int) -> str:
         return f"{ms} ms"
     if seconds < _MINUTE_SECONDS:
         return f"{seconds:.3g} s"
-    for unit, part, name, small in (
+    for unit, subunit, name, subunit_name in (
         (_DAY_SECONDS, _HOUR_SECONDS, "d", "h"),
         (_HOUR_SECONDS, _MINUTE_SECONDS, "h", "min"),
         (_MINUTE_SECONDS, 1, "min", "s"),
     ):  # fmt: skip
         if seconds >= unit:
             whole, rest = divmod(int(seconds), unit)
-            if rest // part:
-                return f"{whole} {name} {rest // part} {small}"
+            if rest // subunit:
+                return f"{whole} {name} {rest // subunit} {subunit_name}"
             return f"{whole} {name}"
     return ""
 
@@ -183,12 +183,12 @@ def format_interval(length: timedelta) -> str:
 
 def percent(share: float) -> str:
     """Format a fraction as ``98.4 %``, never rounding to 0 or 100."""
-    shown = round(100 * share, 1)
-    if shown == 100 and share < 1:  # noqa: PLR2004
-        shown = 99.9
-    if not shown and share:
-        shown = 0.1
-    return f"{shown:.1f} %"
+    percentage = round(100 * share, 1)
+    if percentage == 100 and share < 1:  # noqa: PLR2004
+        percentage = 99.9
+    if not percentage and share:
+        percentage = 0.1
+    return f"{percentage:.1f} %"
 
 
 def rate(number: float) -> str:
@@ -198,8 +198,8 @@ def rate(number: float) -> str:
 
 def format_tenant_limits(tenant: Tenant) -> str:
     """Format a tenant's limits: ``5 per second, 20 in flight``."""
-    given = {"per second": tenant.rate_limit_per_second, "in flight": tenant.max_in_flight}
-    return ", ".join(f"{value:,.9g} {unit}" for unit, value in given.items() if value) or "none"
+    limits = {"per second": tenant.rate_limit_per_second, "in flight": tenant.max_in_flight}
+    return ", ".join(f"{value:,.9g} {unit}" for unit, value in limits.items() if value) or "none"
 
 
 def format_percent_change(percentage: float) -> str:
@@ -209,11 +209,11 @@ def format_percent_change(percentage: float) -> str:
 
 def format_percentage_points(change: float) -> str:
     """Format a change in percentage points, with its sign: ``+0.3 pp``."""
-    shown = round(change, 1)
+    rounded = round(change, 1)
     sign = "±"
-    if shown:
-        sign = "+" if shown > 0 else "\N{MINUS SIGN}"
-    return f"{sign}{abs(shown):.1f} pp"
+    if rounded:
+        sign = "+" if rounded > 0 else "\N{MINUS SIGN}"
+    return f"{sign}{abs(rounded):.1f} pp"
 
 
 # Labels, colours and icons
@@ -443,10 +443,10 @@ def answer(status: int | None, error: str | None) -> str:
     return error_class_label(error) if error else ""
 
 
-def plural(number: int, one: str, many: str | None = None) -> str:
+def plural(number: int, singular: str, irregular_plural: str | None = None) -> str:
     """Format a count with its noun: ``1 dead letter``, ``2 dead letters``."""
-    plural_form = many or one + "s"
-    noun = one if number == 1 else plural_form
+    plural_form = irregular_plural or singular + "s"
+    noun = singular if number == 1 else plural_form
     return f"{number:,} {noun}"
 
 
@@ -459,8 +459,8 @@ def segment_style(kind: SegmentKind) -> StateStyle:
 
 def trail_row_style(row: TrailRow) -> StateStyle:
     """Return how a trail row is shown. To a customer, an expired lease is one more failure."""
-    is_end = row.state == State.DLQ and (row.detail or {}).get("reason") == "filtered"
-    if is_end or customer_wording.failed_filter_condition(row):
+    is_filtered_out = row.state == State.DLQ and (row.detail or {}).get("reason") == "filtered"
+    if is_filtered_out or customer_wording.failed_filter_condition(row):
         return FILTERED_STYLE
     if is_portal() and row.state == Fact.LEASE_EXPIRED:
         return TRAIL_ROW_STYLES[Fact.FAILED]
@@ -480,6 +480,6 @@ def segment_label(segment: Segment) -> str:
     return TIMELINE_SEGMENT_STYLES[segment.kind].label
 
 
-def outcome_icon(ending: TrailRow | None) -> StateStyle | None:
+def outcome_icon(last_row: TrailRow | None) -> StateStyle | None:
     """Return the icon at the end of a timeline bar, if an attempt's outcome ended the bar."""
-    return trail_row_style(ending) if ending and ending.state in _OUTCOME_STATES else None
+    return trail_row_style(last_row) if last_row and last_row.state in _OUTCOME_STATES else None

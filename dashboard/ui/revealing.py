@@ -63,9 +63,9 @@ def keyrings() -> Mapping[str, Keyring]:
 def list_keys() -> list[Key]:
     """List the loaded key ids of each setting, the active one first, without calling AWS KMS."""
     return [
-        {"setting": setting, "id": key_id, "role": "opens" if place else "seals"}
+        {"setting": setting, "id": key_id, "role": "opens" if index else "seals"}
         for setting, ring in keyrings().items()
-        for place, key_id in enumerate(ring.key_ids)
+        for index, key_id in enumerate(ring.key_ids)
     ]
 
 
@@ -88,50 +88,52 @@ class LastFailure:
 
 def read_last_failure(sub: UUID) -> LastFailure | None:
     """Return the last failure among a subscription's undelivered deliveries, if any."""
-    found = filter(None, fleet.each(lambda: _read_last_failure(sub)))
-    return max(found, key=lambda failure: failure.at, default=None)
+    failures = filter(None, fleet.each(lambda: _read_last_failure(sub)))
+    return max(failures, key=lambda failure: failure.at, default=None)
 
 
 def _read_last_failure(sub: UUID) -> LastFailure | None:
-    found = read_last_failures(connection(), [sub]).get(sub)
-    if found is None:
+    failure = read_last_failures(connection(), [sub]).get(sub)
+    if failure is None:
         return None
-    attempt, said = _read_failure_message(found.delivery_id, found.attempt)
-    hint = _failure_hint(found.delivery_id, found.attempt, found.status, found.error, said)
+    attempt, message = _read_failure_message(failure.delivery_id, failure.attempt)
+    hint = _failure_hint(
+        failure.delivery_id, failure.attempt, failure.status, failure.error, message
+    )
     if is_portal():
-        said = _outcome_for_customer(found.status, found.error, said)
+        message = _outcome_for_customer(failure.status, failure.error, message)
     return LastFailure(
-        found.delivery_id,
+        failure.delivery_id,
         attempt,
-        found.at,
-        outcome=said or str(found.status or found.error.replace("_", " ")),
-        words=read_response_excerpt(found.delivery_id, attempt) if attempt else None,
+        failure.at,
+        outcome=message or str(failure.status or failure.error.replace("_", " ")),
+        words=read_response_excerpt(failure.delivery_id, attempt) if attempt else None,
         hint=hint,
     )
 
 
 def describe_last_attempt(delivery: Delivery) -> str:
     """Return how a delivery's last attempt ended, in plain words."""
-    _, said = _read_failure_message(delivery.id, delivery.attempt_count)
-    return _outcome_for_customer(delivery.last_status, delivery.last_error, said)
+    _, message = _read_failure_message(delivery.id, delivery.attempt_count)
+    return _outcome_for_customer(delivery.last_status, delivery.last_error, message)
 
 
 def read_failure_hint(delivery: Delivery) -> str:
     """Return what the receiver can do about a delivery's last failure."""
     id_ = delivery.id
     attempt = delivery.attempt_count
-    _, said = _read_failure_message(id_, attempt)
-    return _failure_hint(id_, attempt, delivery.last_status, delivery.last_error, said)
+    _, message = _read_failure_message(id_, attempt)
+    return _failure_hint(id_, attempt, delivery.last_status, delivery.last_error, message)
 
 
 def _failure_hint(
-    id_: UUID, attempt: int, status: int | None, error: str | None, said: str | None
+    id_: UUID, attempt: int, status: int | None, error: str | None, message: str | None
 ) -> str:
     """Return advice on a failure. It names a redirect's target only if the user may see that."""
-    answer = read_visible_response(id_, attempt)[0] if error == ErrorClass.REDIRECT else None
-    headers = answer.headers if answer else ()
+    response = read_visible_response(id_, attempt)[0] if error == ErrorClass.REDIRECT else None
+    headers = response.headers if response else ()
     targets = (value for name, value in headers if name.lower() == "location")
-    return customer_wording.suggest_fix(status, error, said, next(map(mask_url, targets), None))
+    return customer_wording.suggest_fix(status, error, message, next(map(mask_url, targets), None))
 
 
 def _read_failure_message(delivery_id: UUID, attempt: int) -> tuple[int | None, str | None]:
@@ -143,9 +145,9 @@ def _read_failure_message(delivery_id: UUID, attempt: int) -> tuple[int | None, 
     return attempt, next((row.error_message for row in rows if row.state == Fact.FAILED), None)
 
 
-def _outcome_for_customer(status: int | None, error: str | None, said: str | None) -> str:
-    answer = f": {said}" if said and error == ErrorClass.TOKEN_UNAVAILABLE else ""
-    return customer_wording.describe_attempt_outcome(status, error) + answer
+def _outcome_for_customer(status: int | None, error: str | None, message: str | None) -> str:
+    detail = f": {message}" if message and error == ErrorClass.TOKEN_UNAVAILABLE else ""
+    return customer_wording.describe_attempt_outcome(status, error) + detail
 
 
 def read_visible_response(
@@ -157,22 +159,22 @@ def read_visible_response(
     conn = connection()
     state = runtime()
     try:
-        found = decrypt_response(conn, state.endpoint_keyring, delivery_id, attempt)
+        response = decrypt_response(conn, state.endpoint_keyring, delivery_id, attempt)
     except (KeyUnavailableError, UndecryptableError) as error:
         return (
             None,
             f"The answer cannot be opened: {ops.payloads.explain_decryption_failure(ctx, error)}.",
         )
-    address = read_attempt_ip(conn, delivery_id, attempt) if found and g.actor.tenant else None
+    address = read_attempt_ip(conn, delivery_id, attempt) if response and g.actor.tenant else None
     if address and reason_blocked(address, allow_networks=state.settings.tenant_allow_networks):
         return None, "The answer is not shown, because it did not come from a public address."
-    return found, None
+    return response, None
 
 
 def read_response_excerpt(delivery_id: UUID, attempt: int) -> str | None:
     """Return the start of an attempt's response, if it is available and the user may see it."""
-    found, _ = read_visible_response(delivery_id, attempt)
-    return body_excerpt(found.body, response_body_encoding(found)) if found else None
+    response, _ = read_visible_response(delivery_id, attempt)
+    return body_excerpt(response.body, response_body_encoding(response)) if response else None
 
 
 def customer_payload_context(event: Event, reveal: Callable[[], bytes]) -> dict[str, Any]:

@@ -68,13 +68,13 @@ class Rows:
         labels, marks = self._read()
         for row in self.deliveries:
             # Ignore trail rows that were added after the delivery was read.
-            own = [mark for mark in marks.get(row.id, ()) if (mark.seq or 0) <= row.seq]
+            row_markers = [mark for mark in marks.get(row.id, ()) if (mark.seq or 0) <= row.seq]
             yield Row(
                 row,
                 labels.get(row.event_id, events.ProducerIdentifiers()),
-                lines.lay_out_row_timeline(row, own, self.scale, g.now),
-                describe_outcome(row, own),
-                sum(mark.state == FENCED_STATE for mark in own),
+                lines.lay_out_row_timeline(row, row_markers, self.scale, g.now),
+                describe_outcome(row, row_markers),
+                sum(mark.state == FENCED_STATE for mark in row_markers),
             )
 
     def _read(
@@ -85,40 +85,42 @@ class Rows:
         event_ids = {row.event_id for row in self.deliveries}
         labels: dict[UUID, events.ProducerIdentifiers] = {}
         marks: dict[UUID, Sequence[TimelineMarker]] = {}
-        for named, found in ctx.each(
+        for node_labels, node_markers in ctx.each(
             lambda conn: (
                 events.read_producer_identifiers(conn, keyring, event_ids),
                 read_timeline_markers(conn, ids),
             ),
             self.nodes,
         ):
-            of_node = defaultdict(list)
-            for mark in found:
-                of_node[mark.delivery_id].append(mark)
-            labels |= named
-            marks |= of_node  # replace, not append: during a move, two nodes have the same trails
+            markers_by_delivery = defaultdict(list)
+            for mark in node_markers:
+                markers_by_delivery[mark.delivery_id].append(mark)
+            labels |= node_labels
+            marks |= markers_by_delivery  # replace, not append: during a move, two nodes have the same trails
         return labels, marks
 
 
 def describe_outcome(row: Delivery, marks: Sequence[TimelineMarker]) -> str:
     """Describe the outcome of a delivery's attempts: ``503 on all 6 attempts``."""
-    answer = presentation.answer(row.last_status, row.last_error)
+    status_text = presentation.answer(row.last_status, row.last_error)
     attempts = row.attempt_count
     match row.current_state:
         case State.LEASED:
             return f"Preparing attempt {attempts + 1}"
         case State.ATTEMPTED:
             return f"Attempt {attempts}"
-        case State.DELIVERED if attempts == 1 and (took := _success_latency_ms(marks)) is not None:
-            return f"{answer} in {presentation.milliseconds(took)}"
+        case State.DELIVERED if (
+            attempts == 1 and (latency_ms := _success_latency_ms(marks)) is not None
+        ):
+            return f"{status_text} in {presentation.milliseconds(latency_ms)}"
         case State.DELIVERED:
-            return f"{answer} on attempt {attempts}"
+            return f"{status_text} on attempt {attempts}"
         case State.DLQ if attempts > 1:
             failures = [mark.status for mark in marks if mark.state == Fact.FAILED]
-            is_same = row.last_status and failures == [row.last_status] * attempts
-            preposition = "on all" if is_same else "after"
-            return f"{answer} {preposition} {attempts} attempts"
-    return answer
+            is_same_status = row.last_status and failures == [row.last_status] * attempts
+            preposition = "on all" if is_same_status else "after"
+            return f"{status_text} {preposition} {attempts} attempts"
+    return status_text
 
 
 def _success_latency_ms(marks: Sequence[TimelineMarker]) -> int | None:

@@ -36,26 +36,30 @@ def refuse_stale(saved: Mapping[str, str], **typed: str) -> None:
     so that it can be shown and saved again. ``typed`` overrides form fields, for values that are
     made up of several inputs.
     """
-    was = dict(parse_qsl(hidden_field_hashes(saved)))
+    original_hashes = dict(parse_qsl(hidden_field_hashes(saved)))
     form = request.form.to_dict() | typed
 
-    def differs(values: Mapping[str, str], name: str) -> bool:
-        return _hash_field(name, values.get(name, "")) != was.get(name, _hash_field(name, ""))
+    def differs_from_original(values: Mapping[str, str], name: str) -> bool:
+        return _hash_field(name, values.get(name, "")) != original_hashes.get(
+            name, _hash_field(name, "")
+        )
 
-    changed = [name for name in saved if differs(saved, name)]
+    changed = [name for name in saved if differs_from_original(saved, name)]
     if not changed:
         return
-    overruled = []
+    conflict_notes = []
     for name in changed:
         if name in _LIST_FIELD_SEPARATORS:
-            form[name] = _merge_list_edits(name, was.get(name, ""), form.get(name, ""), saved[name])
-        elif not differs(form, name):
+            form[name] = _merge_list_edits(
+                name, original_hashes.get(name, ""), form.get(name, ""), saved[name]
+            )
+        elif not differs_from_original(form, name):
             form[name] = saved[name]
         elif (
             not name.endswith(UNSHOWN_VALUE_SUFFIX)
             and form.get(name, "").strip() != saved[name].strip()
         ):
-            overruled.append(
+            conflict_notes.append(
                 f" Yours would replace the new {_field_label(name)},"
                 f" {_quote_truncated(saved[name])}."
             )
@@ -65,18 +69,20 @@ def refuse_stale(saved: Mapping[str, str], **typed: str) -> None:
         _HASHES_FIELD_NAME,
         f"Nothing was saved, because this was changed elsewhere after you opened the form:"
         f" {', '.join(names)}. The form now has the new values, except where you typed your own."
-        f"{''.join(overruled)} Check it, and save again.",
+        f"{''.join(conflict_notes)} Check it, and save again.",
     )
 
 
-def _merge_list_edits(name: str, was: str, typed: str, saved: str) -> str:
+def _merge_list_edits(name: str, original_hashes: str, typed: str, saved: str) -> str:
     """Return the typed list, less the items that the other edit removed, plus those it added."""
-    old = set(was.split("."))
+    old = set(original_hashes.split("."))
     ours = _list_items_by_hash(name, typed)
     theirs = _list_items_by_hash(name, saved)
-    kept = {hash_: item for hash_, item in ours.items() if hash_ in theirs or hash_ not in old}
-    added = {hash_: item for hash_, item in theirs.items() if hash_ not in old}
-    return _LIST_FIELD_SEPARATORS[name].join((kept | added).values())
+    kept_items = {
+        hash_: item for hash_, item in ours.items() if hash_ in theirs or hash_ not in old
+    }
+    added_items = {hash_: item for hash_, item in theirs.items() if hash_ not in old}
+    return _LIST_FIELD_SEPARATORS[name].join((kept_items | added_items).values())
 
 
 def _list_items_by_hash(name: str, text: str) -> dict[str, str]:
@@ -92,8 +98,8 @@ def _field_label(name: str) -> str:
 
 
 def _quote_truncated(text: str) -> str:
-    rest = "…" if len(text) > _MAX_QUOTE_LENGTH else ""
-    return f"“{text[:_MAX_QUOTE_LENGTH]}{rest}”" if text else "which is empty"
+    ellipsis = "…" if len(text) > _MAX_QUOTE_LENGTH else ""
+    return f"“{text[:_MAX_QUOTE_LENGTH]}{ellipsis}”" if text else "which is empty"
 
 
 def _hash_saved_values(saved: Mapping[str, str]) -> str:

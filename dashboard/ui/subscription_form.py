@@ -65,8 +65,8 @@ _API_FIELD_PATTERN: Final = re.compile(
 
 def list_input_names() -> tuple[str, ...]:
     """Return the names of the inputs whose errors are shown next to them."""
-    own = () if is_portal() else ("tenant", *_OPERATOR_FIELDS)
-    return ("name", *_COMMON_FIELDS, *_OAUTH2_FIELDS, "certificate", "key", *own)
+    operator_inputs = () if is_portal() else ("tenant", *_OPERATOR_FIELDS)
+    return ("name", *_COMMON_FIELDS, *_OAUTH2_FIELDS, "certificate", "key", *operator_inputs)
 
 
 def list_options(group: str) -> list[Option]:
@@ -78,23 +78,27 @@ def list_options(group: str) -> list[Option]:
     ]
 
 
-def saved_form_values(found: Subscription) -> dict[str, str]:
+def saved_form_values(subscription: Subscription) -> dict[str, str]:
     """Return a subscription's form values. Secrets are masked, as is the URL outside the portal."""
-    full_url = unmasked_url(found.id) if is_portal() else None
-    url = full_url or found.endpoint_masked
-    values = {name: getattr(found, name, None) for name in (*_COMMON_FIELDS, *_OPERATOR_FIELDS)}
-    values |= found.oauth2 or {}
+    full_url = unmasked_url(subscription.id) if is_portal() else None
+    url = full_url or subscription.endpoint_masked
+    values = {
+        name: getattr(subscription, name, None) for name in (*_COMMON_FIELDS, *_OPERATOR_FIELDS)
+    }
+    values |= subscription.oauth2 or {}
     values |= {
-        "name": "" if is_portal() and _is_default_name(found.name, url) else found.name,
+        "name": ""
+        if is_portal() and _is_default_name(subscription.name, url)
+        else subscription.name,
         "url": url,
-        "headers": "\n".join(f"{name}: {MASK}" for name in found.header_names),
-        "header_templates": "\n".join(found.header_templates),
+        "headers": "\n".join(f"{name}: {MASK}" for name in subscription.header_names),
+        "header_templates": "\n".join(subscription.header_templates),
         "client_secret": None,
         "parameters": "\n".join(map("=".join, (values.get("parameters") or {}).items())),
     }
-    if found.transform in BODY_TEMPLATES:
-        values |= {"transform_kind": found.transform, "transform": None}
-    elif found.transform:
+    if subscription.transform in BODY_TEMPLATES:
+        values |= {"transform_kind": subscription.transform, "transform": None}
+    elif subscription.transform:
         values["transform_kind"] = "expression"
     return {name: _as_text(value) for name, value in values.items()}
 
@@ -120,12 +124,19 @@ def _as_text(value: object) -> str:
             return "1" if value is True else str(value or "")
 
 
-def values_for_stale_check(found: Subscription, shown: Mapping[str, str]) -> dict[str, str]:
+def values_for_stale_check(
+    subscription: Subscription, form_values: Mapping[str, str]
+) -> dict[str, str]:
     """Return the values, including masked secrets, whose change makes an open form stale."""
     defaults = dict.fromkeys(_OAUTH2_FIELDS, "") | {"client_auth": "basic", "transform_kind": ""}
-    values = defaults | dict(shown) | {"event_types": " ".join(sorted(found.event_types))}
-    marks = read_secret_fingerprints(connection(), found.id)
-    values |= {name + stale_forms.UNSHOWN_VALUE_SUFFIX: mark for name, mark in marks.items()}
+    values = (
+        defaults | dict(form_values) | {"event_types": " ".join(sorted(subscription.event_types))}
+    )
+    fingerprints = read_secret_fingerprints(connection(), subscription.id)
+    values |= {
+        name + stale_forms.UNSHOWN_VALUE_SUFFIX: fingerprint
+        for name, fingerprint in fingerprints.items()
+    }
     hidden = _OPERATOR_FIELDS if is_portal() else ()
     return {name: text for name, text in values.items() if name not in hidden}
 
@@ -137,37 +148,37 @@ def read_submitted_text() -> dict[str, str]:
 
 def read_changed_fields(current: Subscription | None = None) -> dict[str, Any]:
     """Return the submitted fields that differ from ``current``. Cleared ones reset to defaults."""
-    shown = saved_form_values(current) if current else default_form_values()
+    initial = saved_form_values(current) if current else default_form_values()
     if current:
-        chosen = " ".join(sorted(set(picker.read_patterns().split())))
+        patterns = " ".join(sorted(set(picker.read_patterns().split())))
         stale_forms.refuse_stale(
-            values_for_stale_check(current, shown), event_types=chosen, picked=""
+            values_for_stale_check(current, initial), event_types=patterns, picked=""
         )
-    given = {name: text.strip() for name, text in {**shown, **read_submitted_text()}.items()}
-    given["signature_prefix"] = request.form.get(
-        "signature_prefix", shown.get("signature_prefix", "")
+    submitted = {name: text.strip() for name, text in {**initial, **read_submitted_text()}.items()}
+    submitted["signature_prefix"] = request.form.get(
+        "signature_prefix", initial.get("signature_prefix", "")
     ).lstrip()
-    given["event_types"] = picker.read_patterns(shown.get("event_types", ""))
+    submitted["event_types"] = picker.read_patterns(initial.get("event_types", ""))
     for name, option in _FORM_OPTIONS.items():
         if option.kind.written_as == "flag":  # browsers leave out a box that is not checked
-            given[name] = request.form.get(name, "")
-    given["transform"] = choose_transform(given)
-    shown["transform"] = choose_transform(shown)
-    fields: dict[str, Any] = {"name": given.get("name", "")}
+            submitted[name] = request.form.get(name, "")
+    submitted["transform"] = choose_transform(submitted)
+    initial["transform"] = choose_transform(initial)
+    fields: dict[str, Any] = {"name": submitted.get("name", "")}
     if is_portal() and not fields["name"]:
-        fields["name"] = _choose_name(given.get("url", ""), current)
+        fields["name"] = _choose_name(submitted.get("url", ""), current)
     operator_fields = () if is_portal() else _OPERATOR_FIELDS
     for name in (*_COMMON_FIELDS, *operator_fields):
-        if given.get(name, "") != shown.get(name, ""):
-            fields[name] = to_api_value(name, given[name])
-    if "signature_scheme" in fields and not given["standard_signature"]:
+        if submitted.get(name, "") != initial.get(name, ""):
+            fields[name] = to_api_value(name, submitted[name])
+    if "signature_scheme" in fields and not submitted["standard_signature"]:
         # Send the unchecked box explicitly, or the installation's default would override it.
         fields["standard_signature"] = False
     _check_retry_preset(fields)
     # Read the tenant from the raw form, because tenant ids are never stripped of whitespace.
     if tenant := resolve_acting_tenant(request.form.get("tenant") or None):
         fields["tenant"] = tenant
-    return fields | _read_credentials(given, shown)
+    return fields | _read_credentials(submitted, initial)
 
 
 def _check_retry_preset(fields: Mapping[str, Any]) -> None:
@@ -180,28 +191,31 @@ def _check_retry_preset(fields: Mapping[str, Any]) -> None:
             raise InvalidInputError(name, f'{preset} sets this. Choose "no preset" to change it.')
 
 
-def choose_transform(given: Mapping[str, str]) -> str:
+def choose_transform(values: Mapping[str, str]) -> str:
     """Return the name of the chosen ready-made transformation, the expression, or ""."""
-    kind = given.get("transform_kind", "")
+    kind = values.get("transform_kind", "")
     if kind != "expression":
         return kind
-    if not (text := given.get("transform", "").strip()):
+    if not (text := values.get("transform", "").strip()):
         raise InvalidInputError("transform", "Write an expression, or choose None above.")
     return text
 
 
-def _read_credentials(given: Mapping[str, str], shown: Mapping[str, str]) -> dict[str, Any]:
+def _read_credentials(submitted: Mapping[str, str], initial: Mapping[str, str]) -> dict[str, Any]:
     fields: dict[str, Any] = {}
-    if given.get("remove_oauth2") or not any(map(given.get, _OAUTH2_FIELDS)):
+    if submitted.get("remove_oauth2") or not any(map(submitted.get, _OAUTH2_FIELDS)):
         fields["oauth2"] = None
     elif any(
-        given.get(name, "") != shown.get(name, "") for name in (*_OAUTH2_FIELDS, "client_auth")
+        submitted.get(name, "") != initial.get(name, "")
+        for name in (*_OAUTH2_FIELDS, "client_auth")
     ):
-        fields["oauth2"] = {name: given.get(name) for name in (*_OAUTH2_FIELDS, "client_auth")}
-        fields["oauth2"]["parameters"] = _read_oauth2_parameters(given.get("parameters", ""))
-    if given.get("certificate") or given.get("key"):
-        fields["client_certificate"] = {name: given.get(name) for name in ("certificate", "key")}
-    elif given.get("remove_certificate"):
+        fields["oauth2"] = {name: submitted.get(name) for name in (*_OAUTH2_FIELDS, "client_auth")}
+        fields["oauth2"]["parameters"] = _read_oauth2_parameters(submitted.get("parameters", ""))
+    if submitted.get("certificate") or submitted.get("key"):
+        fields["client_certificate"] = {
+            name: submitted.get(name) for name in ("certificate", "key")
+        }
+    elif submitted.get("remove_certificate"):
         fields["client_certificate"] = None
     return fields
 
@@ -221,7 +235,7 @@ def _is_default_name(name: str, url: str) -> bool:
 def _choose_name(url: str, current: Subscription | None) -> str:
     if current and _is_default_name(current.name, url):
         return current.name
-    return ops.subscriptions.default_name(ctx, url, of=current.id if current else None)
+    return ops.subscriptions.default_name(ctx, url, own_id=current.id if current else None)
 
 
 def to_api_value(name: str, text: str) -> object:
@@ -260,18 +274,18 @@ def _read_headers(text: str) -> dict[str, str]:
     return headers
 
 
-def error_by_input(fault: InvalidInputError) -> dict[str, str]:
+def error_by_input(error: InvalidInputError) -> dict[str, str]:
     """Return an error's message, keyed by the form input at which to show it."""
-    field = fault.field
-    message = str(fault).removeprefix(f"{fault.field}: ")
+    field = error.field
+    message = str(error).removeprefix(f"{error.field}: ")
     # Do not reword an error about a filter or transformation: it quotes the user's expression.
     if field not in {"filter", "transform"}:
         message = _API_FIELD_PATTERN.sub(_field_name_to_label, message)
     if is_portal():
         message = reword_for_portal(message)
-    return {fault.part or _FIRST_INPUT_BY_FIELD.get(field, field): message}
+    return {error.part or _FIRST_INPUT_BY_FIELD.get(field, field): message}
 
 
-def _field_name_to_label(found: re.Match[str]) -> str:
-    words = _FIELD_LABELS.get(found[0], found[0])
-    return words if found.start() else words[0].upper() + words[1:]
+def _field_name_to_label(match: re.Match[str]) -> str:
+    label = _FIELD_LABELS.get(match[0], match[0])
+    return label if match.start() else label[0].upper() + label[1:]

@@ -192,19 +192,21 @@ def _midnight_days_ago(zone: tzinfo, *, days_ago: int) -> str:
 
 
 def _last_success_time(subs: Sequence[str], tenants: Sequence[str]) -> str:
-    chosen = parse_ids("sub", filter(None, subs))
+    subscription_ids = parse_ids("sub", filter(None, subs))
     tenants = [check_tenant(each) for each in tenants if each] or [g.actor.tenant]
-    if len(chosen) == 1:
-        start = find_start(connection(), chosen[0], ops.statistics.make_node_query_runner(ctx))
-    elif not chosen and len(tenants) == 1 and tenants[0]:
+    if len(subscription_ids) == 1:
+        start = find_start(
+            connection(), subscription_ids[0], ops.statistics.make_node_query_runner(ctx)
+        )
+    elif not subscription_ids and len(tenants) == 1 and tenants[0]:
         start = find_start_of_tenant(
             connection(), tenants[0], ops.statistics.make_node_query_runner(ctx, tenants[0])
         )
     else:
-        what = noun_for_audience("subscription")
+        noun = noun_for_audience("subscription")
         if not g.actor.tenant:
-            what += " or tenant"
-        raise InvalidInputError("from", f"Choose one {what} to start from its last success.")
+            noun += " or tenant"
+        raise InvalidInputError("from", f"Choose one {noun} to start from its last success.")
     return format_time_bound(start)[0]
 
 
@@ -220,9 +222,9 @@ def _redirect_to_utc_range() -> BaseResponse | None:
     is_submitted = "from_at" in args or args.get("from") in {LAST_SUCCESS_CHOICE, YESTERDAY_CHOICE}
     if request.method != "GET" or not is_submitted or g.get("now") is None:
         return None
-    of_page = request.view_args or {}
+    view_args = request.view_args or {}
     since, until = read_time_range(
-        args, sub=of_page.get("subscription_id"), tenant=of_page.get("tenant")
+        args, sub=view_args.get("subscription_id"), tenant=view_args.get("tenant")
     )
     query = [
         (name, value)
@@ -233,5 +235,5 @@ def _redirect_to_utc_range() -> BaseResponse | None:
     if until:
         query.append(("to", until))
     return redirect(
-        f"{url_for(str(request.endpoint), **of_page)}?{urlencode(query, safe=':')}", 303
+        f"{url_for(str(request.endpoint), **view_args)}?{urlencode(query, safe=':')}", 303
     )

@@ -42,7 +42,7 @@ def index() -> Response:
     """List audit entries, newest first."""
     scope = AuditLogFilter.from_params(request.args.to_dict(flat=False), known_only=True)
     cursors = runtime().pagination_cursors()
-    mark = scope.fingerprint()
+    fingerprint = scope.fingerprint()
     after, before = request.args.get("after"), request.args.get("before")
     if after and before:
         raise InvalidInputError("before", "give either after or before")
@@ -50,26 +50,26 @@ def index() -> Response:
         ctx,
         scope,
         limit=rows_per_page(),
-        after=cursors.read(after or None, scope=mark, field="after"),
-        before=cursors.read(before or None, scope=mark, field="before"),
+        after=cursors.read(after or None, scope=fingerprint, field="after"),
+        before=cursors.read(before or None, scope=fingerprint, field="before"),
     )
-    chosen: dict[str, Any] = dict(scope.to_params())
+    filter_params: dict[str, Any] = dict(scope.to_params())
     targets = {id_ for each in page.rows if (id_ := parse_id(each.row.target))}
     names = subscription_names(targets, with_tenants=True)
     return render_list(
         "audit/index.html",
-        url=url_for(".index", **chosen, after=after or None, before=before or None),
-        chosen=chosen,
+        url=url_for(".index", **filter_params, after=after or None, before=before or None),
+        chosen=filter_params,
         entries=[_to_display_entry(each, names) for each in page.rows],
-        newest_url=url_for(".index", **chosen) if after or before else None,
-        prev_url=_page_url(chosen, before=cursors.write(page.prev, scope=mark)),
-        next_url=_page_url(chosen, after=cursors.write(page.next, scope=mark)),
+        newest_url=url_for(".index", **filter_params) if after or before else None,
+        prev_url=_page_url(filter_params, before=cursors.write(page.prev, scope=fingerprint)),
+        next_url=_page_url(filter_params, after=cursors.write(page.next, scope=fingerprint)),
         in_fleet=bool(fleet.fleet()),
     )
 
 
-def _page_url(chosen: dict[str, Any], **cursor: str | None) -> str | None:
-    return url_for(".index", **{**chosen, **cursor}) if any(cursor.values()) else None
+def _page_url(filter_params: dict[str, Any], **cursor: str | None) -> str | None:
+    return url_for(".index", **{**filter_params, **cursor}) if any(cursor.values()) else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,24 +84,27 @@ class Entry:
     params: str
 
 
-def _to_display_entry(logged: ops.audit.NodeAuditEntry, names: Mapping[UUID, str]) -> Entry:
-    row = logged.row
-    given = {name: value for name, value in (row.params or {}).items() if value is not None}
-    reason = given.pop("reason", None)
+def _to_display_entry(entry: ops.audit.NodeAuditEntry, names: Mapping[UUID, str]) -> Entry:
+    row = entry.row
+    params = {name: value for name, value in (row.params or {}).items() if value is not None}
+    reason = params.pop("reason", None)
     kind = _target_kind(row)
     # Show the actor's tenant too: tenants name their own tokens, so a name alone is ambiguous.
     if row.tenant != g.actor.tenant:
-        given["by_tenant"] = row.tenant
+        params["by_tenant"] = row.tenant
     id_ = parse_id(row.target)
-    values: dict[str, Any] = {f"{kind}_id": id_}
+    url_values: dict[str, Any] = {f"{kind}_id": id_}
     return Entry(
         row,
-        logged.node,
-        url=url_for(f"{_BLUEPRINT_BY_TARGET_KIND[kind]}.show", **values) if kind and id_ else None,
+        entry.node,
+        url=url_for(f"{_BLUEPRINT_BY_TARGET_KIND[kind]}.show", **url_values)
+        if kind and id_
+        else None,
         name=names.get(id_) if id_ else None,
         reason=None if reason is None else str(reason),
         params=", ".join(
-            f"{name.replace('_', ' ')}: {_format_param(name, each)}" for name, each in given.items()
+            f"{name.replace('_', ' ')}: {_format_param(name, each)}"
+            for name, each in params.items()
         ),
     )
 

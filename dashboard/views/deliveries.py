@@ -26,8 +26,8 @@ blueprint = Blueprint("deliveries", __name__)
 @also_in_portal
 def index() -> Response:
     """List deliveries, newest first, within the preferred time window by default."""
-    usual = None if is_portal() else layout.preferred_time_window()
-    listing = read_listing(connection(), "deliveries.index", usual=usual)
+    default_window = None if is_portal() else layout.preferred_time_window()
+    listing = read_listing(connection(), "deliveries.index", default_window=default_window)
     return render_list(
         "deliveries/list.html",
         url=listing.url,
@@ -54,20 +54,22 @@ def export() -> Response:
 def rows() -> Response:
     """Refresh the visible rows by id, so that none moves or disappears when its state changes."""
     scope = read_filter()
-    shown = request.args.get("ids", "")
-    current = ops.deliveries.reload_deliveries(ctx, scope, unpack_ids(shown))
+    packed_ids = request.args.get("ids", "")
+    current = ops.deliveries.reload_deliveries(ctx, scope, unpack_ids(packed_ids))
     rows = [row for row, _ in current]
-    gone = frozenset(row.id for row, matches in current if not matches)
-    drawn = Rows.on_current_time_scale(rows, ops.deliveries.nodes_for_list_filter(ctx, scope))
-    states = [(row.id, row.seq, delivery_phase(row, g.now), row.id in gone) for row in rows]
-    fenced_count = 0 if g.actor.tenant else drawn.count_fenced_writes()
+    unmatched_ids = frozenset(row.id for row, matches in current if not matches)
+    list_rows = Rows.on_current_time_scale(rows, ops.deliveries.nodes_for_list_filter(ctx, scope))
+    states = [
+        (row.id, row.seq, delivery_phase(row, g.now), row.id in unmatched_ids) for row in rows
+    ]
+    fenced_count = 0 if g.actor.tenant else list_rows.count_fenced_writes()
     return render_refreshing_block(
         "deliveries/_body.html",
         "rows",
         version=(states, fenced_count),
-        drawn=drawn,
-        gone=gone,
-        ids=shown,
+        drawn=list_rows,
+        gone=unmatched_ids,
+        ids=packed_ids,
         params=filters.to_params(scope),
         names=subscription_names({row.subscription_id for row in rows}),
     )

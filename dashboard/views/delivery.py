@@ -105,16 +105,16 @@ class ViewOptions:
     all: bool = False  # do not collapse a long timeline
     until: int | None = None  # epoch ms at which the timeline's growing bars outgrow its axis
 
-    def params(self, **other: object) -> dict[str, Any]:
-        """Return the query parameters, overridden by ``other``, without defaults."""
-        given = {
+    def params(self, **overrides: object) -> dict[str, Any]:
+        """Return the query parameters, overridden by ``overrides``, without defaults."""
+        params = {
             "tab": self.tab, "scale": self.scale, "attempt": self.attempt, "before": self.before,
-            "all": 1 if self.all else None, **other,
+            "all": 1 if self.all else None, **overrides,
         }  # fmt: skip
         defaults = {"tab": "timeline", "scale": _timeline_scales()[0]}
         return {
             name: value
-            for name, value in given.items()
+            for name, value in params.items()
             if value is not None and value != defaults.get(name)
         }
 
@@ -137,12 +137,12 @@ def _timeline_scales() -> tuple[str, str]:
 
 
 def _read_int_param(name: str) -> int | None:
-    given = request.args.get(name)
-    if not given:
+    text = request.args.get(name)
+    if not text:
         return None
-    if not (given.isascii() and given.isdecimal() and len(given) <= 15):  # noqa: PLR2004
+    if not (text.isascii() and text.isdecimal() and len(text) <= 15):  # noqa: PLR2004
         raise InvalidInputError(name, f"{name} is a whole number.")
-    return int(given)
+    return int(text)
 
 
 @blueprint.get("/deliveries/<delivery_id>")
@@ -211,26 +211,26 @@ def answer_part(delivery_id: str) -> Response:
     """Show a delivery's last response and its payload inside the event log."""
     # Locate the delivery before getting a connection, because that may switch the request's node.
     id_ = locate_delivery(delivery_id)
-    story = read_detailed_delivery(connection(), id_, limit=TRAIL_ROWS_PER_PAGE)
-    delivery = story.delivery
-    context = _read_attempt(story, delivery.attempt_count) if delivery.attempt_count else {}
+    details = read_detailed_delivery(connection(), id_, limit=TRAIL_ROWS_PER_PAGE)
+    delivery = details.delivery
+    context = _read_attempt(details, delivery.attempt_count) if delivery.attempt_count else {}
     return render_page_or_fragment(
         "events/_answer.html",
-        story=story,
+        story=details,
         delivery=delivery,
-        actions=_available_actions(story),
-        **context | _read_payload(delivery) | {"causes": _troubleshooting_hints(story)},
+        actions=_available_actions(details),
+        **context | _read_payload(delivery) | {"causes": _troubleshooting_hints(details)},
     )
 
 
-def _troubleshooting_hints(story: DetailedDelivery) -> Sequence[str]:
+def _troubleshooting_hints(details: DetailedDelivery) -> Sequence[str]:
     """Return troubleshooting hints for a customer, with a redirect's target if it is known."""
-    delivery = story.delivery
-    causes = story.explanation.causes
+    delivery = details.delivery
+    causes = details.explanation.causes
     if delivery.last_error != ErrorClass.REDIRECT:
         return causes
-    general = customer_wording.suggest_fix(delivery.last_status, delivery.last_error)
-    return [read_failure_hint(delivery) if cause == general else cause for cause in causes]
+    generic_hint = customer_wording.suggest_fix(delivery.last_status, delivery.last_error)
+    return [read_failure_hint(delivery) if cause == generic_hint else cause for cause in causes]
 
 
 @blueprint.get("/_f/deliveries/<delivery_id>/head")
@@ -261,12 +261,12 @@ def _load_and_render_region(delivery_id: str, template: str, block: str) -> Resp
 
 
 def _render_region(template: str, block: str, context: dict[str, Any]) -> Response:
-    story = context["story"]
+    details = context["story"]
     view = context["view"]
     version = (
-        story.delivery.seq, len(story.timeline.fenced), story.explanation, context["obstacle"],
+        details.delivery.seq, len(details.timeline.fenced), details.explanation, context["obstacle"],
         context["refusals"], request.query_string, g.actor, context["node"],
-        view.until is not None and _to_epoch_ms(story.about.now) >= view.until,
+        view.until is not None and _to_epoch_ms(details.about.now) >= view.until,
     )  # fmt: skip
     return render_refreshing_block(template, block, version=version, **context)
 
@@ -276,8 +276,8 @@ def _render_region(template: str, block: str, context: dict[str, Any]) -> Respon
 def as_json(delivery_id: str) -> Response:
     """Return the timeline in the API's format to a logged-in browser."""
     id_ = locate_delivery(delivery_id)
-    story = read_detailed_delivery(connection(), id_)
-    return jsonify(convert.timeline_json(story.timeline, story.explanation))
+    details = read_detailed_delivery(connection(), id_)
+    return jsonify(convert.timeline_json(details.timeline, details.explanation))
 
 
 @blueprint.get("/deliveries/<delivery_id>/trail.csv")
@@ -299,39 +299,41 @@ def as_csv(delivery_id: str) -> Response:
 @also_in_portal
 def attempt(delivery_id: str, number: str) -> Response:
     """Show one attempt's request, response and timings."""
-    which = read_attempt_number(number)
+    attempt_number = read_attempt_number(number)
     id_ = locate_delivery(delivery_id)
     if is_portal():
-        return _render_page(id_, replace(read_options(), attempt=which))
+        return _render_page(id_, replace(read_options(), attempt=attempt_number))
     context = read_page_context(id_, ViewOptions(tab="attempts"))
     return render_page_or_fragment(
-        "deliveries/attempt.html", **_read_attempt(context["story"], which), **context
+        "deliveries/attempt.html", **_read_attempt(context["story"], attempt_number), **context
     )
 
 
-def _read_attempt(story: DetailedDelivery, which: int) -> dict[str, Any]:
+def _read_attempt(details: DetailedDelivery, attempt_number: int) -> dict[str, Any]:
     conn = connection()
-    rows = timelines.read_attempt_rows(conn, story.delivery.id, which)
-    answer, fault = read_visible_response(story.delivery.id, which)
+    rows = timelines.read_attempt_rows(conn, details.delivery.id, attempt_number)
+    response, why_hidden = read_visible_response(details.delivery.id, attempt_number)
     exchange = read_exchange(
         rows,
-        which,
-        delivery=story.delivery,
-        event=get_event(conn, story.delivery.event_id),
-        subscription=story.about.subscription,
-        response=answer,
+        attempt_number,
+        delivery=details.delivery,
+        event=get_event(conn, details.delivery.event_id),
+        subscription=details.about.subscription,
+        response=response,
     )
-    then = ""
+    next_step = ""
     if exchange.after:
-        then = explanation.describe_trail_row(exchange.after, before=exchange.outcome)
-    return {"exchange": exchange, "fault": fault, "then": then}
+        next_step = explanation.describe_trail_row(exchange.after, before=exchange.outcome)
+    return {"exchange": exchange, "fault": why_hidden, "then": next_step}
 
 
 def read_page_context(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
     """Load the template context for the summary and the selected tab."""
     conn = connection()
-    story = read_detailed_delivery(conn, delivery_id, before=view.before, limit=TRAIL_ROWS_PER_PAGE)
-    delivery, about = story.delivery, story.about
+    details = read_detailed_delivery(
+        conn, delivery_id, before=view.before, limit=TRAIL_ROWS_PER_PAGE
+    )
+    delivery, about = details.delivery, details.about
     obstacle = explanation.why_not_sendable(about)
     node = node_name_to_show()
     refusals = read_refusals_of_row(conn, delivery.id)
@@ -341,16 +343,16 @@ def read_page_context(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
     context: dict[str, Any] = {
         "view": view,
         "node": node,
-        "story": story,
+        "story": details,
         "delivery": delivery,
         "subscription": about.subscription,
-        "timeline": story.timeline,
+        "timeline": details.timeline,
         "obstacle": obstacle,
         "refusals": refusals,
         "is_held": explanation.is_held_by_pause(delivery, about),
         "words": excerpt,
-        "actions": _available_actions(story),
-        "causes": _troubleshooting_hints(story) if is_portal() else (),
+        "actions": _available_actions(details),
+        "causes": _troubleshooting_hints(details) if is_portal() else (),
         "tabs": TABS,
         "label": None if is_portal() else _read_event_label(delivery.event_id),
         "link": url_for(
@@ -359,44 +361,44 @@ def read_page_context(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
     }
     match view.tab:
         case "timeline":
-            context |= _read_timeline_tab(story, view)
+            context |= _read_timeline_tab(details, view)
         case "attempts":
-            stages = waterfall.split_into_stages(story.timeline)
+            stages = waterfall.split_into_stages(details.timeline)
             context["sent"] = [
-                waterfall.sending(story.timeline, one) for one in stages if one.was_sent
+                waterfall.sending(details.timeline, stage) for stage in stages if stage.was_sent
             ]
         case "payload":
             context["event"] = get_event(conn, delivery.event_id)
             context["is_transformed"] = _is_transformed(delivery.id)
             context["by_api"] = replay_api_command(request.url_root.rstrip("/"), delivery.id)
         case _:
-            context["lines"] = list(waterfall.trail_lines(story.timeline))
+            context["lines"] = list(waterfall.trail_lines(details.timeline))
             context["as_json"] = waterfall.format_detail_json
-            logged = ops.audit.list_audit_entries(ctx, AuditLogFilter(target=str(delivery.id)))
-            context["acts"] = [each.row for each in logged.rows]
+            audit_page = ops.audit.list_audit_entries(ctx, AuditLogFilter(target=str(delivery.id)))
+            context["acts"] = [each.row for each in audit_page.rows]
     return context
 
 
-def _read_timeline_tab(story: DetailedDelivery, view: ViewOptions) -> dict[str, Any]:
+def _read_timeline_tab(details: DetailedDelivery, view: ViewOptions) -> dict[str, Any]:
     """Draw the waterfall. The portal draws all attempts, with one attempt's details below."""
-    timeline = story.timeline
-    drawn = waterfall.lay_out_waterfall(
+    timeline = details.timeline
+    chart = waterfall.lay_out_waterfall(
         timeline,
         is_compressed=view.scale == "compressed",
         attempt=None if is_portal() else view.attempt,
         is_whole=view.all,
     )
-    until = None if drawn.room_ms is None else _to_epoch_ms(story.about.now) + drawn.room_ms
+    until = None if chart.room_ms is None else _to_epoch_ms(details.about.now) + chart.room_ms
     context: dict[str, Any] = {
-        "fall": drawn,
+        "fall": chart,
         "until": until,
         "shares": waterfall.time_per_segment_kind(timeline),
         "lines": list(waterfall.trail_lines(timeline)),
         "text": explanation.format_trail(timeline.rows, timeline.fenced),
     }
-    number = view.attempt or story.delivery.attempt_count
+    number = view.attempt or details.delivery.attempt_count
     if is_portal() and number:
-        context |= _read_attempt(story, number)
+        context |= _read_attempt(details, number)
     return context
 
 
@@ -435,7 +437,7 @@ def manual_send_commands(
     large, the commands read it from ``file_name``. ``headers`` must not include the timestamp.
     """
     is_inline = body is not None and len(body.encode()) <= MAX_INLINE_BODY_BYTES
-    masked = "  # fill in the masked parts" if "***" in url else ""
+    url_comment = "  # fill in the masked parts" if "***" in url else ""
     body_out = 'printf %s "$BODY"' if is_inline else 'cat "$BODY"'
     body_or_file = (body or "") if is_inline else file_name
     lines = []
@@ -449,17 +451,20 @@ def manual_send_commands(
     if any("***" in value for _, value in headers):
         lines.append("# fill in the masked headers")
     lines += [
-        f"URL={shell_quote(url)}{masked}",
+        f"URL={shell_quote(url)}{url_comment}",
         f"BODY={shell_quote(body_or_file)}",
         f"ID={shell_quote(message_id)}; TS=$(date +%s)",
     ]
-    commands, signed = _signing_commands(signature, body_out)
+    commands, signature_headers = _signing_commands(signature, body_out)
     lines += commands
     lines.append(f'{body_out} | curl -sS -i -X {method} "$URL" \\')
     lines += [f"  -H {shell_quote(f'{name}: {value}')} \\" for name, value in headers]
     lines += [
         '  -H "webhook-id: $ID" -H "webhook-timestamp: $TS" \\',
-        *(f'  -H {shell_quote(name + ": ")}"{value}" \\' for name, value in signed.items()),
+        *(
+            f'  -H {shell_quote(name + ": ")}"{value}" \\'
+            for name, value in signature_headers.items()
+        ),
     ]
     if has_certificate:
         lines.append("  --cert client-certificate.pem --key client-key.pem \\")
@@ -472,13 +477,13 @@ def _signing_commands(
 ) -> tuple[list[str], dict[str, str]]:
     """Return the commands that sign, and the headers with values for the shell to expand."""
 
-    def mac(before: str, encoding: str, algorithm: str = "sha256") -> str:
+    def hmac_command(before: str, encoding: str, algorithm: str = "sha256") -> str:
         digest = (
             f'openssl dgst -{algorithm} -mac HMAC -macopt "$KEY" {_DIGEST_OUTPUT_OPTIONS[encoding]}'
         )
         return f'$({{ printf %s "{before}"; {body_out}; }} | {digest})'
 
-    standard = f"v1,{mac('$ID.$TS.', 'base64')}"
+    standard = f"v1,{hmac_command('$ID.$TS.', 'base64')}"
     time = "${TS}000" if "_ms" in signature.content else "${TS}"
     headers = {"svix-id": "$ID"} if signature.scheme == "svix" else {}
     if signature.timestamp_header:
@@ -492,7 +497,7 @@ def _signing_commands(
             headers["webhook-signature"] = "$SIGNATURE"
         return [_BASE64_KEY_COMMAND, f'SIGNATURE="{standard}"'], headers
     before = re.sub(r'["$]', r"\\\g<0>", signature.before_body("\0")).replace("\0", time)
-    value = mac(before, signature.encoding, signature.algorithm)
+    value = hmac_command(before, signature.encoding, signature.algorithm)
     prefix = shell_quote(signature.prefix) if signature.is_single else '"t=$TS,v1="'
     lines = [_TEXT_KEY_COMMAND, f'SIGNATURE={prefix}"{value}"']
     if signature.with_standard:
@@ -532,9 +537,9 @@ def act(delivery_id: str, name: str) -> BaseResponse:
     id_ = locate_delivery(delivery_id)
     if is_portal() and (name != "replay" or get_delivery(connection(), id_).discarded_at):
         return _render_confirmation(id_, name, status=409)
-    do = ops.deliveries.replay if name == "replay" else ops.deliveries.discard
+    operation = ops.deliveries.replay if name == "replay" else ops.deliveries.discard
     try:
-        do(ctx, id_, reason=request.form.get("reason"))
+        operation(ctx, id_, reason=request.form.get("reason"))
     except InvalidInputError as error:
         return _render_confirmation(id_, name, faults={error.field: str(error)}, status=422)
     except ConflictError:
@@ -563,34 +568,34 @@ def reveal(delivery_id: str) -> Response:
         )
     context = read_page_context(id_, ViewOptions(tab="payload"))
     content_type = revealed.event.content_type
-    sent = prepare_body_for_display(revealed.payload, BodyEncoding(content_type))
-    context["content"] = sent
+    sent_body = prepare_body_for_display(revealed.payload, BodyEncoding(content_type))
+    context["content"] = sent_body
     file_name = _file_name(f"event-{revealed.event.id}", content_type)
     if body is not None:
         context |= _body_context(body)
-        sent = context["body"]
+        sent_body = context["body"]
         content_type = body.content_type
         file_name = _file_name(f"body-{id_}", content_type)
     command = _manual_send_script(
-        context["story"], sent, content_type, file_name, revealed.event.tenant
+        context["story"], sent_body, content_type, file_name, revealed.event.tenant
     )
     return render_page_or_fragment("deliveries/payload.html", command=command, **context)
 
 
 def _manual_send_script(
-    story: DetailedDelivery,
+    details: DetailedDelivery,
     content: DisplayedBody,
     content_type: str,
     file_name: str,
     tenant: str | None,
 ) -> str:
-    subscription = story.about.subscription
+    subscription = details.about.subscription
     return manual_send_commands(
         url=subscription.endpoint_masked,
         signature=subscription.signature,
-        message_id=str(story.delivery.event_id),
+        message_id=str(details.delivery.event_id),
         method=subscription.http_method,
-        headers=headers_for_manual_resend(story.delivery, subscription, content_type, tenant),
+        headers=headers_for_manual_resend(details.delivery, subscription, content_type, tenant),
         body=content.text if content.can_paste_into_shell else None,
         file_name=file_name,
         has_certificate=subscription.certificate_expires_at is not None,
@@ -618,11 +623,11 @@ def _file_name(stem: str, content_type: str) -> str:
     return f"{stem}.{_EXTENSION_BY_MEDIA_TYPE.get(media_type, 'bin')}"
 
 
-def _available_actions(story: DetailedDelivery) -> list[actions.Action]:
+def _available_actions(details: DetailedDelivery) -> list[actions.Action]:
     possible = actions.actions_for_delivery(
-        story.delivery.current_state,
-        is_discarded=story.delivery.discarded_at is not None,
-        is_sendable=explanation.why_not_sendable(story.about) is None,
+        details.delivery.current_state,
+        is_discarded=details.delivery.discarded_at is not None,
+        is_sendable=explanation.why_not_sendable(details.about) is None,
     )
     return [each for each in possible if _is_action_offered(each.name)]
 
@@ -636,11 +641,15 @@ def _render_confirmation(
 ) -> Response:
     if not _is_action_offered(name):
         abort(404)
-    told = read_detailed_delivery(connection(), delivery_id, limit=1)
-    action = next((one for one in _available_actions(told) if one.name == name), None)
-    obstacle = told.explanation.next if is_portal() else explanation.why_not_sendable(told.about)
+    details = read_detailed_delivery(connection(), delivery_id, limit=1)
+    action = next(
+        (candidate for candidate in _available_actions(details) if candidate.name == name), None
+    )
+    obstacle = (
+        details.explanation.next if is_portal() else explanation.why_not_sendable(details.about)
+    )
     context: dict[str, Any] = {
-        "delivery": told.delivery,
+        "delivery": details.delivery,
         "action": action,
         "obstacle": obstacle,
         "name": name,

@@ -64,8 +64,8 @@ def cancel(discard_id: str) -> BaseResponse:
     return bulk_pages.pause_resume_or_cancel(Discard, discard_id, "cancel")
 
 
-def _start_discard(discard: Discard, conn: Connection[Any], **given: Any) -> Discard:  # noqa: ANN401
-    started: Discard = bulk.start(conn, Discard, discard.id, **given)
+def _start_discard(discard: Discard, conn: Connection[Any], **options: Any) -> Discard:  # noqa: ANN401
+    started: Discard = bulk.start(conn, Discard, discard.id, **options)
     return started
 
 

@@ -66,7 +66,9 @@ def index() -> Response:
 
 
 def _render_flat_list() -> Response:
-    listing = read_listing(connection(), "dlq.index", is_dlq=True, kept=_FLAT_LIST_PARAMS)
+    listing = read_listing(
+        connection(), "dlq.index", is_dlq=True, preserved_params=_FLAT_LIST_PARAMS
+    )
     return render_list(
         "dlq/list.html",
         url=listing.url,
@@ -83,23 +85,23 @@ def _render_flat_list() -> Response:
 
 def _render_groups() -> Response:
     conn = connection()
-    chosen = _read_list_filter()
-    params = chosen.to_params()
+    list_filter = _read_list_filter()
+    params = list_filter.to_params()
     query: dict[str, Any] = dict(params)
-    context = _groups_context(chosen)
+    context = _groups_context(list_filter)
     return render_list(
         "dlq/groups.html",
         url=url_for("dlq.index", **query),
         **context,
         **_shared_context(params),
-        pinned_url=url_with_absolute_times(conn, "dlq.index", chosen, {}),
+        pinned_url=url_with_absolute_times(conn, "dlq.index", list_filter, {}),
     )
 
 
-def _groups_context(chosen: DeliveryFilter, before: Sequence[str] = ()) -> dict[str, Any]:
+def _groups_context(list_filter: DeliveryFilter, before: Sequence[str] = ()) -> dict[str, Any]:
     """Load the dead letter groups. Those already shown, listed in ``before``, keep their order."""
-    params = chosen.to_params()
-    grouped, causes = ops.dead_letters.read_groups_and_causes(ctx, chosen)
+    params = list_filter.to_params()
+    grouped, causes = ops.dead_letters.read_groups_and_causes(ctx, list_filter)
     healths = ops.health.read_subscription_health(
         ctx, {row.subscription_id for row in grouped.rows}
     )
@@ -107,15 +109,17 @@ def _groups_context(chosen: DeliveryFilter, before: Sequence[str] = ()) -> dict[
         "causes": causes,
         "healths": {id_: each.health for id_, each in healths.items()},
         "outlook": ReplayableByHealth.of(grouped, healths),
-        "chosen": chosen,
-        "dead": narrow_to_dead_letters(chosen),
-        "retrying": replace(chosen, state=(State.RETRIED,)),
+        "chosen": list_filter,
+        "dead": narrow_to_dead_letters(list_filter),
+        "retrying": replace(list_filter, state=(State.RETRIED,)),
         "grouped": grouped,
         "sections": arrange_groups_by_cause(
-            grouped, causes.rows, narrow_to_dead_letters(chosen), before=before
+            grouped, causes.rows, narrow_to_dead_letters(list_filter), before=before
         ),
-        "scope": narrow_to_dead_letters(chosen).to_params(),
-        "chips": active_filter_chips("dlq.index", params, subscription_names(set(chosen.sub)), {}),
+        "scope": narrow_to_dead_letters(list_filter).to_params(),
+        "chips": active_filter_chips(
+            "dlq.index", params, subscription_names(set(list_filter.sub)), {}
+        ),
         "past": None if grouped.rows else read_recent_history(),
         "params": params,
         "kept": {},
@@ -214,9 +218,9 @@ class RecentHistory:
 
 def read_recent_history() -> RecentHistory:
     """Load the DLQ's recent history from the statistics."""
-    pasts = fleet.each(_read_node_history)
+    histories = fleet.each(_read_node_history)
     return RecentHistory(
-        latest(each.last_at for each in pasts), sum(each.replayed for each in pasts)
+        latest(each.last_at for each in histories), sum(each.replayed for each in histories)
     )
 
 
@@ -238,13 +242,15 @@ def replay_obstacles(rows: Collection[Delivery]) -> Mapping[UUID, str]:
         for ids in fleet.each(lambda: _ids_with_timestamp_set(Event, events, Event.erased_at))
         for id_ in ids
     }
-    reasons = {row.id: "payload erased" for row in rows if row.event_id in erased}
-    gone = {row.id: "subscription removed" for row in rows if row.subscription_id in removed}
-    return reasons | gone
+    erasure_reasons = {row.id: "payload erased" for row in rows if row.event_id in erased}
+    removal_reasons = {
+        row.id: "subscription removed" for row in rows if row.subscription_id in removed
+    }
+    return erasure_reasons | removal_reasons
 
 
-def _ids_with_timestamp_set(model: Any, wanted: Collection[UUID], moment: Any) -> set[UUID]:  # noqa: ANN401 - a column
-    if not wanted:
+def _ids_with_timestamp_set(model: Any, ids: Collection[UUID], column: Any) -> set[UUID]:  # noqa: ANN401 - a column
+    if not ids:
         return set()
-    query = select(model.id).where(model.id.in_(wanted), moment.is_not(None))
+    query = select(model.id).where(model.id.in_(ids), column.is_not(None))
     return set(db.session.scalars(query))

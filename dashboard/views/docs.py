@@ -59,12 +59,12 @@ def index() -> Response:
     notices = {each.name: each for each in map(_notice_event_type, _NOTICE_DESCRIPTIONS)}
     context: dict[str, Any] = {"fields": list_payload_fields, "pretty": _pretty_json}
     if name := request.args.get("type"):
-        found = notices.get(name) or get_event_type(connection(), name)
-        if found.is_private and "actor" not in g:
+        event_type = notices.get(name) or get_event_type(connection(), name)
+        if event_type.is_private and "actor" not in g:
             raise NotFoundError(f"There is no event type {name}.")
-        return render_page_or_fragment("docs/type.html", event_type=found, **context)
+        return render_page_or_fragment("docs/type.html", event_type=event_type, **context)
     groups = event_groups()
-    signatures, presets, lines = _delivery_settings_in_use()
+    signatures, presets, header_templates = _delivery_settings_in_use()
     names = [each.name for group in groups for each in group.types]
     inline = get_event_types(connection(), names) if len(names) <= _MAX_INLINE_EVENT_TYPES else ()
     return render_page_or_fragment(
@@ -75,8 +75,8 @@ def index() -> Response:
         max_told=MAX_RECIPIENTS,
         retry=retry,
         signatures=signatures,
-        header_templates=lines,
-        template_parts=templates.list_used_placeholders(lines),
+        header_templates=header_templates,
+        template_parts=templates.list_used_placeholders(header_templates),
         conventions=runtime().settings.conventions,
         presets=presets,
         api_url=_api_url(),
@@ -92,21 +92,27 @@ def _delivery_settings_in_use() -> tuple[list[signing.Signature], set[str | None
     They cover what the customer uses or can choose. The most used signature format is first.
     """
     conventions = runtime().settings.conventions
-    lines: Sequence[str] = conventions.header_templates
-    schemes = (None, "standard") if templates.needs_secret(lines) else (None, "standard", "ed25519")
-    offered = [{"signature_scheme": scheme} for scheme in schemes]
+    header_templates: Sequence[str] = conventions.header_templates
+    schemes = (
+        (None, "standard")
+        if templates.needs_secret(header_templates)
+        else (None, "standard", "ed25519")
+    )
+    scheme_fields = [{"signature_scheme": scheme} for scheme in schemes]
     signatures = [
-        signing.read_signature(conventions.fill_signature_defaults(each)) for each in offered
+        signing.read_signature(conventions.fill_signature_defaults(each)) for each in scheme_fields
     ]
     presets: set[str | None] = {conventions.retry_preset}
     if "actor" in g and g.actor.tenant:
-        own = list_subscriptions(connection(), tenant=g.actor.tenant, limit=200).rows
-        signatures[:0] = (each for each, _ in Counter(one.signature for one in own).most_common())
-        presets.update(one.retry_preset for one in own)
-        if own:
-            lines = mode(one.header_templates for one in own)
+        subscriptions = list_subscriptions(connection(), tenant=g.actor.tenant, limit=200).rows
+        signatures[:0] = (
+            each for each, _ in Counter(one.signature for one in subscriptions).most_common()
+        )
+        presets.update(one.retry_preset for one in subscriptions)
+        if subscriptions:
+            header_templates = mode(one.header_templates for one in subscriptions)
     _, *others = dict.fromkeys(replace(one, with_standard=False) for one in signatures)
-    return [signatures[0], *others], presets, lines
+    return [signatures[0], *others], presets, header_templates
 
 
 def _list_customer_routes() -> list[str]:
@@ -208,9 +214,9 @@ class PayloadField:
         ]
         kinds = (
             kind
-            for one in variants
-            for kind in _schema_keyword_value(one, "type", list)
-            or [_schema_keyword_value(one, "type", str)]
+            for variant in variants
+            for kind in _schema_keyword_value(variant, "type", list)
+            or [_schema_keyword_value(variant, "type", str)]
         )
         return " or ".join(dict.fromkeys(str(kind) for kind in kinds if kind))
 
@@ -224,42 +230,44 @@ class PayloadField:
 
 def list_payload_fields(root: object) -> tuple[list[PayloadField], bool]:
     """Return a schema's fields in their written order, and whether the deepest were left out."""
-    found: dict[str, tuple[tuple[int, ...], PayloadField]] = {}
+    fields_by_path: dict[str, tuple[tuple[int, ...], PayloadField]] = {}
     queue: deque[tuple[PayloadField, tuple[int, ...], set[str]]] = deque()
     queue.append((_make_payload_field("", root), (), {"#"}))
     for _ in range(_MAX_SUBSCHEMAS_VISITED):
         if not queue:
             break
-        field, place, followed = queue.popleft()
+        field, position, followed_refs = queue.popleft()
         ref = _schema_keyword_value(field.schema, "$ref", str)
         field = replace(field, schema=resolve_ref(root, ref) | field.schema)
         if field.path and not field.path.endswith("[]"):
-            found.setdefault(field.path, (place, field))
-        if not ref or ref not in followed:
-            below = enumerate(_child_fields(field))
-            queue.extend((child, (*place, index), followed | {ref}) for index, child in below)
-    return [field for _, field in sorted(found.values(), key=itemgetter(0))], bool(queue)
+            fields_by_path.setdefault(field.path, (position, field))
+        if not ref or ref not in followed_refs:
+            children = enumerate(_child_fields(field))
+            queue.extend(
+                (child, (*position, index), followed_refs | {ref}) for index, child in children
+            )
+    return [field for _, field in sorted(fields_by_path.values(), key=itemgetter(0))], bool(queue)
 
 
 def _child_fields(parent: PayloadField) -> Iterator[PayloadField]:
     path, schema = parent.path, parent.schema
     required = _schema_keyword_value(schema, "required", list)
-    for each in _schema_keyword_value(schema, "allOf", list):
-        yield _make_payload_field(path, each)
-    for name, each in islice(
+    for subschema in _schema_keyword_value(schema, "allOf", list):
+        yield _make_payload_field(path, subschema)
+    for name, subschema in islice(
         _schema_keyword_value(schema, "properties", dict).items(), _MAX_SUBSCHEMAS_VISITED
     ):
-        if each is not False:
+        if subschema is not False:
             child_path = f"{path}.{name}" if path else name
-            yield _make_payload_field(child_path, each, is_required=name in required)
+            yield _make_payload_field(child_path, subschema, is_required=name in required)
     if "items" in schema:
         yield _make_payload_field(f"{path}[]", schema["items"])
     any_of = _schema_keyword_value(schema, "anyOf", list)
     one_of = _schema_keyword_value(schema, "oneOf", list)
-    for each in any_of + one_of:
-        if isinstance(each, dict):
+    for subschema in any_of + one_of:
+        if isinstance(subschema, dict):
             # A variant's fields count as required only if the parent requires them.
-            yield _make_payload_field(path, each | {"required": required})
+            yield _make_payload_field(path, subschema | {"required": required})
 
 
 def _make_payload_field(path: str, schema: object, *, is_required: bool = False) -> PayloadField:

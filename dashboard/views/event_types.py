@@ -46,11 +46,11 @@ def _too_large(_error: Exception) -> Response:
 @requires_role("viewer")
 def index() -> Response:
     """List the event types by group, with the undescribed ones first."""
-    wanted = request.args.get("find", "").strip()
+    search_text = request.args.get("find", "").strip()
     entries = [
         each
         for each in ops.statistics.run_merged_query(ctx, event_types.list_entries)
-        if wanted.casefold() in f"{each.name} {each.group} {each.description}".casefold()
+        if search_text.casefold() in f"{each.name} {each.group} {each.description}".casefold()
     ]
     entries.sort(key=lambda each: each.described)
     pages = -(-len(entries) // _ROWS_PER_PAGE)
@@ -61,7 +61,7 @@ def index() -> Response:
         total=len(entries),
         page=page,
         pages=pages,
-        wanted=wanted,
+        wanted=search_text,
         maximum=MAX_MISMATCHES_COUNTED,
     )
 
@@ -131,9 +131,9 @@ def change(event_type: str) -> BaseResponse:
 @requires_role("admin")
 def confirm(event_type: str) -> Response:
     """Ask for confirmation before removing an event type."""
-    found = event_types.get_event_type(connection(), event_type)
-    event_types.check_removable(found)
-    return render_page_or_fragment("event_types/confirm.html", name=found.name)
+    entry = event_types.get_event_type(connection(), event_type)
+    event_types.check_removable(entry)
+    return render_page_or_fragment("event_types/confirm.html", name=entry.name)
 
 
 @blueprint.post("/event-types/<path:event_type>/remove")
@@ -178,8 +178,8 @@ def import_file() -> Response:
 
 def _form_values(event_type: EventType) -> Mapping[str, str]:
     """Return an event type's fields as the text of its form's inputs."""
-    plain = ("name", "description", "group", "label", "validation", "feature")
-    texts = {field: getattr(event_type, field) or "" for field in plain}
+    text_fields = ("name", "description", "group", "label", "validation", "feature")
+    texts = {field: getattr(event_type, field) or "" for field in text_fields}
     for flag in ("deprecated", "internal"):
         texts[flag] = "1" if getattr(event_type, flag) else ""
     for field, value in (("example", event_type.example), ("schema", event_type.schema)):

@@ -75,37 +75,37 @@ def index() -> Response:
 @requires_role("operator")
 def new() -> Response:
     """Show the form that publishes an event."""
-    given = {name: request.args.get(name, "") for name in ("event_type", "tenant")}
-    return _render_publish_form(given | {"payload": _SAMPLE_PAYLOAD})
+    values = {name: request.args.get(name, "") for name in ("event_type", "tenant")}
+    return _render_publish_form(values | {"payload": _SAMPLE_PAYLOAD})
 
 
 @blueprint.post("/events")
 @requires_role("operator")
 def publish() -> BaseResponse:
     """Publish an event, and go to its page."""
-    given = {name: request.form.get(name, "").strip() for name in ("event_type", "tenant")}
+    values = {name: request.form.get(name, "").strip() for name in ("event_type", "tenant")}
     # Browsers submit line breaks as CRLF.
-    given["payload"] = request.form.get("payload", "").replace("\r\n", "\n")
+    values["payload"] = request.form.get("payload", "").replace("\r\n", "\n")
     try:
         id_ = ops.publishing.publish_by_hand(
-            ctx, given["event_type"], given["payload"].encode(), given["tenant"] or None
+            ctx, values["event_type"], values["payload"].encode(), values["tenant"] or None
         )
     except InvalidInputError as error:
-        field = error.field if error.field in given else "payload"
-        return _render_publish_form(given, faults={field: str(error)})
+        field = error.field if error.field in values else "payload"
+        return _render_publish_form(values, faults={field: str(error)})
     return redirect_after_post(url_for(".show", event_id=id_))
 
 
 def _render_publish_form(
-    given: Mapping[str, str], faults: Mapping[str, str] | None = None
+    values: Mapping[str, str], faults: Mapping[str, str] | None = None
 ) -> Response:
     return render_page_or_fragment(
         "events/new.html",
         status=422 if faults else 200,
-        given=given,
+        given=values,
         faults=faults,
         is_for_practice=offers_practice_receiver()
-        and given["event_type"].startswith(practice.EVENT_TYPE_PREFIX),
+        and values["event_type"].startswith(practice.EVENT_TYPE_PREFIX),
     )
 
 
@@ -129,11 +129,11 @@ def show(event_id: str) -> Response:
     if not is_portal():
         return _render_event_page(id_)
     event = events.get_event(connection(), id_)
-    (logged,) = load_event_details(connection(), ctx.keyring, [event])
-    lines = lines_of_events([logged])
+    (details,) = load_event_details(connection(), ctx.keyring, [event])
+    lines = lines_of_events([details])
     names = subscription_names({line.subscription_id for line in lines if line.subscription_id})
     return render_page_or_fragment(
-        "events/own.html", refs=logged.refs, lines=lines, names=names, **_payload_context(id_)
+        "events/own.html", refs=details.refs, lines=lines, names=names, **_payload_context(id_)
     )
 
 
@@ -173,8 +173,8 @@ def reveal(event_id: str) -> Response:
     )
 
 
-def _render_event_page(event_id: UUID, **more: Any) -> Response:  # noqa: ANN401
-    context = _read_event_context(event_id) | more
+def _render_event_page(event_id: UUID, **extra_context: Any) -> Response:  # noqa: ANN401
+    context = _read_event_context(event_id) | extra_context
     try:
         refs = events.read_refs(connection(), runtime().keyring, context["event"].id)
     except (KeyUnavailableError, UndecryptableError):
@@ -192,9 +192,9 @@ def _render_event_page(event_id: UUID, **more: Any) -> Response:  # noqa: ANN401
 def show_deliveries(event_id: str) -> Response:
     """Refresh the event's deliveries."""
     context = _read_event_context(locate_event(event_id))
-    moment = g.now.timestamp() // _REDRAW_SECONDS if context["strips"].is_open else None
-    shown = [context[name] for name in ("rows", "left_out", "scale", "refusals")]
-    version = (context["event"].is_fanned_out, shown, moment)
+    time_bucket = g.now.timestamp() // _REDRAW_SECONDS if context["strips"].is_open else None
+    displayed_data = [context[name] for name in ("rows", "left_out", "scale", "refusals")]
+    version = (context["event"].is_fanned_out, displayed_data, time_bucket)
     return render_refreshing_block("events/show.html", "deliveries", version=version, **context)
 
 
@@ -205,7 +205,7 @@ def _read_event_context(event_id: UUID) -> dict[str, Any]:
     rows = deliveries.list_of_event(
         conn, event.id, limit=MAX_DELIVERIES_SHOWN + 1, failures_first=True
     )
-    shown = rows[:MAX_DELIVERIES_SHOWN]
+    shown_rows = rows[:MAX_DELIVERIES_SHOWN]
     routing = None if rows else explain_unsent(conn, event)
     return {
         "event": event,
@@ -215,11 +215,11 @@ def _read_event_context(event_id: UUID) -> dict[str, Any]:
         "routing": routing,
         "why_unsent": routing and why_unsent(event, routing),
         "max_shown": MAX_DELIVERIES_SHOWN,
-        "rows": shown,
-        "is_cut": len(rows) > len(shown),
-        "names": subscription_names({row.subscription_id for row in shown}),
+        "rows": shown_rows,
+        "is_cut": len(rows) > len(shown_rows),
+        "names": subscription_names({row.subscription_id for row in shown_rows}),
         "strips": strips.lay_out_delivery_strips(
-            read_timelines(conn, shown, g.now), is_compressed=scale == "compressed"
+            read_timelines(conn, shown_rows, g.now), is_compressed=scale == "compressed"
         ),
         "scale": scale,
     }

@@ -33,22 +33,27 @@ blueprint = Blueprint("incidents", __name__)
 def index() -> Response:
     """List incidents, newest first."""
     names = ("sub", "unsettled") if is_portal() else ("tenant", "sub", "unsettled")
-    chosen: dict[str, Any] = {name: request.args[name] for name in names if request.args.get(name)}
-    scope, mark = incidents.read_incident_filter(MultiDict(chosen))
+    filter_params: dict[str, Any] = {
+        name: request.args[name] for name in names if request.args.get(name)
+    }
+    scope, fingerprint = incidents.read_incident_filter(MultiDict(filter_params))
     cursors = runtime().pagination_cursors()
     after = request.args.get("after") or None
     page = ops.incidents.list_page(
-        ctx, scope, limit=rows_per_page(), after=cursors.read(after, scope=mark, field="after")
+        ctx,
+        scope,
+        limit=rows_per_page(),
+        after=cursors.read(after, scope=fingerprint, field="after"),
     )
-    following = cursors.write(page.next, scope=mark)
+    next_cursor = cursors.write(page.next, scope=fingerprint)
     return render_list(
         "incidents/list.html",
-        url=url_for(".index", **chosen, after=after),
-        chosen=chosen,
+        url=url_for(".index", **filter_params, after=after),
+        chosen=filter_params,
         incidents=page.rows,
         names=subscription_names({incident.subscription_id for incident in page.rows}),
-        newest_url=after and url_for(".index", **chosen),
-        older_url=following and url_for(".index", **chosen, after=following),
+        newest_url=after and url_for(".index", **filter_params),
+        older_url=next_cursor and url_for(".index", **filter_params, after=next_cursor),
     )
 
 
@@ -92,12 +97,12 @@ def send_missing(incident_id: str) -> BaseResponse:
 
 
 def _read_page_context(incident_id: str) -> dict[str, Any]:
-    story = ops.incidents.read_incident_report(ctx, read_id(incident_id, "incident"))
+    report = ops.incidents.read_incident_report(ctx, read_id(incident_id, "incident"))
     return {
-        "story": story,
-        "subscription": story.subscription,
-        "headline": headline(story, for_customer=g.actor.tenant is not None),
-        "counts": incidents.delivery_counts_by_outcome(story),
-        "step": incidents.next_step(story),
-        "lines": incidents.timeline_lines(story),
+        "story": report,
+        "subscription": report.subscription,
+        "headline": headline(report, for_customer=g.actor.tenant is not None),
+        "counts": incidents.delivery_counts_by_outcome(report),
+        "step": incidents.next_step(report),
+        "lines": incidents.timeline_lines(report),
     }

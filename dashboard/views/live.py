@@ -47,8 +47,10 @@ def stream() -> Response:
         topics = frozenset(filter(_may_see_topic, topics))
     hub = runtime().hub
     client = client_socket()
-    mark = None if g.actor.tenant else _read_last_event_id()
-    viewer = hub.join(topics, mark=mark, session=session_or_token_key(), tenant=g.actor.tenant)
+    last_event_id = None if g.actor.tenant else _read_last_event_id()
+    viewer = hub.join(
+        topics, mark=last_event_id, session=session_or_token_key(), tenant=g.actor.tenant
+    )
     if viewer is None:
         if client is not None:
             # Close the connection, so that the browser's retry can reach a less busy process.
@@ -88,24 +90,26 @@ def _stream_sse_events(
     """
     if client is not None:
         _set_ack_timeout(client)
-    ends = time.monotonic() + _STREAM_LIFETIME_SECONDS + secrets.randbelow(_LIFETIME_JITTER_SECONDS)
+    ends_at = (
+        time.monotonic() + _STREAM_LIFETIME_SECONDS + secrets.randbelow(_LIFETIME_JITTER_SECONDS)
+    )
     # The first heartbeat waits a second, by when the hub has read the database clock.
-    beat_due = time.monotonic() + 1
+    next_heartbeat_at = time.monotonic() + 1
     yield "retry: 2000\n\n"
-    while time.monotonic() < ends:
-        rest = max(0.0, beat_due - time.monotonic())
-        update = hub.wait(viewer, seconds=min(rest, _POLL_SECONDS))
+    while time.monotonic() < ends_at:
+        seconds_to_heartbeat = max(0.0, next_heartbeat_at - time.monotonic())
+        update = hub.wait(viewer, seconds=min(seconds_to_heartbeat, _POLL_SECONDS))
         # Send a tenant no SSE event id, since it reveals the database's total transaction count.
-        mark = None if viewer.tenant else update.mark
+        event_id = None if viewer.tenant else update.mark
         for name, data in update.signals.items():
-            yield _format_sse_event(name, data, mark)
+            yield _format_sse_event(name, data, event_id)
         if update.is_over:
             break
-        if time.monotonic() >= beat_due:
+        if time.monotonic() >= next_heartbeat_at:
             now = hub.now()
             beat = {"now": now.isoformat() if now else None, "build": build}
-            yield _format_sse_event("hb", beat, mark)
-            beat_due = time.monotonic() + _HEARTBEAT_SECONDS
+            yield _format_sse_event("hb", beat, event_id)
+            next_heartbeat_at = time.monotonic() + _HEARTBEAT_SECONDS
         if client is not None and _is_disconnected(client):
             return
     yield _format_sse_event("bye", {}, None)
@@ -113,10 +117,10 @@ def _stream_sse_events(
         _disable_keep_alive(client)
 
 
-def _format_sse_event(name: str, data: Mapping[str, Any], mark: int | None) -> str:
+def _format_sse_event(name: str, data: Mapping[str, Any], event_id: int | None) -> str:
     """Format a server-sent event. Its id comes from the database, so every process accepts it."""
-    id_ = "" if mark is None else f"id: {mark}\n"
-    return f"event: {name}\n{id_}data: {json.dumps(data, separators=(',', ':'))}\n\n"
+    id_line = "" if event_id is None else f"id: {event_id}\n"
+    return f"event: {name}\n{id_line}data: {json.dumps(data, separators=(',', ':'))}\n\n"
 
 
 def _set_ack_timeout(client: socket.socket) -> None:

@@ -143,20 +143,20 @@ def tiles() -> Response:
 def charts() -> Response:
     """Refresh the charts and the percentiles."""
     period = read_period()
-    frame = _shared_context(period)
-    pulse = ops.statistics.QueryBatch(ctx, period.whose).add(
+    context = _shared_context(period)
+    checksum = ops.statistics.QueryBatch(ctx, period.whose).add(
         read_change_checksum, period.drawn, period.sub, tenant=period.whose
     )()
     charts = Charts(period)
     version = (
         period.params(),
-        pulse,
+        checksum,
         _time_bucket(_MINUTE),
-        frame["is_empty"],
+        context["is_empty"],
         charts.incident_ids,
     )
     return render_refreshing_block(
-        "overview/index.html", "charts", version=version, charts=charts, **frame
+        "overview/index.html", "charts", version=version, charts=charts, **context
     )
 
 
@@ -168,10 +168,10 @@ def tables() -> Response:
     period = read_period()
     context = _tables_context(period)
     rows = [(worker.worker_id, worker.leases, health) for worker, health in context["workers"].rows]
-    pulse = ops.statistics.run_merged_query(
+    checksum = ops.statistics.run_merged_query(
         ctx, read_change_checksum, period.window, period.sub, tenant=period.whose
     )
-    version = (period.params(), pulse, rows, _time_bucket(_TABLE_REFRESH_INTERVAL))
+    version = (period.params(), checksum, rows, _time_bucket(_TABLE_REFRESH_INTERVAL))
     return render_refreshing_block(
         "overview/index.html", "tables", version=version, **_shared_context(period), **context
     )
@@ -187,45 +187,52 @@ def nav_count() -> Response:
 
 
 def _shared_context(period: Period) -> dict[str, Any]:
-    def link(**other: str) -> str:
-        return url_for(".index", **period.params(**other))
+    def overview_url(**overrides: str) -> str:
+        return url_for(".index", **period.params(**overrides))
 
-    return {"period": period, "link": link, "is_empty": has_no_deliveries(), **CHART_CONTEXT}
+    return {
+        "period": period,
+        "link": overview_url,
+        "is_empty": has_no_deliveries(),
+        **CHART_CONTEXT,
+    }
 
 
 def _tiles_context(period: Period, figures: Figures | None = None) -> dict[str, Any]:
-    newest = names.select_subscription_ids(period.whose)
+    query = names.select_subscription_ids(period.whose)
     return {
         "overview": read_overview(period, g.now, figures),
-        "newest": db.session.scalar(newest.order_by(Subscription.id.desc()).limit(1)),
+        "newest": db.session.scalar(query.order_by(Subscription.id.desc()).limit(1)),
         "max_named": _MAX_LISTED_TENANTS,
         "fenced_out": FENCED_OUT_LABEL,
         "unfinished": [state.lower() for state in UNFINISHED],
     }
 
 
-def _tables_context(period: Period, told: Overview | None = None) -> dict[str, Any]:
+def _tables_context(period: Period, overview: Overview | None = None) -> dict[str, Any]:
     """Return the context for the tables, reusing the tiles' data if available."""
 
     @cache
-    def survey() -> UnhealthySubscriptions:
-        if told is not None:
-            return told.survey
+    def unhealthy_subscriptions() -> UnhealthySubscriptions:
+        if overview is not None:
+            return overview.survey
         return ops.health.find_unhealthy(ctx, period.whose, period.sub)
 
     @cache
-    def retries() -> RetryBreakdown:
-        figures = told.figures if told else None
-        return read_retry_breakdown(period, survey().ranked(), figures)
+    def retry_breakdown() -> RetryBreakdown:
+        figures = overview.figures if overview else None
+        return read_retry_breakdown(period, unhealthy_subscriptions().ranked(), figures)
 
-    def table() -> Table:
-        retrying = [row.id for row, _ in retries().rows]
-        return read_table(period, limit=_MAX_SUBSCRIPTION_ROWS, survey=survey(), then=retrying)
+    def subscription_table() -> Table:
+        retrying = [row.id for row, _ in retry_breakdown().rows]
+        return read_table(
+            period, limit=_MAX_SUBSCRIPTION_ROWS, survey=unhealthy_subscriptions(), then=retrying
+        )
 
     return {
-        "workers": read_workers(g.now) if told is None else told.workers,
-        "read_table": table,
-        "read_retries": retries,
+        "workers": read_workers(g.now) if overview is None else overview.workers,
+        "read_table": subscription_table,
+        "read_retries": retry_breakdown,
     }
 
 
@@ -385,24 +392,30 @@ class Overview:
     @property
     def exception(self) -> str:
         """The name or number of the failing subscriptions if all the others work, or else ""."""
-        census = self.census
+        counts = self.census
         is_working = self.recent and (self.workers.healthy_count or self.is_bound)
-        is_known = not (self.period.sub or self.is_partial or census.estimated or census.paused)
-        if not (is_working and is_known and 0 < census.failing < census.total):
+        is_count_exact = not (
+            self.period.sub or self.is_partial or counts.estimated or counts.paused
+        )
+        if not (is_working and is_count_exact and 0 < counts.failing < counts.total):
             return ""
-        if census.failing > 1:
-            return f"{census.failing:,} subscriptions"
-        return next(iter(census.worst.values()))
+        if counts.failing > 1:
+            return f"{counts.failing:,} subscriptions"
+        return next(iter(counts.worst.values()))
 
     @property
     def whose(self) -> ResponsibleParty | None:
         """Which side is at fault for the failures, if that is clear without comparing causes."""
         failing = [each for _, each in self.census.attention if each.health is Health.FAILING]
-        sides = {problem.reason.whose for each in failing for problem in each.problems[:1]}
-        if self.is_bound or self.census.failing >= _MAX_NAMED_SUBSCRIPTIONS or len(sides) != 1:
+        parties = {problem.reason.whose for each in failing for problem in each.problems[:1]}
+        if self.is_bound or self.census.failing >= _MAX_NAMED_SUBSCRIPTIONS or len(parties) != 1:
             return None
-        is_sound = self.exception and not (self.workers.overdue or self.workers.troubled)
-        return next(iter(sides)) if is_sound or sides == {ResponsibleParty.SENDER} else None
+        is_sender_healthy = self.exception and not (self.workers.overdue or self.workers.troubled)
+        return (
+            next(iter(parties))
+            if is_sender_healthy or parties == {ResponsibleParty.SENDER}
+            else None
+        )
 
     @property
     def version(self) -> object:
@@ -422,17 +435,21 @@ def read_overview(period: Period, now: datetime, figures: Figures | None = None)
     tenant = period.whose
     is_bound = g.actor.tenant is not None
     reads = ops.statistics.QueryBatch(ctx, tenant)
-    everywhere = ops.statistics.QueryBatch(ctx) if tenant else reads
+    all_node_reads = ops.statistics.QueryBatch(ctx) if tenant else reads
     # Skip missing keys and refused rows in a filtered view: the subscriptions' health shows them.
     is_filtered = bool(sub or tenant)
-    keyless = tuple if is_filtered else reads.add(read_missing_keys)
+    missing_keys = tuple if is_filtered else reads.add(read_missing_keys)
     refused = tuple if is_filtered else reads.add(read_refused_groups)
-    alerts = tuple if is_bound else everywhere.add(read_open_alerts)
+    alerts = tuple if is_bound else all_node_reads.add(read_open_alerts)
     before: Callable[[], Figures] = Figures
     if period.vs:
-        earlier = ComparisonPeriod(period).window
+        earlier_window = ComparisonPeriod(period).window
         before = reads.add(
-            read_figures, earlier, sub, of=MEASURES_IN_SEGMENT[END_TO_END_KIND], tenant=tenant
+            read_figures,
+            earlier_window,
+            sub,
+            of=MEASURES_IN_SEGMENT[END_TO_END_KIND],
+            tenant=tenant,
         )
     recent = reads.add(
         read_figures,
@@ -441,7 +458,7 @@ def read_overview(period: Period, now: datetime, figures: Figures | None = None)
         of=COUNTERS_ONLY,
         tenant=tenant,
     )
-    standing = reads.add(read_backlog, sub, tenant=tenant)
+    backlog = reads.add(read_backlog, sub, tenant=tenant)
     fenced = reads.add(count_fenced_writes, sub, tenant=tenant)
     survey = reads.add(survey_subscription_health, tenant=tenant, sub=sub)
     if figures is None:
@@ -449,21 +466,21 @@ def read_overview(period: Period, now: datetime, figures: Figures | None = None)
             read_figures, period.window, sub, of=MEASURES_IN_SEGMENT[END_TO_END_KIND], tenant=tenant
         )()
     unhealthy = ops.health.drop_paused_and_removed(ctx, survey())
-    census = count_subscriptions(tenant, unhealthy, sub)
+    counts = count_subscriptions(tenant, unhealthy, sub)
     return Overview(
         period=period,
         now=now,
-        standing=standing(),
+        standing=backlog(),
         figures=figures,
         before=before(),
         recent=recent().delivered,
         fenced=fenced(),
         workers=read_workers(now),
-        census=census,
-        keyless=keyless(),
+        census=counts,
+        keyless=missing_keys(),
         refused=refused(),
         alerts=summarize_alerts(
-            each for each in alerts() if _should_show_alert(each, period, census)
+            each for each in alerts() if _should_show_alert(each, period, counts)
         ),
         unsettled=_read_stalled_incidents(period, unhealthy),
         is_bound=is_bound,
@@ -477,13 +494,21 @@ def _read_stalled_incidents(
 ) -> Sequence[tuple[str, Incident]]:
     """Return the newest incidents that are paused, or have recovered but still miss events."""
     scope = IncidentFilter(sub=period.sub, tenant=period.whose, only="stalled")
-    found = ops.incidents.list_page(ctx, scope, limit=2 * _MAX_NAMED_SUBSCRIPTIONS).rows
-    shown = {unhealthy.found[id_].incident_id for id_ in unhealthy.worst(_MAX_NAMED_SUBSCRIPTIONS)}
-    others = [each for each in found if each.id not in shown][:_MAX_NAMED_SUBSCRIPTIONS]
-    named = subscription_names(
-        {each.subscription_id for each in others}, with_tenants=not period.whose
+    stalled = ops.incidents.list_page(ctx, scope, limit=2 * _MAX_NAMED_SUBSCRIPTIONS).rows
+    shown_ids = {
+        unhealthy.found[id_].incident_id for id_ in unhealthy.worst(_MAX_NAMED_SUBSCRIPTIONS)
+    }
+    unlisted = [incident for incident in stalled if incident.id not in shown_ids][
+        :_MAX_NAMED_SUBSCRIPTIONS
+    ]
+    name_by_id = subscription_names(
+        {incident.subscription_id for incident in unlisted}, with_tenants=not period.whose
     )
-    return [(named[each.subscription_id], each) for each in others if each.subscription_id in named]
+    return [
+        (name_by_id[incident.subscription_id], incident)
+        for incident in unlisted
+        if incident.subscription_id in name_by_id
+    ]
 
 
 def has_no_deliveries() -> bool:
@@ -500,10 +525,10 @@ def read_workers(now: datetime) -> Workers:
     """Load the workers that should be running. A bound user sees none."""
     if g.actor.tenant is not None:
         return Workers((), None)
-    found = ops.workers.read_workers(ctx, now, with_fenced=False)
-    rows = [(each.row, each.health) for each in found.rows]
+    report = ops.workers.read_workers(ctx, now, with_fenced=False)
+    rows = [(each.row, each.health) for each in report.rows]
     beats = [row.beat_at for row, _ in rows if row.beat_at is not None]
-    unserved = [name for name in found.unserved if name]
+    unserved = [name for name in report.unserved if name]
     return Workers(list(_expected_workers(rows, now)), max(beats, default=None), unserved)
 
 
@@ -511,32 +536,40 @@ def count_subscriptions(
     tenant: str | None, unhealthy: UnhealthySubscriptions, sub: UUID | None = None
 ) -> SubscriptionCounts:
     """Count subscriptions by state, limited to ``tenant`` or ``sub`` if given."""
-    present = names.select_subscription_ids(tenant)
-    first = select(func.min(Subscription.created_at)).where(Subscription.tenant == tenant)
-    paused = select(Tenant.id).where(Tenant.paused_reason.is_not(None), Tenant.removed_at.is_(None))
+    ids_query = names.select_subscription_ids(tenant)
+    created_at_query = select(func.min(Subscription.created_at)).where(
+        Subscription.tenant == tenant
+    )
+    paused_tenants = select(Tenant.id).where(
+        Tenant.paused_reason.is_not(None), Tenant.removed_at.is_(None)
+    )
     if tenant is not None:
-        paused = paused.where(Tenant.id == tenant)
+        paused_tenants = paused_tenants.where(Tenant.id == tenant)
     if sub is not None:
-        present = present.where(Subscription.id == sub)
-        first = select(Subscription.created_at).where(Subscription.id == sub)
-        paused = paused.where(Tenant.id.in_(present.with_only_columns(Subscription.tenant)))
+        ids_query = ids_query.where(Subscription.id == sub)
+        created_at_query = select(Subscription.created_at).where(Subscription.id == sub)
+        paused_tenants = paused_tenants.where(
+            Tenant.id.in_(ids_query.with_only_columns(Subscription.tenant))
+        )
     failing = unhealthy.ids_with_health(Health.FAILING)
     ranked = unhealthy.ranked()
     worst = {id_: unhealthy.found[id_] for id_ in failing[:_MAX_NAMED_SUBSCRIPTIONS]}
     # Use a UNION, because each condition has an index, but an OR of both could use none.
-    held = present.where(Subscription.state == "paused", Subscription.off_at.is_(None)).union(
-        present.where(Subscription.tenant.in_(paused))
-    )
+    paused_query = ids_query.where(
+        Subscription.state == "paused", Subscription.off_at.is_(None)
+    ).union(ids_query.where(Subscription.tenant.in_(paused_tenants)))
     worst_names = {id_: each.name if tenant else each.full_name for id_, each in worst.items()}
     return SubscriptionCounts(
-        total=count_rows(present),
-        paused=count_rows(held),
-        since=db.session.scalar(first) if tenant or sub else names.first_subscription_time(),
+        total=count_rows(ids_query),
+        paused=count_rows(paused_query),
+        since=db.session.scalar(created_at_query)
+        if tenant or sub
+        else names.first_subscription_time(),
         ids_failing=failing,
         worst=worst_names,
         affected=list_tenants_of(connection(), failing) if tenant is None else (),
         paused_tenants=db.session.scalars(
-            paused.order_by(Tenant.id).limit(_MAX_LISTED_TENANTS + 1)
+            paused_tenants.order_by(Tenant.id).limit(_MAX_LISTED_TENANTS + 1)
         ).all(),
         estimated=unhealthy.estimates[Health.FAILING],
         degraded=unhealthy.count()[Health.DEGRADED],
@@ -602,14 +635,17 @@ _ALL_TRAFFIC_ALERT_KINDS: Final = frozenset(
 )
 
 
-def _should_show_alert(alert: Alert, period: Period, census: SubscriptionCounts) -> bool:
+def _should_show_alert(alert: Alert, period: Period, counts: SubscriptionCounts) -> bool:
     """Return whether to show an alert: not if it is filtered out or its subscription is listed."""
     if alert.kind in _ALL_TRAFFIC_ALERT_KINDS:
         return not (period.sub or period.whose)
     if alert.kind is not AlertKind.SUBSCRIPTION_FAILING:
         return True
-    is_chosen = period.sub in {None, alert.subscription_id} and period.whose in {None, alert.tenant}
-    return is_chosen and alert.subscription_id not in dict(census.attention)
+    matches_filter = period.sub in {None, alert.subscription_id} and period.whose in {
+        None,
+        alert.tenant,
+    }
+    return matches_filter and alert.subscription_id not in dict(counts.attention)
 
 
 def summarize_alerts(alerts: Iterable[Alert]) -> Sequence[AlertSummary]:
@@ -619,12 +655,12 @@ def summarize_alerts(alerts: Iterable[Alert]) -> Sequence[AlertSummary]:
     """
     by_kind: dict[AlertKind, list[Alert]] = {}
     for alert in sorted(alerts, key=lambda alert: alert.is_quiet):
-        alike = by_kind.setdefault(alert.kind, [])
-        if not alike or alike[0].is_quiet == alert.is_quiet:
-            alike.append(alert)
+        same_kind = by_kind.setdefault(alert.kind, [])
+        if not same_kind or same_kind[0].is_quiet == alert.is_quiet:
+            same_kind.append(alert)
     return [
-        AlertSummary(each[0].summary, len(each) - 1, each[0].since, _link_for_alerts(each))
-        for kind, each in by_kind.items()
+        AlertSummary(group[0].summary, len(group) - 1, group[0].since, _link_for_alerts(group))
+        for kind, group in by_kind.items()
         if kind in _LIST_LINK_BY_ALERT_KIND
     ]
 

@@ -49,17 +49,17 @@ def create() -> Response:
     days = request.form.get("days", "90")
     if days not in _LIFETIME_CHOICES:
         return _render_token_list({"days": "Choose when it expires."})
-    life = timedelta(days=int(days)) if days.isdecimal() else None
+    lifetime = timedelta(days=int(days)) if days.isdecimal() else None
     try:
         with ctx.acting("token.create") as (conn, actor):
             _check_token_limit(conn)
-            made, text = accounts.create_token(
-                conn, name, role=CUSTOMER_ROLE, life=life, tenant=g.actor.tenant, actor=actor
+            token, secret = accounts.create_token(
+                conn, name, role=CUSTOMER_ROLE, life=lifetime, tenant=g.actor.tenant, actor=actor
             )
-            refuse_duplicate_token(conn, made)
+            refuse_duplicate_token(conn, token)
     except InvalidInputError as error:
         return _render_token_list({"name": str(error)})
-    return render_page_or_fragment("settings/token.html", made=made, text=text, status=201)
+    return render_page_or_fragment("settings/token.html", made=token, text=secret, status=201)
 
 
 @blueprint.post("/<token_id>/revoke")
@@ -67,11 +67,11 @@ def create() -> Response:
 @portal_only
 def revoke(token_id: str) -> BaseResponse:
     """Revoke one of the customer's tokens immediately."""
-    wanted = read_id(token_id, "token")
-    with ctx.acting("token.revoke", wanted) as (conn, actor):
-        if all(token.id != wanted for token in _valid_tokens(conn)):
-            raise NotFoundError(f"There is no token {wanted} to revoke.")
-        accounts.revoke_token(conn, wanted, actor=actor)
+    id_ = read_id(token_id, "token")
+    with ctx.acting("token.revoke", id_) as (conn, actor):
+        if all(token.id != id_ for token in _valid_tokens(conn)):
+            raise NotFoundError(f"There is no token {id_} to revoke.")
+        accounts.revoke_token(conn, id_, actor=actor)
     return redirect_after_post(url_for(".index"))
 
 

@@ -160,28 +160,28 @@ def _read_node_metrics() -> _NodeMetrics:
     conn = connection()
     node = current_node()
     totals = read_all_time_counters(conn)
-    own: list[Metric] = [
+    node_metrics: list[Metric] = [
         CounterMetricFamily(f"fencepost_{name}", description, value=getattr(totals, name))
         for name, description in COUNTER_HELP_TEXTS.items()
     ]
-    own += _backlog_and_worker_gauges()
-    own += _source_gauges()
-    lately = read_figures(conn, TimeWindow(g.now - RECENT_METRICS_WINDOW, g.now))
+    node_metrics += _backlog_and_worker_gauges()
+    node_metrics += _source_gauges()
+    recent_figures = read_figures(conn, TimeWindow(g.now - RECENT_METRICS_WINDOW, g.now))
     survey = diagnoses.survey_subscription_health(conn)
     if node is None:
-        return _NodeMetrics(None, own, lately, None, {}, survey)
-    for metric in own:
+        return _NodeMetrics(None, node_metrics, recent_figures, None, {}, survey)
+    for metric in node_metrics:
         metric.samples = [
             each._replace(labels=each.labels | {NODE_LABEL_NAME: node.name})
             for each in metric.samples
         ]
     slots = nodes.read_replication_slots(conn, fleet.fleet()) if node.is_owner else {}
-    return _NodeMetrics(node, own, lately, nodes.read_status(conn), slots, survey)
+    return _NodeMetrics(node, node_metrics, recent_figures, nodes.read_status(conn), slots, survey)
 
 
-def _merge_samples(same: Sequence[Metric]) -> Metric:
-    same[0].samples = [sample for metric in same for sample in metric.samples]
-    return same[0]
+def _merge_samples(families: Sequence[Metric]) -> Metric:
+    families[0].samples = [sample for metric in families for sample in metric.samples]
+    return families[0]
 
 
 def _node_gauges(scrapes: Sequence[_NodeMetrics]) -> Iterator[Metric]:
@@ -252,8 +252,8 @@ def _backlog_and_worker_gauges() -> Iterator[Metric]:
         "deliveries_without_key", "Deliveries waiting for a key that no worker has.",
         sum(each.count for each in read_missing_keys(conn)),
     )  # fmt: skip
-    silence = WORKER_HEARTBEAT_TIMEOUT.total_seconds()
-    alive = [each for each in checks.read_workers(conn) if each.silent_seconds < silence]
+    timeout_seconds = WORKER_HEARTBEAT_TIMEOUT.total_seconds()
+    alive = [each for each in checks.read_workers(conn) if each.silent_seconds < timeout_seconds]
     yield _gauge("workers", "Workers with a recent heartbeat.", len(alive))
     yield _gauge(
         "clock_skew_seconds", "The largest difference between a worker's clock and the database's.",
@@ -279,8 +279,8 @@ def _health_gauges(survey: rules.UnhealthySubscriptions) -> Iterator[Metric]:
     family = GaugeMetricFamily(
         "fencepost_subscriptions", "Subscriptions by health.", labels=["health"]
     )
-    for word, count in healths.items():
-        family.add_metric([word], count)
+    for health_label, count in healths.items():
+        family.add_metric([health_label], count)
     yield family
     family = GaugeMetricFamily(
         "fencepost_subscriptions_affected",
@@ -307,21 +307,25 @@ def _count_dead_letters() -> int:
     """Count dead letters. For a large DLQ, use a worker's recent count if there is one."""
     count, as_of = backlog.count_dead_letters(connection())
     if as_of is None and count > backlog.MAX_DLQ_COUNTED_LIVE:
-        every = select(func.count()).where(
+        query = select(func.count()).where(
             delivery_state_in(State.DLQ), Delivery.discarded_at.is_(None)
         )
-        return db.session.scalar(every) or 0
+        return db.session.scalar(query) or 0
     return count
 
 
-def _latency_percentiles(lately: Figures) -> Metric:
+def _latency_percentiles(recent_figures: Figures) -> Metric:
     """Return percentiles across all nodes, which PromQL could not derive from per-node values."""
     family = GaugeMetricFamily(
         "fencepost_segment_seconds",
         "How long deliveries spent in each segment, over the last five minutes.",
         labels=["segment", "quantile"],
     )
-    for each in lately.percentiles():
-        for quantile, ms in (("0.5", each.p50_ms), ("0.95", each.p95_ms), ("0.99", each.p99_ms)):
-            family.add_metric([str(each.kind), quantile], ms / 1000)
+    for percentiles in recent_figures.percentiles():
+        for quantile, ms in (
+            ("0.5", percentiles.p50_ms),
+            ("0.95", percentiles.p95_ms),
+            ("0.99", percentiles.p99_ms),
+        ):
+            family.add_metric([str(percentiles.kind), quantile], ms / 1000)
     return family

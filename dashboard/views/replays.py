@@ -84,9 +84,11 @@ def draft() -> BaseResponse:
 @requires_role("operator")
 def new() -> BaseResponse:
     """Ask for a period, then draft a replay of everything that failed in it."""
-    given = read_filter(MultiDict({key: request.values.getlist(key) for key in ("sub", "tenant")}))
-    scope = DeliveryFilter(sub=given.sub[:1], tenant=given.tenant)
-    chosen = [get_subscription(connection(), each) for each in scope.sub]
+    list_filter = read_filter(
+        MultiDict({key: request.values.getlist(key) for key in ("sub", "tenant")})
+    )
+    scope = DeliveryFilter(sub=list_filter.sub[:1], tenant=list_filter.tenant)
+    subscriptions = [get_subscription(connection(), each) for each in scope.sub]
     return _handle_draft_period_form(
         # ``until`` limits when a delivery was received, not when it failed, because retries
         # continue after an outage ends.
@@ -94,7 +96,7 @@ def new() -> BaseResponse:
             ctx, replace(scope, until=until), failed_since=since, may_leave_out=True
         ),
         scope,
-        choices={each.id: each.name for each in chosen} | dict(names.subscription_choices()),
+        choices={each.id: each.name for each in subscriptions} | dict(names.subscription_choices()),
     )
 
 
@@ -115,7 +117,7 @@ def backfill(subscription_id: str) -> BaseResponse:
 
 
 def _handle_draft_period_form(
-    make: Callable[[datetime, datetime | None], Replay],
+    make_draft: Callable[[datetime, datetime | None], Replay],
     scope: DeliveryFilter,
     **context: Any,  # noqa: ANN401
 ) -> BaseResponse:
@@ -128,7 +130,7 @@ def _handle_draft_period_form(
         return render_page_or_fragment(
             "replays/new.html", status=422, faults=faults, scope=scope, **context
         )
-    return bulk_pages.redirect_to_draft(make(since, until))
+    return bulk_pages.redirect_to_draft(make_draft(since, until))
 
 
 def _read_period(scope: DeliveryFilter) -> tuple[datetime, datetime | None]:
@@ -236,7 +238,7 @@ def redraft(replay_id: str) -> BaseResponse:
     return bulk_pages.redirect_to_draft(replay)
 
 
-def _start_replay(replay: Replay, conn: Connection[Any], **given: Any) -> Replay:  # noqa: ANN401
+def _start_replay(replay: Replay, conn: Connection[Any], **options: Any) -> Replay:  # noqa: ANN401
     if replay.already_delivered and not request.form.get("again"):
         raise InvalidInputError("again", "Confirm resending the deliveries that already succeeded.")
     rate = _parse_rate(request.form.get("rate", ""))
@@ -249,7 +251,7 @@ def _start_replay(replay: Replay, conn: Connection[Any], **given: Any) -> Replay
         rate=rate,
         is_unlimited=rate is None and "rate" in request.form,
         newest_first=newest_first,
-        **given,
+        **options,
     )
 
 
@@ -263,11 +265,11 @@ def _render_replay(
             **_template_context(replay, _first_failed_deliveries(replay)),
         )
     parts = ops.bulk.measure_replay_parts(ctx, replay)
-    shown = ops.bulk.list_replay_parts(ctx, replay, limit=_MAX_SUBSCRIPTIONS_SHOWN)
-    names = subscription_names({part.subscription_id for part in shown}, with_tenants=True)
+    shown_parts = ops.bulk.list_replay_parts(ctx, replay, limit=_MAX_SUBSCRIPTIONS_SHOWN)
+    names = subscription_names({part.subscription_id for part in shown_parts}, with_tenants=True)
     healths = ops.health.read_subscription_health(ctx, list(names))
 
-    def that_are(health: Health) -> list[str]:
+    def names_with_health(health: Health) -> list[str]:
         return sorted(names[id_] for id_, each in healths.items() if each.health is health)
 
     estimate = ""
@@ -279,10 +281,10 @@ def _render_replay(
         status=status,
         effect=_describe_effect(replay),
         reasons=_describe_skip_reasons(replay.not_eligible),
-        parts=shown,
+        parts=shown_parts,
         part_names=names,
-        paused=that_are(Health.PAUSED),
-        failing=that_are(Health.FAILING),
+        paused=names_with_health(Health.PAUSED),
+        failing=names_with_health(Health.FAILING),
         part_count=round(parts.count),
         estimate=estimate,
     )
@@ -321,10 +323,16 @@ def _first_failed_deliveries(replay: Replay) -> Sequence[Delivery]:
     """Load the first deliveries that failed in a replay, in their current state."""
     if not replay.first_failures:
         return []
-    places: dict[UUID, int] = {id_: place for place, id_ in enumerate(replay.first_failures)}
-    query = select(Delivery).where(Delivery.id.in_(places))
-    found = ops.bulk.run_on_action_nodes(ctx, replay, lambda _: db.session.scalars(query).all())
-    return sorted((row for rows in found for row in rows), key=lambda row: places[row.id])
+    position_by_id: dict[UUID, int] = {
+        id_: position for position, id_ in enumerate(replay.first_failures)
+    }
+    query = select(Delivery).where(Delivery.id.in_(position_by_id))
+    node_results = ops.bulk.run_on_action_nodes(
+        ctx, replay, lambda _: db.session.scalars(query).all()
+    )
+    return sorted(
+        (row for rows in node_results for row in rows), key=lambda row: position_by_id[row.id]
+    )
 
 
 def _parse_rate(text: str) -> float | None:
@@ -336,11 +344,11 @@ def _parse_rate(text: str) -> float | None:
         raise InvalidInputError("rate_per_second", "The rate must be a number.") from None
 
 
-def estimate_requeue_time(longest: int, rate: float | None) -> str:
+def estimate_requeue_time(largest_count: int, rate: float | None) -> str:
     """Estimate the requeueing time from the largest subscription's count and the rate limit."""
     if rate is None:
         return "requeued immediately, sent as fast as receivers respond"
-    return format_time_estimate(longest / rate)
+    return format_time_estimate(largest_count / rate)
 
 
 def _time_left(replay: Replay) -> str | None:

@@ -54,8 +54,8 @@ def index() -> BaseResponse:
         )
     )
     hits = results.hits
-    may_lack = fleet.away() and not any(hit.id in text for hit in results.exact)
-    is_partial = start or results.next_event or results.has_more_names or may_lack
+    may_be_on_away_node = fleet.away() and not any(hit.id in text for hit in results.exact)
+    is_partial = start or results.next_event or results.has_more_names or may_be_on_away_node
     if len(hits) == 1 and not (results.types or is_partial):
         return redirect(_URL_BUILDER_BY_KIND[hits[0].kind](hits[0]), 303)
     return render_page_or_fragment(

@@ -106,21 +106,21 @@ def renew_form(error: CSRFError) -> BaseResponse:
 def start_sso() -> BaseResponse:
     """Redirect to the OpenID provider. This is a GET, as the CSP keeps forms on this site."""
     settings = _sso_settings()
-    wanted = _url_after_login()
+    next_url = _url_after_login()
     if auth.actor_from_session() is not None:
-        return redirect(wanted, 303)
+        return redirect(next_url, 303)
     fleet.use_owner_node()
     from fencepost.access import oidc  # noqa: PLC0415  # Authlib is large: load it only for SSO
 
     try:
         url, attempt = oidc.begin_login(settings, url_for(".finish_sso", _external=True))
     except oidc.ProviderError as error:
-        return _render_sso_failure(str(error), wanted)
-    if len(wanted.encode()) > _MAX_NEXT_URL_BYTES:
-        wanted = safe_redirect_path(None, request.script_root)
+        return _render_sso_failure(str(error), next_url)
+    if len(next_url.encode()) > _MAX_NEXT_URL_BYTES:
+        next_url = safe_redirect_path(None, request.script_root)
     response = make_response(redirect(url, 303))
-    begun = {attempt.state: [attempt.nonce, attempt.verifier, wanted]}
-    auth.store_pending_sso_logins(response, auth.pending_sso_logins() | begun)
+    new_login = {attempt.state: [attempt.nonce, attempt.verifier, next_url]}
+    auth.store_pending_sso_logins(response, auth.pending_sso_logins() | new_login)
     return response
 
 
@@ -213,14 +213,14 @@ def _render_login_form(
     status: int = 200,
     *,
     sso_fault: str | None = None,
-    wanted: str | None = None,
+    next_url: str | None = None,
 ) -> Response:
     settings = runtime().settings
     page = render_template(
         "session/login.html",
         fault=fault,
         name=request.form.get("name", "")[:200],
-        next=wanted or request.args.get("next"),
+        next=next_url or request.args.get("next"),
         provider=settings.oidc_issuer and settings.oidc_name,
         sso_fault=sso_fault,
     )
@@ -241,14 +241,14 @@ def _sso_settings() -> Settings:
 
 
 def _redeem_sso_code(
-    settings: Settings, state: str, nonce: str, verifier: str, wanted: str
+    settings: Settings, state: str, nonce: str, verifier: str, next_url: str
 ) -> Response:
     from fencepost.access import oidc  # noqa: PLC0415  # Authlib is large: load it only for SSO
 
     if not (code := request.args.get("code")):
         reason = ": ".join(filter(None, map(request.args.get, ("error", "error_description"))))
         reason = escape_and_truncate(reason or "no code", limit=300)
-        return _render_sso_failure(f"it did not log you in ({reason})", wanted, 403)
+        return _render_sso_failure(f"it did not log you in ({reason})", next_url, 403)
     attempt = oidc.PendingLogin(state, nonce, verifier)
     try:
         identity = oidc.finish_login(
@@ -256,13 +256,13 @@ def _redeem_sso_code(
         )
     except oidc.InvalidTokenError as error:
         _log_refusal("single sign-on", "-", str(error))
-        return _render_sso_failure(str(error), wanted, 403)
+        return _render_sso_failure(str(error), next_url, 403)
     except oidc.ProviderError as error:
-        return _render_sso_failure(str(error), wanted)
-    return _log_in_sso_identity(identity, wanted)
+        return _render_sso_failure(str(error), next_url)
+    return _log_in_sso_identity(identity, next_url)
 
 
-def _log_in_sso_identity(identity: Identity, wanted: str) -> Response:
+def _log_in_sso_identity(identity: Identity, next_url: str) -> Response:
     with transaction() as conn:
         user = accounts.sync_sso_user(
             conn,
@@ -277,7 +277,7 @@ def _log_in_sso_identity(identity: Identity, wanted: str) -> Response:
                 conn, user, auth.client_address_and_agent(), by="sso"
             )
     if login.session:
-        response = make_response(redirect(wanted, 303))
+        response = make_response(redirect(next_url, 303))
         auth.begin_session(response, login.session)
         return response
     name = user.name if user else escape_and_truncate(identity.name, limit=64)
@@ -296,7 +296,7 @@ def _log_in_sso_identity(identity: Identity, wanted: str) -> Response:
         ],
     )
     fault = f"{name} {reason} in Fencepost. Ask an admin for access."
-    return _render_login_form(status=403, sso_fault=fault, wanted=wanted)
+    return _render_login_form(status=403, sso_fault=fault, next_url=next_url)
 
 
 def _log_refusal(actor: str, target: str, reason: str, **details: object) -> None:
@@ -307,10 +307,10 @@ def _log_refusal(actor: str, target: str, reason: str, **details: object) -> Non
         )
 
 
-def _render_sso_failure(reason: str, wanted: str, status: int = 503) -> Response:
+def _render_sso_failure(reason: str, next_url: str, status: int = 503) -> Response:
     log.warning("web.sso_failed reason=%r", reason)
     fault = f"Login with the identity provider failed: {reason}. You can still use a password."
-    return _render_login_form(status=status, sso_fault=fault, wanted=wanted)
+    return _render_login_form(status=status, sso_fault=fault, next_url=next_url)
 
 
 def _enter_portal(token: str) -> BaseResponse:

@@ -100,8 +100,8 @@ def end_sessions() -> BaseResponse:
     """End one of the user's sessions, or all except the current one."""
     fleet.use_owner_node()
     with transaction() as conn:
-        if chosen := request.form.get("session_id"):
-            session_id = read_id(chosen, "session")
+        if session_id_text := request.form.get("session_id"):
+            session_id = read_id(session_id_text, "session")
             logins.end_session(conn, g.actor.id, session_id, actor=str(g.actor))
         else:
             logins.end_sessions(conn, g.actor.id, actor=str(g.actor), but=auth.session_key())

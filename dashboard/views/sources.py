@@ -94,12 +94,12 @@ def confirm_discard(name: str) -> Response:
 def decide(name: str, verb: Literal["retry", "discard"]) -> BaseResponse:
     """Retry or discard one of a source's refused rows, or all of them."""
     row = request.form.get("row")
-    choice = RowSelection(
+    selection = RowSelection(
         ids=[read_id(row, "refused row")] if row else None, until=_read_until_field()
     )
-    if verb == "discard" and choice == RowSelection():
+    if verb == "discard" and selection == RowSelection():
         raise InvalidInputError("until", "Confirm the discard on the source's page.")
-    ops.sources.retry_or_discard_rows(ctx, name, verb, choice)
+    ops.sources.retry_or_discard_rows(ctx, name, verb, selection)
     return redirect_after_post(url_for(".show", name=name))
 
 

@@ -110,10 +110,10 @@ def rotate(subscription_id: str) -> Response:
     if seconds not in _SECRET_OVERLAP_CHOICES:
         fault = InvalidInputError("overlap_seconds", "Choose when the old secret stops.")
         return _render_confirmation(id_, "rotate-secret", fault=fault)
-    given = request.form.get("secret", "").strip() or None
+    typed_secret = request.form.get("secret", "").strip() or None
     try:
         subscription, secret = ops.subscriptions.rotate_secret(
-            ctx, id_, timedelta(seconds=int(seconds)), secret=given
+            ctx, id_, timedelta(seconds=int(seconds)), secret=typed_secret
         )
     except InvalidInputError as error:
         return _render_confirmation(id_, "rotate-secret", fault=error)
@@ -148,8 +148,8 @@ def _render_confirmation(
         abort(404)
     if not g.actor.role.may(action.role):
         raise Forbidden(f"This needs the role {action.role}.")
-    found = subscriptions.get_subscription(connection(), id_)
-    standing = ops.statistics.run_merged_query(
+    subscription = subscriptions.get_subscription(connection(), id_)
+    current_backlog = ops.statistics.run_merged_query(
         ctx, backlog.read_backlog, id_, tenant=g.actor.tenant, counts_dead=False
     )
     waiting = None
@@ -160,9 +160,9 @@ def _render_confirmation(
     return render_page_or_fragment(
         "subscriptions/confirm.html",
         status=422 if fault else 200,
-        subscription=found,
-        action=actions.reword_for_subscription(found, action),
-        standing=standing,
+        subscription=subscription,
+        action=actions.reword_for_subscription(subscription, action),
+        standing=current_backlog,
         waiting=waiting,
         faults={fault.field: str(fault)} if fault else {},
         overlaps=_SECRET_OVERLAP_CHOICES,
@@ -190,7 +190,7 @@ def add() -> Response:
     if "try" in request.form:
         return _preview_on_past_events(None)
     try:
-        added, secret = ops.subscriptions.add(
+        subscription, secret = ops.subscriptions.add(
             ctx, form.read_changed_fields(), review=_confirm_unknown_types
         )
     except ops.subscriptions.DuplicateError as error:
@@ -198,7 +198,11 @@ def add() -> Response:
     except InvalidInputError as error:
         return _render_form(fault=error)
     return render_page_or_fragment(
-        "subscriptions/secret.html", subscription=added, secret=secret, is_new=True, status=201
+        "subscriptions/secret.html",
+        subscription=subscription,
+        secret=secret,
+        is_new=True,
+        status=201,
     )
 
 
@@ -230,22 +234,22 @@ def change(subscription_id: str) -> BaseResponse:
     return redirect_after_post(url_for(".show", subscription_id=id_, tab=tab))
 
 
-def _confirm_unknown_types(terms: SubscriptionOptions, old: Subscription | None) -> None:
-    picker.confirm_unknown_patterns(terms.event_types, saved=old.event_types if old else ())
+def _confirm_unknown_types(options: SubscriptionOptions, old: Subscription | None) -> None:
+    picker.confirm_unknown_patterns(options.event_types, saved=old.event_types if old else ())
 
 
 def _preview_on_past_events(current: Subscription | None) -> Response:
     """Show the form again with its filter and transformation tried on past events, unsaved."""
-    typed = form.read_submitted_text()
+    submitted = form.read_submitted_text()
     fields = {
         "event_types": picker.read_patterns().split(),
-        "tenant": (current and current.tenant) or typed.get("tenant") or None,
-        "filter": typed.get("filter"),
-        "transform_content_type": typed.get("transform_content_type", "").strip(),
+        "tenant": (current and current.tenant) or submitted.get("tenant") or None,
+        "filter": submitted.get("filter"),
+        "transform_content_type": submitted.get("transform_content_type", "").strip(),
     }
     try:
         trials = ops.subscriptions.try_expressions(
-            ctx, fields | {"transform": form.choose_transform(typed)}
+            ctx, fields | {"transform": form.choose_transform(submitted)}
         )
     except InvalidInputError as error:
         return _render_form(current, fault=error)
@@ -261,11 +265,11 @@ def _render_form(
     """Render the form with what was just submitted, or else with the saved values."""
     saved = form.saved_form_values(current) if current else {}
     if request.method == "POST":
-        given = form.read_submitted_text()
+        values = form.read_submitted_text()
     elif saved:
-        given = saved
+        values = saved
     else:
-        given = form.default_form_values() | {"tenant": request.args.get("tenant", "")}
+        values = form.default_form_values() | {"tenant": request.args.get("tenant", "")}
     hashes = ""
     if current:
         hashes = stale_forms.hidden_field_hashes(form.values_for_stale_check(current, saved))
@@ -276,7 +280,7 @@ def _render_form(
         "subscriptions/form.html",
         status=422 if fault else 200,
         current=current,
-        given=given,
+        given=values,
         was=hashes,
         inputs=form.list_input_names(),
         options_of=form.list_options,
@@ -287,7 +291,7 @@ def _render_form(
         presets=list(PRESETS),
         usual_deadline=runtime().settings.deadline_seconds,
         trials=trials,
-        sample=_find_sample_event(given.get("event_types", "").split()),
+        sample=_find_sample_event(values.get("event_types", "").split()),
         read_content=prepare_body_for_display,
     )
 
@@ -296,10 +300,10 @@ def _find_sample_event(patterns: Sequence[str]) -> Event | None:
     """Return a customer's newest event of these types, to write a filter against."""
     if not is_portal():
         return None
-    chosen = [*request.form.getlist("picked"), *patterns] or ["*"]
-    for logged in ops.event_log.list_page(ctx, EventFilter(), limit=_MAX_EVENTS_SAMPLED).rows:
-        event = logged.event
+    all_patterns = [*request.form.getlist("picked"), *patterns] or ["*"]
+    for entry in ops.event_log.list_page(ctx, EventFilter(), limit=_MAX_EVENTS_SAMPLED).rows:
+        event = entry.event
         is_real = event.only_subscription_id is None and not event.erased_at
-        if is_real and any(fnmatchcase(event.event_type, each) for each in chosen):
+        if is_real and any(fnmatchcase(event.event_type, pattern) for pattern in all_patterns):
             return event
     return None

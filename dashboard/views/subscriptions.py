@@ -122,11 +122,13 @@ def list_region() -> Response:
 @also_in_portal
 def show(subscription_id: str) -> Response:
     """Show one subscription."""
-    frame = _shared_context(subscription_id)
-    id_ = frame["id"]
-    period = frame["period"]
-    context = frame | read_status_context(id_) | read_tab_lists(id_, period, frame["tab"])
-    return render_list(_SHOW_TEMPLATE, url=frame["link"](), charts=Charts(period), **context)
+    page_context = _shared_context(subscription_id)
+    id_ = page_context["id"]
+    period = page_context["period"]
+    context = (
+        page_context | read_status_context(id_) | read_tab_lists(id_, period, page_context["tab"])
+    )
+    return render_list(_SHOW_TEMPLATE, url=page_context["link"](), charts=Charts(period), **context)
 
 
 @blueprint.get("/_f/subscriptions/<subscription_id>/state")
@@ -135,10 +137,12 @@ def show(subscription_id: str) -> Response:
 @shared
 def state_region(subscription_id: str) -> Response:
     """Refresh a subscription's settings, status and backlog."""
-    frame = _shared_context(subscription_id)
-    context = read_status_context(frame["id"])
-    version = (context, frame["params"], str(g.actor.role))
-    return render_refreshing_block(_SHOW_TEMPLATE, "state", version=version, **frame | context)
+    page_context = _shared_context(subscription_id)
+    context = read_status_context(page_context["id"])
+    version = (context, page_context["params"], str(g.actor.role))
+    return render_refreshing_block(
+        _SHOW_TEMPLATE, "state", version=version, **page_context | context
+    )
 
 
 @blueprint.get("/_f/subscriptions/<subscription_id>/charts")
@@ -146,17 +150,22 @@ def state_region(subscription_id: str) -> Response:
 @shared
 def charts_region(subscription_id: str) -> Response:
     """Refresh the charts."""
-    frame = _shared_context(subscription_id)
-    id_ = frame["id"]
-    period = frame["period"]
+    page_context = _shared_context(subscription_id)
+    id_ = page_context["id"]
+    period = page_context["period"]
     subscription = subscriptions.get_subscription(connection(), id_, with_removed=True)
-    pulse = ops.statistics.QueryBatch(ctx, period.whose).add(
+    checksum = ops.statistics.QueryBatch(ctx, period.whose).add(
         read_change_checksum, period.drawn, id_, tenant=period.whose
     )()
     charts = Charts(period)
-    version = (pulse, format_time_to_minute(g.now), period.params(), charts.incident_ids)
+    version = (checksum, format_time_to_minute(g.now), period.params(), charts.incident_ids)
     return render_refreshing_block(
-        _SHOW_TEMPLATE, "charts", version=version, subscription=subscription, charts=charts, **frame
+        _SHOW_TEMPLATE,
+        "charts",
+        version=version,
+        subscription=subscription,
+        charts=charts,
+        **page_context,
     )
 
 
@@ -166,12 +175,20 @@ def charts_region(subscription_id: str) -> Response:
 @shared
 def lists_region(subscription_id: str) -> Response:
     """Refresh the responses, dead letters and newest deliveries."""
-    frame = _shared_context(subscription_id)
-    context = read_tab_lists(frame["id"], frame["period"], frame["tab"])
+    page_context = _shared_context(subscription_id)
+    context = read_tab_lists(page_context["id"], page_context["period"], page_context["tab"])
     newest = [(row.id, row.seq) for row in context.get("rows", ())]
     stages = [(each.id, each.stage, each.cause) for each in context.get("incidents", ())]
-    version = (context.get("answers"), context.get("groups"), newest, stages, frame["params"])
-    return render_refreshing_block(_SHOW_TEMPLATE, "lists", version=version, **frame | context)
+    version = (
+        context.get("answers"),
+        context.get("groups"),
+        newest,
+        stages,
+        page_context["params"],
+    )
+    return render_refreshing_block(
+        _SHOW_TEMPLATE, "lists", version=version, **page_context | context
+    )
 
 
 def _shared_context(subscription_id: str) -> dict[str, Any]:
@@ -180,15 +197,17 @@ def _shared_context(subscription_id: str) -> dict[str, Any]:
     period = read_period(id_)
     tab = None if is_portal() else read_query_choice("tab", TABS)  # the portal has no tabs
 
-    def params(**other: str | None) -> dict[str, Any]:
-        given = period.params(**{"sub": None, "tab": tab, **other})
-        return {name: value for name, value in given.items() if (name, value) != ("tab", TABS[0])}
+    def query_params(**overrides: str | None) -> dict[str, Any]:
+        all_params = period.params(**{"sub": None, "tab": tab, **overrides})
+        return {
+            name: value for name, value in all_params.items() if (name, value) != ("tab", TABS[0])
+        }
 
-    def link(**other: str | None) -> str:
-        return url_for(".show", subscription_id=id_, **params(**other))
+    def detail_page_url(**overrides: str | None) -> str:
+        return url_for(".show", subscription_id=id_, **query_params(**overrides))
 
-    shown = {"id": id_, "period": period, "tab": tab, "tabs": TABS}
-    return shown | {"params": params(), "link": link, **CHART_CONTEXT}
+    context = {"id": id_, "period": period, "tab": tab, "tabs": TABS}
+    return context | {"params": query_params(), "link": detail_page_url, **CHART_CONTEXT}
 
 
 def _list_context() -> dict[str, Any]:
@@ -201,23 +220,23 @@ def _list_context() -> dict[str, Any]:
     if sort == NEWEST_FIRST_SORT and (name or state):
         sort = "name"
 
-    def link(**other: str | None) -> str:
-        shown = {
+    def list_url(**overrides: str | None) -> str:
+        params = {
             "seg": None,
             "q": name,
             "state": state,
             "sort": None if sort == "failing" else sort,
         }
-        return url_for(".index", **period.params(**shown | other))
+        return url_for(".index", **period.params(**params | overrides))
 
     context: dict[str, Any] = {
-        "period": period, "link": link, "sort": sort, "state": state, "here": link(),
+        "period": period, "link": list_url, "sort": sort, "state": state, "here": list_url(),
         "q": name, "prev": None, "next": None, **CHART_CONTEXT,
     }  # fmt: skip
     if sort != NEWEST_FIRST_SORT:
         table = read_table(period, sort=sort, state=state, name=name, limit=_MAX_TABLE_ROWS)
         return context | {"table": table}
-    page, links = _read_page(period.tenant, link)
+    page, links = _read_page(period.tenant, list_url)
     rows = _read_rows([row.id for row in page.rows], period, None)
     return context | links | {"table": Table(rows, len(page.rows), NEWEST_FIRST_SORT)}
 
@@ -226,18 +245,18 @@ def _portal_list_context() -> dict[str, Any]:
     """Load the template context for the portal's list of endpoints."""
     page, links = _read_page(g.actor.tenant, partial(url_for, ".index"))
     ids = [row.id for row in page.rows]
-    answers = _add_unreplicated_status(
+    statuses = _add_unreplicated_status(
         ops.statistics.run_merged_query(ctx, backlog.read_subscription_health, ids), ids
     )
     healths = ops.health.read_subscription_health(ctx, ids)
     success = read_success_charts(ids)
-    standing = ops.statistics.run_merged_query(
+    backlogs = ops.statistics.run_merged_query(
         ctx, backlog.read_subscription_backlogs, ids, tenant=g.actor.tenant
     )
-    is_paused = any(each.tenant_paused_at for each in answers.values())
+    is_paused = any(each.tenant_paused_at for each in statuses.values())
     return links | {
         "table": [
-            (row, answers[row.id], healths.get(row.id), success[row.id], standing[row.id])
+            (row, statuses[row.id], healths.get(row.id), success[row.id], backlogs[row.id])
             for row in page.rows
         ],
         "maximum": backlog.COUNT_CAP_PER_SUBSCRIPTION,
@@ -347,17 +366,17 @@ def read_table(
     if sort == "failing" and not name and state != Health.PAUSED:
         worst = worst[:limit]
     if sort in {"failing", "waiting", "name"}:
-        wanted, total = _find_ids_and_total(query, limit, worst[:_MAX_SORTED_SUBSCRIPTIONS])
+        candidate_ids, total = _find_ids_and_total(query, limit, worst[:_MAX_SORTED_SUBSCRIPTIONS])
     else:
-        wanted, total = _find_ids_and_total(
+        candidate_ids, total = _find_ids_and_total(
             query, _MAX_SORTED_SUBSCRIPTIONS, worst[:_MAX_TABLE_ROWS]
         )
-    ids = _sort_ids_by_metric(wanted, sort, worst, period)[:limit]
+    ids = _sort_ids_by_metric(candidate_ids, sort, worst, period)[:limit]
     return Table(_read_rows(ids, period, survey), total + unexamined, sort)
 
 
 def _select_matching_ids(
-    period: Period, state: str | None, name: str | None, having: Sequence[UUID]
+    period: Period, state: str | None, name: str | None, ids_in_state: Sequence[UUID]
 ) -> Select[Any]:
     query = select_subscription_ids(period.whose)
     if name:
@@ -367,7 +386,7 @@ def _select_matching_ids(
     if state == "paused":
         query = query.where(_paused_sql_condition())
     elif state:
-        query = query.where(equals_any_id(SubscriptionRow.id, having[: MAX_ROWS_COUNTED + 1]))
+        query = query.where(equals_any_id(SubscriptionRow.id, ids_in_state[: MAX_ROWS_COUNTED + 1]))
     return query
 
 
@@ -381,11 +400,11 @@ def _find_ids_and_total(
     query: Select[Any], maximum: int, worst: Sequence[UUID]
 ) -> tuple[Sequence[UUID], int]:
     """Return the first matching ids by name plus those among ``worst``, and the total count."""
-    named = query.order_by(SubscriptionRow.name, SubscriptionRow.id)
-    ids = list(db.session.scalars(named.limit(maximum)))
+    by_name = query.order_by(SubscriptionRow.name, SubscriptionRow.id)
+    ids = list(db.session.scalars(by_name.limit(maximum)))
     if len(ids) < maximum:
         return ids, len(ids)
-    ids += db.session.scalars(named.where(equals_any_id(SubscriptionRow.id, worst)))
+    ids += db.session.scalars(by_name.where(equals_any_id(SubscriptionRow.id, worst)))
     return list(dict.fromkeys(ids)), count_rows(query)
 
 
@@ -419,10 +438,10 @@ def _sort_ids_by_metric(
             totals = {id_: each.percentiles_of(END_TO_END_KIND) for id_, each in figures.items()}
             scores = {id_: total.p95_ms for id_, total in totals.items() if total}
         case "dlq":
-            standing = ops.statistics.run_merged_query(
+            backlogs = ops.statistics.run_merged_query(
                 ctx, backlog.read_subscription_backlogs, ids, tenant=g.actor.tenant
             )
-            scores = {id_: each.dead for id_, each in standing.items()}
+            scores = {id_: each.dead for id_, each in backlogs.items()}
         case _:
             return ids
 
@@ -437,7 +456,7 @@ def _read_rows(
     ids: Sequence[UUID], period: Period, survey: UnhealthySubscriptions | None
 ) -> Sequence[Row]:
     reads = ops.statistics.QueryBatch(ctx)
-    asked = (
+    pending_reads = (
         reads.add(
             read_subscription_figures,
             period.window,
@@ -449,10 +468,10 @@ def _read_rows(
         reads.add(backlog.read_last_failures, ids),
         reads.add(backlog.read_failure_streaks, ids),
     )
-    figures = asked[0]()
-    standing = asked[1]()
-    failures = asked[2]()
-    streaks = asked[3]()
+    figures = pending_reads[0]()
+    backlogs = pending_reads[1]()
+    failures = pending_reads[2]()
+    streaks = pending_reads[3]()
     query = select(
         SubscriptionRow.id,
         SubscriptionRow.name,
@@ -462,30 +481,35 @@ def _read_rows(
         SubscriptionRow.certificate_expires_at,
         SubscriptionRow.created_at,
     ).where(equals_any_id(SubscriptionRow.id, ids))
-    about = {row.id: row for row in db.session.execute(query)}
-    away = ops.tenants.find_unreachable_tenants(ctx, {row.tenant for row in about.values()})
-    known = survey.found if survey else {}
-    healths = {id_: known[id_] for id_ in about if id_ in known and about[id_].tenant not in away}
-    others = [id_ for id_ in ids if id_ not in healths]
+    row_by_id = {row.id: row for row in db.session.execute(query)}
+    away = ops.tenants.find_unreachable_tenants(ctx, {row.tenant for row in row_by_id.values()})
+    diagnoses = survey.found if survey else {}
+    healths = {
+        id_: diagnoses[id_]
+        for id_ in row_by_id
+        if id_ in diagnoses and row_by_id[id_].tenant not in away
+    }
+    undiagnosed_ids = [id_ for id_ in ids if id_ not in healths]
     healths |= ops.health.read_subscription_health(
-        ctx, others, may_wait=not survey or bool(survey.estimates)
+        ctx, undiagnosed_ids, may_wait=not survey or bool(survey.estimates)
     )
     return [
         Row(
-            *about[each][:6],
-            is_failing=each in healths and healths[each].health is Health.FAILING,
-            figures=figures[each],
-            per_minute=figures[each].delivered
-            / period.minutes_since_creation(about[each].created_at),
-            total=figures[each].percentiles_of(END_TO_END_KIND),
-            standing=standing[each],
-            failure=failures.get(each),
-            streak=streaks[each],
-            away=away.get(about[each].tenant),
-            diagnosis=healths.get(each),
+            *row_by_id[subscription_id][:6],
+            is_failing=subscription_id in healths
+            and healths[subscription_id].health is Health.FAILING,
+            figures=figures[subscription_id],
+            per_minute=figures[subscription_id].delivered
+            / period.minutes_since_creation(row_by_id[subscription_id].created_at),
+            total=figures[subscription_id].percentiles_of(END_TO_END_KIND),
+            standing=backlogs[subscription_id],
+            failure=failures.get(subscription_id),
+            streak=streaks[subscription_id],
+            away=away.get(row_by_id[subscription_id].tenant),
+            diagnosis=healths.get(subscription_id),
         )
-        for each in ids
-        if each in about
+        for subscription_id in ids
+        if subscription_id in row_by_id
     ]
 
 
@@ -503,13 +527,13 @@ def read_status_context(id_: UUID) -> dict[str, Any]:
     streaks = reads.add(backlog.read_failure_streaks, [id_])
     slowdowns = reads.add(read_slowdowns, [id_])
     failures = reads.add(backlog.read_last_failures, [id_])
-    standing = reads.add(
+    current_backlog = reads.add(
         backlog.read_backlog, id_, tenant=g.actor.tenant, counts_dead=not is_portal()
     )()
     health = _add_unreplicated_status(healths(), [id_])[id_]
     slowdown = slowdowns().get(id_)
     diagnosis = ops.health.read_subscription_health(ctx, [id_]).get(id_)
-    is_limited = _is_held_up_by_limits(subscription, owner, standing.oldest_due_at)
+    is_limited = _is_held_up_by_limits(subscription, owner, current_backlog.oldest_due_at)
     backlog_in_words = ""
     if slowdown or is_limited:
         trend = ops.statistics.run_merged_query(ctx, read_backlog_trend, id_, tenant=g.actor.tenant)
@@ -531,7 +555,7 @@ def read_status_context(id_: UUID) -> dict[str, Any]:
         "is_failing": diagnosis is not None and diagnosis.health is Health.FAILING,
         "failure": read_last_failure(id_),
         "last_error": next((each.error for each in failures().values()), None),
-        "standing": standing,
+        "standing": current_backlog,
         "release": _read_recent_wait_reason(subscription),
         "public_keys": subscriptions.list_public_keys(conn, id_) if has_key_pair else [],
         "strip": compute_retry_schedule(subscription),
@@ -564,13 +588,15 @@ def _read_recent_wait_reason(subscription: Subscription) -> WaitReason | None:
     """Return why a recent delivery is waiting for an OAuth2 token or an expression, if one is."""
     if not (subscription.oauth2 or subscription.filter or subscription.transform):
         return None
-    own = DeliveryFilter(sub=(subscription.id,))
-    return _find_wait_reason(ops.deliveries.list_page(ctx, own, limit=_MAX_RECENT_DELIVERIES).rows)
+    list_filter = DeliveryFilter(sub=(subscription.id,))
+    return _find_wait_reason(
+        ops.deliveries.list_page(ctx, list_filter, limit=_MAX_RECENT_DELIVERIES).rows
+    )
 
 
 def read_tab_lists(id_: UUID, period: Period, tab: str | None) -> dict[str, Any]:
     """Load what a tab lists: the responses and dead letters, or the newest deliveries."""
-    own = DeliveryFilter(sub=(id_,))
+    list_filter = DeliveryFilter(sub=(id_,))
     context: dict[str, Any] = {
         "subscription": subscriptions.get_subscription(connection(), id_, with_removed=True)
     }
@@ -580,7 +606,7 @@ def read_tab_lists(id_: UUID, period: Period, tab: str | None) -> dict[str, Any]
         recent = ops.incidents.list_page(ctx, IncidentFilter(sub=id_), limit=_MAX_RECENT_INCIDENTS)
         context["incidents"] = recent.rows
     if tab != "activity":
-        rows = ops.deliveries.list_page(ctx, own, limit=_MAX_RECENT_DELIVERIES).rows
+        rows = ops.deliveries.list_page(ctx, list_filter, limit=_MAX_RECENT_DELIVERIES).rows
         return context | {"rows": rows, "drawn": Rows.of(rows)}
     samples = ops.statistics.make_node_query_runner(ctx)(
         lambda node: backlog.count_by_http_status(node, id_, period.window)
@@ -589,7 +615,7 @@ def read_tab_lists(id_: UUID, period: Period, tab: str | None) -> dict[str, Any]
     return context | {
         "answers": backlog.StatusCount.merged(samples),
         "newest": sum(sizes) if backlog.STATUS_SAMPLE_SIZE in sizes else None,
-        "groups": ops.dead_letters.read_groups(ctx, own),
+        "groups": ops.dead_letters.read_groups(ctx, list_filter),
     }
 
 
@@ -608,8 +634,8 @@ def _find_wait_reason(rows: Sequence[Delivery]) -> WaitReason | None:
     if waiting is None:
         return None
     with fleet.on(ctx.locate(lambda conn: deliveries.get_delivery(conn, waiting.id))):
-        story = read_detailed_delivery(connection(), waiting.id, limit=2)
-    for row in story.timeline.rows[-2:]:
+        details = read_detailed_delivery(connection(), waiting.id, limit=2)
+    for row in details.timeline.rows[-2:]:
         reason = str((row.detail or {}).get("reason"))
         if row.state == Fact.RELEASED and reason in customer_wording.FIXABLE_WAIT_TEXTS:
             return WaitReason(waiting.id, reason, row.error_message)
@@ -655,15 +681,19 @@ def compute_retry_schedule(subscription: Subscription) -> RetrySchedule:
         preset=subscription.retry_preset,
     )
     horizon = PRESETS[policy.preset].horizon if policy.preset else None
-    tries = [ScheduledAttempt(1, None, timedelta(0))]
+    attempts = [ScheduledAttempt(1, None, timedelta(0))]
     at = timedelta(0)
     for number in range(2, policy.max_attempts + 1):
         step = policy.step(number - 1)
         at += step * policy.jitter[1]
-        tries.append(ScheduledAttempt(number, step, at))
-    ends = at if horizon is None else min(at, horizon)
+        attempts.append(ScheduledAttempt(number, step, at))
+    ends_after = at if horizon is None else min(at, horizon)
     return RetrySchedule(
-        tries[:_ATTEMPTS_SHOWN], max(0, len(tries) - _ATTEMPTS_SHOWN), ends, horizon, policy.jitter
+        attempts[:_ATTEMPTS_SHOWN],
+        max(0, len(attempts) - _ATTEMPTS_SHOWN),
+        ends_after,
+        horizon,
+        policy.jitter,
     )
 
 
@@ -714,7 +744,7 @@ def _read_test_outcome(delivery: Delivery) -> dict[str, Any]:
     }
 
 
-def _test_delay_reason(sub: Subscription, published_at: datetime, postponed: str) -> str:
+def _test_delay_reason(sub: Subscription, published_at: datetime, wait_reason: str) -> str:
     """Return why a test is delayed, or an empty string if its response is expected any moment."""
     if backlog.read_subscription_health(connection(), [sub.id])[sub.id].tenant_paused_at:
         return "tenant"
@@ -722,6 +752,6 @@ def _test_delay_reason(sub: Subscription, published_at: datetime, postponed: str
         return "paused"
     if not backlog.has_workers(connection()):
         return "stopped"
-    if postponed:
-        return postponed
+    if wait_reason:
+        return wait_reason
     return "late" if g.now - published_at > _TEST_LATE_AFTER else ""

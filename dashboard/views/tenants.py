@@ -62,16 +62,16 @@ def index() -> Response:
     """Page through tenants by id, or list those that match a search or have the most waiting."""
     cursors = runtime().pagination_cursors()
     limit = rows_per_page()
-    wanted = filters.text("tenant", request.args.get("tenant", "").strip() or None)
+    search_text = filters.text("tenant", request.args.get("tenant", "").strip() or None)
     sort = read_query_choice("sort", ("name", "waiting"))
     waiting = _count_due_deliveries()
     page: Page[Tenant]
-    is_cut = False
-    if wanted or g.actor.tenant or sort == "waiting":
-        first = [id_ for id_, _ in waiting.most_common()] if sort == "waiting" else []
-        found = _search_tenants(wanted or g.actor.tenant, first, limit + 1)
-        page = Page(found[:limit], None, None)
-        is_cut = len(found) > limit
+    is_truncated = False
+    if search_text or g.actor.tenant or sort == "waiting":
+        busiest_ids = [id_ for id_, _ in waiting.most_common()] if sort == "waiting" else []
+        matches = _search_tenants(search_text or g.actor.tenant, busiest_ids, limit + 1)
+        page = Page(matches[:limit], None, None)
+        is_truncated = len(matches) > limit
     else:
         page = tenants.list_tenants(
             connection(),
@@ -91,11 +91,11 @@ def index() -> Response:
         streaks[owners[id_]].append(streak)
     return render_list(
         "tenants/list.html",
-        url=url_for(".index", tenant=wanted, sort=None if sort == "name" else sort),
+        url=url_for(".index", tenant=search_text, sort=None if sort == "name" else sort),
         rows=page.rows,
-        wanted=wanted,
+        wanted=search_text,
         sort=sort,
-        is_cut=is_cut,
+        is_cut=is_truncated,
         waiting=waiting,
         streaks=streaks,
         healths=ops.health.of_tenants(ctx, page.rows),
@@ -107,11 +107,11 @@ def index() -> Response:
 
 def _search_tenants(part: str | None, first: Sequence[str], limit: int) -> Sequence[Tenant]:
     """Return the tenants whose id contains ``part``, with an exact match first."""
-    found = tenants.find_tenants(connection(), part or "", first=first, limit=limit)
+    matches = tenants.find_tenants(connection(), part or "", first=first, limit=limit)
     with suppress(NotFoundError, InvalidInputError):
         exact = ops.tenants.read(ctx, part or "")
-        return [exact, *(each for each in found if each.id != exact.id)]
-    return found
+        return [exact, *(each for each in matches if each.id != exact.id)]
+    return matches
 
 
 def _count_due_deliveries() -> Counter[str]:
@@ -161,10 +161,10 @@ def _read_page_context(id_: str) -> dict[str, Any]:
     period = replace(read_period(), tenant=id_, sub=None)
     # Read from all nodes, so that the tenant can still be paused here while its own node is down.
     reads = ops.statistics.QueryBatch(ctx)
-    standing = reads.add(backlog.read_backlog, tenant=id_)()
-    dead = narrow_to_dead_letters(DeliveryFilter(tenant=(id_,)))
+    current_backlog = reads.add(backlog.read_backlog, tenant=id_)()
+    dlq_filter = narrow_to_dead_letters(DeliveryFilter(tenant=(id_,)))
     try:
-        grouped = ops.dead_letters.read_groups(ctx, dead, maximum=_MAX_TABLE_ROWS)
+        grouped = ops.dead_letters.read_groups(ctx, dlq_filter, maximum=_MAX_TABLE_ROWS)
     except NodeAwayError:
         grouped = DeadGroups(())
     table = read_table(period, limit=_MAX_TABLE_ROWS)
@@ -172,14 +172,16 @@ def _read_page_context(id_: str) -> dict[str, Any]:
         "tenant": tenant,
         "period": period,
         # The page shows only two fields of the activity: its last success and ``failing_since``.
-        "activity": reads.add(tenants.read_activity, tenant, standing)(),
+        "activity": reads.add(tenants.read_activity, tenant, current_backlog)(),
         "diagnosis": ops.health.of_tenants(ctx, [tenant]).get(id_),
-        "standing": standing,
+        "standing": current_backlog,
         "table": table,
         "healths": {row.id: row.diagnosis.health for row in table.rows if row.diagnosis},
-        "dead": dead.to_params(),
+        "dead": dlq_filter.to_params(),
         "grouped": grouped,
-        "sections": arrange_groups_by_cause(grouped, (), dead, before=read_displayed_hashes()),
+        "sections": arrange_groups_by_cause(
+            grouped, (), dlq_filter, before=read_displayed_hashes()
+        ),
         "actions": actions.actions_for_tenant(tenant, g.actor),
         "is_away": tenant.node in fleet.away(),
         # A bound user sees no moves, because ``tenant.node`` is hidden from them.
@@ -203,7 +205,10 @@ def act(tenant: str, name: str) -> BaseResponse:
         if name == "resume":
             ops.pauses.resume_tenant(ctx, tenant, discard=request.form.get("waiting") == "discard")
         else:
-            with ctx.acting("tenant.pause", tenant, asked={"reason": reason}) as (conn, actor):
+            with ctx.acting("tenant.pause", tenant, request_params={"reason": reason}) as (
+                conn,
+                actor,
+            ):
                 tenants.pause_tenant(conn, tenant, reason=reason, actor=actor)
     except InvalidInputError as error:
         return _render_action_form(tenant, name, fault=error)

@@ -39,7 +39,7 @@ def create() -> Response:
     form = request.form
     try:
         with ctx.acting("token.create") as (conn, actor):
-            made, text = accounts.create_token(
+            token, secret = accounts.create_token(
                 conn,
                 form.get("name", ""),
                 role=form.get("role", ""),
@@ -49,20 +49,20 @@ def create() -> Response:
                 actor=actor,
                 parent=g.actor.token,
             )
-            refuse_duplicate_token(conn, made)
+            refuse_duplicate_token(conn, token)
     except InvalidInputError as error:
         return _render_token_list(faults={error.field: str(error)}, status=422)
-    return render_page_or_fragment("settings/token.html", made=made, text=text, status=201)
+    return render_page_or_fragment("settings/token.html", made=token, text=secret, status=201)
 
 
 @blueprint.post("/<token_id>/revoke")
 @requires_role("admin")
 def revoke(token_id: str) -> BaseResponse:
     """Revoke a token immediately, and list the tokens that were created with it."""
-    wanted = read_id(token_id, "token")
-    with ctx.acting("token.revoke", wanted) as (conn, actor):
-        accounts.revoke_token(conn, wanted, actor=actor)
-        children = accounts.list_descendant_tokens(conn, wanted)
+    id_ = read_id(token_id, "token")
+    with ctx.acting("token.revoke", id_) as (conn, actor):
+        accounts.revoke_token(conn, id_, actor=actor)
+        children = accounts.list_descendant_tokens(conn, id_)
     if children:
         return _render_token_list(children=children)
     return redirect_after_post(url_for(".index"))

@@ -33,14 +33,16 @@ def add() -> Response:
     """Add a user and show their one-time login link."""
     name = request.form.get("name", "")
     role = request.form.get("role", "")
-    no_password = hash_random_password()
+    unusable_hash = hash_random_password()
     try:
         with ctx.acting("user.add") as (conn, actor):
-            added = accounts.add_user(conn, name, password_hash=no_password, role=role, actor=actor)
-            link = accounts.issue_login_link(conn, added.id, actor=actor)
+            user = accounts.add_user(
+                conn, name, password_hash=unusable_hash, role=role, actor=actor
+            )
+            link = accounts.issue_login_link(conn, user.id, actor=actor)
     except InvalidInputError as error:
         return _render_user_list(faults={error.field: str(error)}, status=422)
-    return _render_login_link(added, link, is_new=True)
+    return _render_login_link(user, link, is_new=True)
 
 
 @blueprint.get("/<user_id>")

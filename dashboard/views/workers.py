@@ -37,9 +37,11 @@ def table() -> Response:
 
 def _read_page_context(now: datetime) -> Mapping[str, Any]:
     workers = ops.workers.read_workers(ctx, now)
-    unlike = ctx.each(partial(find_settings_mismatches, conventions=ctx.settings.conventions))
+    mismatches = ctx.each(partial(find_settings_mismatches, conventions=ctx.settings.conventions))
     return {
-        "unlike": {id_: names for found in unlike for id_, names in found.items()},
+        "unlike": {
+            id_: names for node_mismatches in mismatches for id_, names in node_mismatches.items()
+        },
         "rows": workers.rows,
         "fenced": workers.fenced,
         "unserved": workers.unserved,

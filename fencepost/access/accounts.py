@@ -59,8 +59,8 @@ _HASH_QUEUE_SEMAPHORE: Final = threading.BoundedSemaphore(16)
 
 def check_name(name: object) -> str:
     """Validate a user name and return it as one NFKC-normalized line."""
-    line = check_line(name, field="name", longest=MAX_NAME_LENGTH)
-    return check_line(unicodedata.normalize("NFKC", line), field="name", longest=MAX_NAME_LENGTH)
+    line = check_line(name, field="name", max_length=MAX_NAME_LENGTH)
+    return check_line(unicodedata.normalize("NFKC", line), field="name", max_length=MAX_NAME_LENGTH)
 
 
 def normalize_user_name(name: str) -> str:

@@ -84,8 +84,10 @@ class _Client(OAuth2Mixin[Any], OpenIDMixin, BaseApp[Any]):
 def begin_login(settings: Settings, redirect_uri: str) -> tuple[str, PendingLogin]:
     """Return the URL of the provider's login page, or raise ProviderError."""
     with _connect_to_provider(settings) as client:
-        made = client.create_authorization_url(redirect_uri)
-    return made["url"], PendingLogin(made["state"], made["nonce"], made["code_verifier"])
+        authorization = client.create_authorization_url(redirect_uri)
+    return authorization["url"], PendingLogin(
+        authorization["state"], authorization["nonce"], authorization["code_verifier"]
+    )
 
 
 def finish_login(
@@ -101,8 +103,8 @@ def finish_login(
             # Omit the expiry, or Authlib would try to refresh a token with under a minute left.
             bearer = {"access_token": token["access_token"], "token_type": "bearer"}
             # Pass the ID token's claims, so that Authlib checks that userinfo has the same subject.
-            more = client.userinfo(token=bearer | {"userinfo": claims})
-            claims = {**more, **claims}
+            userinfo = client.userinfo(token=bearer | {"userinfo": claims})
+            claims = {**userinfo, **claims}
     values = claim_values(claims, settings.oidc_role_claim)
     roles = [role for value, role in settings.oidc_roles if value in values]
     role = max(roles, key=ROLES.index, default=settings.oidc_default_role)
@@ -124,11 +126,11 @@ def claim_values(claims: Mapping[str, Any], name: str) -> tuple[str, ...]:
     """
     if name == "email" and claims.get("email_verified") not in (True, "true"):
         return ()  # ignore an unverified email: many providers let people enter any address
-    found = claims.get(name)
-    if isinstance(found, str):
-        return (found,)
-    if isinstance(found, list | dict):
-        return tuple(value for value in found if isinstance(value, str))
+    claim = claims.get(name)
+    if isinstance(claim, str):
+        return (claim,)
+    if isinstance(claim, list | dict):
+        return tuple(value for value in claim if isinstance(value, str))
     for key, inner in claims.items():
         if name.startswith(f"{key}.") and isinstance(inner, dict):
             return claim_values(inner, name.removeprefix(f"{key}."))
@@ -183,8 +185,10 @@ def _discover_provider(settings: Settings) -> _Client:
         response.raise_for_status()
         metadata = response.json()
     if metadata["issuer"].rstrip("/") != issuer:
-        named = escape_and_truncate(metadata["issuer"], limit=200)
-        raise ProviderError(f"it calls itself {named}; FENCEPOST_OIDC_ISSUER must match that")
+        claimed_issuer = escape_and_truncate(metadata["issuer"], limit=200)
+        raise ProviderError(
+            f"it calls itself {claimed_issuer}; FENCEPOST_OIDC_ISSUER must match that"
+        )
     for name in (*_REQUIRED_ENDPOINT_KEYS, "userinfo_endpoint"):
         is_used = name in _REQUIRED_ENDPOINT_KEYS or metadata.get(name)
         if is_used and not is_https_or_loopback(metadata[name]):

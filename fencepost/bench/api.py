@@ -33,7 +33,7 @@ _WARM_UP_FRACTION: Final = 0.25  # the warm-up's length, as a fraction of the me
 _DEFAULT_EVENTS_PER_SECOND: Final = 100.0
 
 
-def measure_api(db: Database, plan: Plan, to: Receivers) -> dict[str, PublishCallResults]:
+def measure_api(db: Database, plan: Plan, receivers: Receivers) -> dict[str, PublishCallResults]:
     """Run the plan's HTTP parts. No worker may be running."""
     parts = [part for part in API_PARTS if part in plan.parts]
     if not parts:
@@ -48,12 +48,12 @@ def measure_api(db: Database, plan: Plan, to: Receivers) -> dict[str, PublishCal
         programs.wait_for("the API to start", lambda: is_listening(port))
         tenant = {"tenant": "bench"} if plan.has_tenant else {}
         for name, url in (
-            ("http", to.url(HEALTHY_PREFIX)),
+            ("http", receivers.url(HEALTHY_PREFIX)),
             ("latency", f"http://127.0.0.1:{caller.port}/"),
         ):
             fields = {"name": name, "url": url, "event_types": [f"bench.{name}"], **tenant}
             caller.post("subscriptions", json.dumps(fields).encode())
-        run = _Run(plan, to, programs, caller, conn)
+        run = _Run(plan, receivers, programs, caller, conn)
         return {part: run.measure(part) for part in parts}
 
 
@@ -71,7 +71,7 @@ class _Run:
         before = self._cpu_seconds()
         began = time.monotonic()
         count, latencies = self._publish(part, self.plan.seconds, start=warm_up)
-        took = time.monotonic() - began
+        elapsed_seconds = time.monotonic() - began
         after = self._cpu_seconds()
         total = warm_up + count
         delivered = 0 if part == "unsubscribed" else total
@@ -88,7 +88,7 @@ class _Run:
         ]
         return PublishCallResults(
             events=count,
-            per_second=count / took,
+            per_second=count / elapsed_seconds,
             latency_ms=LatencyPercentiles.of(latencies) if latencies else None,
             cpu_seconds_per_1000=results.cpu_per_1000_events(before, after, count),
             rss_mb=results.total_memory_mb(pids, "Rss"),
@@ -133,5 +133,7 @@ def cpu_by_program(
         return {}
     server = results.postmaster_pid(conn.info.backend_pid)
     pids = {**programs.pids, "PostgreSQL": server, **others}
-    used = {name: results.cpu_seconds_with_children(pid) for name, pid in pids.items() if pid}
-    return used | {"caller": time.process_time()}
+    seconds_by_program = {
+        name: results.cpu_seconds_with_children(pid) for name, pid in pids.items() if pid
+    }
+    return seconds_by_program | {"caller": time.process_time()}

@@ -107,10 +107,10 @@ class Client:
             raise psycopg.errors.error_from_result(result)
 
 
-def _run_client_process(pipe: Pipe, place: int, terms: dict[str, Any]) -> None:
-    with psycopg.connect(terms["url"], autocommit=True) as conn:
+def _run_client_process(pipe: Pipe, index: int, config: dict[str, Any]) -> None:
+    with psycopg.connect(config["url"], autocommit=True) as conn:
         client = Client(
-            conn, place, terms["clients"], terms["tenants"], terms["size"], terms["event_type"]
+            conn, index, config["clients"], config["tenants"], config["size"], config["event_type"]
         )
         while order := pipe.recv():
             pipe.send(client.run(order))
@@ -118,20 +118,20 @@ def _run_client_process(pipe: Pipe, place: int, terms: dict[str, Any]) -> None:
 
 def main() -> None:
     """Start the client processes, and send each round's order from stdin to all of them."""
-    terms = json.loads(sys.stdin.readline())
+    config = json.loads(sys.stdin.readline())
     context = multiprocessing.get_context("fork")
     pipes = []
-    for place in range(terms["clients"]):
+    for index in range(config["clients"]):
         ours, theirs = context.Pipe()
         context.Process(
-            target=_run_client_process, args=(theirs, place, terms), daemon=True
+            target=_run_client_process, args=(theirs, index, config), daemon=True
         ).start()
         theirs.close()
         pipes.append(ours)
     for line in sys.stdin:
         for pipe in pipes:
             pipe.send(json.loads(line))
-        committed = {number: took for pipe in pipes for number, took in pipe.recv().items()}
+        committed = {number: seconds for pipe in pipes for number, seconds in pipe.recv().items()}
         print(json.dumps(committed), flush=True)  # noqa: T201
 
 

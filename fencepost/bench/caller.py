@@ -93,12 +93,12 @@ class Caller:
         """Publish numbered events, and return the milliseconds from each call to its webhook."""
         starts: dict[int, float] = {}
 
-        def calls() -> Iterator[bytes]:
+        def timed_requests() -> Iterator[bytes]:
             for number, body in bodies.items():
                 starts[number] = time.perf_counter()
                 yield self.request(path, body)
 
-        self.call_at_rate(calls(), len(bodies), rate=rate)
+        self.call_at_rate(timed_requests(), len(bodies), rate=rate)
         self._wait_until(lambda: starts.keys() <= self._arrivals.keys())
         return [(self._arrivals[number] - start) * 1000 for number, start in starts.items()]
 

@@ -86,22 +86,28 @@ def running_customer_servers(
         files = _write_certificates(addresses, root)
         db = replace(db, environ={**db.environ, "SSL_CERT_FILE": str(root)})
         scheme = "https"
-    urls = {f"{name}-{n}": f"{scheme}://{one}:{port}/webhooks" for n, one in enumerate(addresses)}
+    urls = {
+        f"{name}-{n}": f"{scheme}://{address}:{port}/webhooks"
+        for n, address in enumerate(addresses)
+    }
     _subscribe_tenants(db, urls)
     idle = traffic.idle_seconds
-    terms = {
+    config = {
         "port": port,
         "latency": traffic.latency,
         "failing": traffic.failing,
         "headers": RESPONSE_HEADERS,
-        "hosts": [(one, files.get(one), idle[n % len(idle)]) for n, one in enumerate(addresses)],
+        "hosts": [
+            (address, files.get(address), idle[n % len(idle)])
+            for n, address in enumerate(addresses)
+        ],
     }
     argv = argv_exiting_with_parent([sys.executable, "-I", "-S", hosts.__file__])
     pipe = subprocess.PIPE
     with subprocess.Popen(argv, stdin=pipe, stdout=pipe, text=True) as process:  # noqa: S603 - our own program
-        running = CustomerServers(process, list(urls), db)
-        running.ask(terms)
-        yield running
+        servers = CustomerServers(process, list(urls), db)
+        servers.ask(config)
+        yield servers
 
 
 def _subscribe_tenants(db: Database, urls: dict[str, str]) -> None:
@@ -118,12 +124,12 @@ def _write_certificates(addresses: Sequence[str], root_file: Path) -> dict[str, 
     """Write all certificates, and return the path of each address's key and chain."""
     root = issue("Benchmark root")
     root_file.write_bytes(root.pem)
-    middle = issue("Benchmark intermediate", root)
+    intermediate = issue("Benchmark intermediate", root)
     files: dict[str, str] = {}
     for first in range(0, len(addresses), _ADDRESSES_PER_CERTIFICATE):
         group = addresses[first : first + _ADDRESSES_PER_CERTIFICATE]
-        leaf = issue("Receiver", middle, group)
+        leaf = issue("Receiver", intermediate, group)
         path = root_file.with_name(f"host-{first}.pem")
-        path.write_bytes(leaf.key_pem + leaf.pem + middle.pem)
+        path.write_bytes(leaf.key_pem + leaf.pem + intermediate.pem)
         files |= dict.fromkeys(group, str(path))
     return files

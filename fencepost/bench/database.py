@@ -144,13 +144,13 @@ def _may_create_database(url: str) -> bool:
 
 def environ_for(plan: Plan, folder: Path, url: str) -> dict[str, str]:
     """Return the environment for a benchmark's processes, with new keys."""
-    kept = {
+    inherited = {
         name: text
         for name, text in os.environ.items()
         if not name.startswith("FENCEPOST_")
         or name.removeprefix("FENCEPOST_") in _INHERITED_SETTINGS
     }
-    own = {
+    overrides = {
         "ALLOW_HTTP": "1",
         "ALLOW_NETWORKS": "127.0.0.0/8",
         "TENANT_ALLOW_NETWORKS": "127.0.0.0/8",
@@ -162,7 +162,7 @@ def environ_for(plan: Plan, folder: Path, url: str) -> dict[str, str]:
         "SECRET_KEY": secrets.token_urlsafe(32),
         "TRANSPORT": plan.transport,
     }
-    return kept | {f"FENCEPOST_{name}": text for name, text in own.items()}
+    return inherited | {f"FENCEPOST_{name}": text for name, text in overrides.items()}
 
 
 class ProcessError(FencepostError):
@@ -181,7 +181,11 @@ class Processes:
         return {log.stem: process.pid for log, process in self._processes.items()}
 
     def wait_for(
-        self, what: str, is_done: Callable[[], bool], *, timeout: float = _START_TIMEOUT_SECONDS
+        self,
+        description: str,
+        is_done: Callable[[], bool],
+        *,
+        timeout: float = _START_TIMEOUT_SECONDS,
     ) -> None:
         """Poll a condition. Raise ProcessError on timeout, or if a process exits."""
         until = time.monotonic() + timeout
@@ -189,7 +193,7 @@ class Processes:
         while not is_done():
             self.check()
             if time.monotonic() > until:
-                raise ProcessError(f"timed out waiting for {what}")
+                raise ProcessError(f"timed out waiting for {description}")
             tick.wait(0.02)
 
     def wait_until_delivered(self, conn: Connection[Any], event_type: str, events: int) -> None:
@@ -232,11 +236,11 @@ class Processes:
 def run_command(python: str, environ: Mapping[str, str], *arguments: str) -> str:
     """Run a ``fencepost`` command and return its output. Raise ProcessError if it fails."""
     argv = argv_exiting_with_parent(_fencepost_argv(python, *arguments))
-    done = subprocess.run(argv, env=environ, capture_output=True, text=True, check=False)  # noqa: S603 - our own program
-    if done.returncode:
-        output = (done.stdout + done.stderr)[-1000:]
-        raise ProcessError(f"fencepost {arguments[0]} {describe_exit(done.returncode)}: {output}")
-    return done.stdout.strip()
+    result = subprocess.run(argv, env=environ, capture_output=True, text=True, check=False)  # noqa: S603 - our own program
+    if result.returncode:
+        output = (result.stdout + result.stderr)[-1000:]
+        raise ProcessError(f"fencepost {arguments[0]} {describe_exit(result.returncode)}: {output}")
+    return result.stdout.strip()
 
 
 def running_workers(db: Database, count: int) -> AbstractContextManager[Processes]:

@@ -145,9 +145,9 @@ class Hosts:
             if number * _FAILURE_MULTIPLIER % 1 < self.failing:
                 status = _FAILURE_RESPONSE_HEAD
         response = (status + self.headers.replace("ID", f"{next(self.order):016x}")).encode()
-        least, maximum = self.latency
+        minimum, maximum = self.latency
         if maximum:
-            wait = least * (maximum / least) ** (number * _LATENCY_MULTIPLIER % 1)
+            wait = minimum * (maximum / minimum) ** (number * _LATENCY_MULTIPLIER % 1)
             heapq.heappush(self.responses, (now + wait, next(self.order), peer, response))
         else:
             self._respond(peer, response)
@@ -181,13 +181,13 @@ def main() -> None:
     """Read the configuration from stdin, listen, and serve."""
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
-    terms = json.loads(sys.stdin.readline())
-    hosts = Hosts(terms["latency"], terms["failing"], terms["headers"])
+    config = json.loads(sys.stdin.readline())
+    hosts = Hosts(config["latency"], config["failing"], config["headers"])
     contexts = {
-        path: _server_tls_context(path) for path in {each[1] for each in terms["hosts"]} if path
+        path: _server_tls_context(path) for path in {each[1] for each in config["hosts"]} if path
     }
-    for address, certificate, idle_seconds in terms["hosts"]:
-        listener = socket.create_server((address, terms["port"]), backlog=1024)
+    for address, certificate, idle_seconds in config["hosts"]:
+        listener = socket.create_server((address, config["port"]), backlog=1024)
         host = Host(contexts.get(certificate), idle_seconds)
         hosts.selector.register(listener, selectors.EVENT_READ, host)
     print("listening", flush=True)  # noqa: T201

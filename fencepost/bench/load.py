@@ -30,13 +30,13 @@ _EVENTS_PER_BATCH: Final = 1000
 _POLL_SECONDS: Final = 0.01
 
 
-def create_subscriptions(db: Database, plan: Plan, to: Receivers) -> dict[str, UUID]:
+def create_subscriptions(db: Database, plan: Plan, receivers: Receivers) -> dict[str, UUID]:
     """Create the plan's subscriptions and return their ids by name."""
     keyring = db.settings.endpoint_keyring()
     ids = {}
     with db.connect("dashboard") as conn, conn.transaction():
         for name in plan.names:
-            fields = {"name": name, "url": to.url(name), "event_types": [f"bench.{name}"]}
+            fields = {"name": name, "url": receivers.url(name), "event_types": [f"bench.{name}"]}
             spec = read_spec(fields, db.settings.endpoint_rules)
             ids[name] = add_subscription(conn, keyring, spec, actor="bench")[0].id
     return ids
@@ -103,8 +103,8 @@ def running_producer(
 ) -> Iterator[ProducerProcess]:
     """Run a producer process at ``rate`` events per second, or at full speed without one."""
     arguments = {"plan": json.dumps(asdict(plan)), "count": count, "start": start, "batch": batch}
-    paced = {} if rate is None else {"rate": rate}
-    options = [f"--{name}={value}" for name, value in (arguments | paced).items()]
+    rate_argument = {} if rate is None else {"rate": rate}
+    options = [f"--{name}={value}" for name, value in (arguments | rate_argument).items()]
     log = db.folder / "producer.log"
     with log.open("ab") as out:
         process = subprocess.Popen(  # noqa: S603 - our own program

@@ -50,44 +50,50 @@ Watch = Callable[[str, int], AbstractContextManager[Callable[[int], None]]]
 """A function that opens a progress display, given a label and a total."""
 
 
-def run_benchmark(db: Database, plan: Plan, to: Receivers, watch: Watch) -> BenchmarkResults:
+def run_benchmark(db: Database, plan: Plan, receivers: Receivers, watch: Watch) -> BenchmarkResults:
     """Run the plan on an empty database."""
-    subscriptions = load.create_subscriptions(db, plan, to)
+    subscriptions = load.create_subscriptions(db, plan, receivers)
     with db.connect("owner") as conn:
         server = _read_postgres_info(conn)
         server.pop("now")
         run = _Run(
-            db, plan, to, watch, subscriptions, conn, results.postmaster_pid(server.pop("pid"))
+            db,
+            plan,
+            receivers,
+            watch,
+            subscriptions,
+            conn,
+            results.postmaster_pid(server.pop("pid")),
         )
         run.prepare()
         # Verification starts here, to skip the --sleeping backlog, which has no payloads.
         began = run.now()
-        drained, published, steady, peak = run.run_default_parts()
+        drained, published, steady, peak_rss_mb = run.run_default_parts()
         one_endpoint = run.drain_one_endpoint() if "one-endpoint" in plan.parts else None
-        called = measure_api(db, plan, to) | measure_traffic(db, plan)
+        call_results = measure_api(db, plan, receivers) | measure_traffic(db, plan)
         overload = measure_overload(db, plan) if "overload" in plan.parts else None
         relayed = None
         if "relay" in plan.parts:
-            committed, relayed = measure_relay(db, plan)
-            called |= committed
+            commit_results, relayed = measure_relay(db, plan)
+            call_results |= commit_results
         producers = None
         # The "transaction" part runs last, because it leaves events in the outbox.
         if "transaction" in plan.parts:
-            committed, producers = measure_transaction(db, plan)
-            called |= committed
+            commit_results, producers = measure_transaction(db, plan)
+            call_results |= commit_results
         return BenchmarkResults(
             plan=plan,
             drained=drained,
             published_to_delivered_per_second=published,
             steady=steady,
             one_endpoint=one_endpoint,
-            called=called,
+            called=call_results,
             producers=producers,
             relayed=relayed,
             overload=overload,
-            worker_rss_mb=peak,
-            receiver=to.kind,
-            receiver_per_second=to.alone_per_second,
+            worker_rss_mb=peak_rss_mb,
+            receiver=receivers.kind,
+            receiver_per_second=receivers.alone_per_second,
             server=server,
             broken=verify(conn, since=began).rows,
             timeline=results.sample_timeline(conn, plan, random.SystemRandom()),
@@ -147,7 +153,7 @@ class _Run:
         sampler = Sampler(self.to, self.server)
         with running_workers(self.db, self.plan.workers) as pool:
             sampler.pool = pool
-            follow = CompletionWaiter(
+            waiter = CompletionWaiter(
                 conn=self.conn,
                 pool=pool,
                 well=[
@@ -159,7 +165,7 @@ class _Run:
                 watch=self.watch,
             )
             if self._deliveries_to_drain:
-                series = follow(
+                series = waiter(
                     "Draining",
                     self.plan.count_events_to_healthy(self._deliveries_to_drain),
                     sampler,
@@ -167,20 +173,20 @@ class _Run:
                 drained = self._drain_results(series, since)
             # Do not publish while a due backlog remains: new events would only queue behind it.
             if "published" in self.plan.parts and not self._has_due_backlog:
-                published = self._publish_and_deliver(follow)
+                published = self._publish_and_deliver(waiter)
             if "steady" in self.plan.parts and not self._has_due_backlog:
                 drain_rate = drained.per_second if drained else None
-                reached = published or drain_rate or 0.0
-                steady = self._deliver_steadily(follow, self.plan.rate or reached / 2)
+                best_rate = published or drain_rate or 0.0
+                steady = self._deliver_steadily(waiter, self.plan.rate or best_rate / 2)
             return drained, published, steady, pool.memory_mb(peak=True)
 
     def _drain_results(self, series: SampleSeries, since: object) -> DrainResults:
-        even = series.steady()
+        steady_series = series.steady()
         return DrainResults(
             per_second=results.drained_per_second(self.conn, since) or series.per_second,
-            worker_cpu_us=even.cpu_us_per_request(WORKER_CPU_KEY),
-            postgres_cpu_us=even.cpu_us_per_request(POSTGRES_CPU_KEY),
-            receiver_cpu_us=even.cpu_us_per_request(RECEIVER_CPU_KEY),
+            worker_cpu_us=steady_series.cpu_us_per_request(WORKER_CPU_KEY),
+            postgres_cpu_us=steady_series.cpu_us_per_request(POSTGRES_CPU_KEY),
+            receiver_cpu_us=steady_series.cpu_us_per_request(RECEIVER_CPU_KEY),
             memory_mb={
                 share: memory
                 for share in range(10, 101, 10)
@@ -188,25 +194,27 @@ class _Run:
             },
         )
 
-    def _publish_and_deliver(self, follow: CompletionWaiter) -> float | None:
+    def _publish_and_deliver(self, waiter: CompletionWaiter) -> float | None:
         since = self.now()
         count = max(1, self.plan.deliveries // 2)
-        self._publish("Publishing and delivering", count, None, follow)
+        self._publish("Publishing and delivering", count, None, waiter)
         return results.end_to_end_per_second(self.conn, since)
 
-    def _deliver_steadily(self, follow: CompletionWaiter, rate: float) -> SteadyRateResults:
+    def _deliver_steadily(self, waiter: CompletionWaiter, rate: float) -> SteadyRateResults:
         since = self.now()
         count = max(1, int(rate * self.plan.seconds))
-        self._publish("Delivering at a steady rate", count, rate, follow)
-        latencies = results.queue_and_ingest_latency(self.conn, since, follow.well)
+        self._publish("Delivering at a steady rate", count, rate, waiter)
+        latencies = results.queue_and_ingest_latency(self.conn, since, waiter.well)
         wait, ingest = latencies or (None, None)
         return SteadyRateResults(rate=rate, queue_wait_ms=wait, ingest_ms=ingest)
 
-    def _publish(self, what: str, count: int, rate: float | None, follow: CompletionWaiter) -> None:
+    def _publish(
+        self, label: str, count: int, rate: float | None, waiter: CompletionWaiter
+    ) -> None:
         start = self._deliveries_to_drain
-        sampler = Sampler(self.to, self.server, follow.pool)
+        sampler = Sampler(self.to, self.server, waiter.pool)
         with running_producer(self.db, self.plan, count, start=start, rate=rate) as producer:
-            follow(what, self.plan.count_events_to_healthy(count, start=start), sampler, producer)
+            waiter(label, self.plan.count_events_to_healthy(count, start=start), sampler, producer)
 
     def now(self) -> datetime:
         """Return the database's time."""
@@ -261,12 +269,12 @@ class CompletionWaiter:
     watch: Watch
 
     def __call__(
-        self, what: str, expected: int, sampler: Sampler, producer: ProducerProcess | None = None
+        self, label: str, expected: int, sampler: Sampler, producer: ProducerProcess | None = None
     ) -> SampleSeries:
         """Wait until ``expected`` requests have arrived and their outcomes are recorded."""
         ticker = threading.Event()
-        moved = sampler.samples[0]
-        with self.watch(what, expected) as show:
+        last_progress = sampler.samples[0]
+        with self.watch(label, expected) as show:
             while True:
                 self.pool.check()
                 if producer is not None:
@@ -275,10 +283,10 @@ class CompletionWaiter:
                 show(min(sample.done, expected))
                 if sample.done >= expected and (self.is_endless or self._are_deliveries_finished()):
                     return SampleSeries(sampler.samples, expected)
-                if sample.done > moved.done:
-                    moved = sample
-                if sample.at - moved.at > _STALL_TIMEOUT_SECONDS:
-                    raise StalledError(f"{what}: stalled at {sample.done} of {expected}")
+                if sample.done > last_progress.done:
+                    last_progress = sample
+                if sample.at - last_progress.at > _STALL_TIMEOUT_SECONDS:
+                    raise StalledError(f"{label}: stalled at {sample.done} of {expected}")
                 ticker.wait(_SAMPLE_INTERVAL_SECONDS)
 
     def _are_deliveries_finished(self) -> bool:

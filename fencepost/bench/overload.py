@@ -43,26 +43,26 @@ _Batch = Mapping[str, object]
 def measure_overload(db: Database, plan: Plan) -> OverloadResults:
     """Deliver a backlog, find the best sustained rate, and offer twice that."""
     traffic = replace(HTTPS_TRAFFIC, tenants=plan.tenants or HTTPS_TRAFFIC.tenants)
-    with running_customer_servers(db, "overload", traffic) as to, db.connect("owner") as conn:
-        source = _LoadGenerator(plan, to, conn, Producer.of(db.settings))
+    with running_customer_servers(db, "overload", traffic) as servers, db.connect("owner") as conn:
+        generator = _LoadGenerator(plan, servers, conn, Producer.of(db.settings))
         for first in range(0, plan.deliveries, _BACKLOG_BATCH_EVENTS):
-            source.insert(source.seal(min(_BACKLOG_BATCH_EVENTS, plan.deliveries - first)))
-        with running_workers(to.db, plan.workers) as programs:
-            backlog = source.measure_drain_rate(programs)
+            generator.insert(generator.seal(min(_BACKLOG_BATCH_EVENTS, plan.deliveries - first)))
+        with running_workers(servers.db, plan.workers) as programs:
+            backlog = generator.measure_drain_rate(programs)
             best = 0.0
             offered = backlog / 2
             while True:
-                delivered = source.measure_at_offered_rate(offered, programs)
+                delivered = generator.measure_at_offered_rate(offered, programs)
                 best = max(best, delivered)
                 if delivered < _KEEP_UP_FRACTION * offered:
                     break
                 offered *= _RATE_STEP_FACTOR
-            overloaded = source.measure_at_offered_rate(2 * best, programs)
+            overloaded = generator.measure_at_offered_rate(2 * best, programs)
             # If overload delivers far more than ``best``, a stall ended the search early: retry.
             while overloaded > _RATE_STEP_FACTOR * best:
                 best = overloaded
-                overloaded = source.measure_at_offered_rate(2 * best, programs)
-            programs.wait_until_delivered(conn, _EVENT_TYPE, source.sealed)
+                overloaded = generator.measure_at_offered_rate(2 * best, programs)
+            programs.wait_until_delivered(conn, _EVENT_TYPE, generator.sealed)
     return OverloadResults(best_sustained=best, offered_twice=overloaded, from_backlog=backlog)
 
 
@@ -109,15 +109,15 @@ class _LoadGenerator:
         batches = [self.seal(size) for _ in range(count)]
         began = time.monotonic()
 
-        def publish(indexes: range) -> None:
+        def publish_batches(indexes: range) -> None:
             for index in indexes:
                 self.insert(batches[index])
                 threading.Event().wait(began + (index + 1) * size / rate - time.monotonic())
 
-        publish(range(count // 4))
+        publish_batches(range(count // 4))
         before = self.to.report()["events"]
         since = time.monotonic()
-        publish(range(count // 4, count))
+        publish_batches(range(count // 4, count))
         # Wait for at least one webhook, so that a stall gives a low rate instead of zero.
         self.to.wait_for(before + 1, programs, seconds=0)
         delivered = (self.to.report()["events"] - before) / (time.monotonic() - since)

@@ -44,19 +44,19 @@ def main() -> None:
         raise SystemExit("a producer needs FENCEPOST_DATABASE_URL")
     with connect(settings.database_url, role="producer", schema=settings.schema) as conn:
 
-        def publish(count: int, start: int) -> None:
+        def publish_events(count: int, start: int) -> None:
             publish_many(conn, settings, args.plan, count, start=start, batch=args.batch)
 
         if args.rate is None:
-            publish(args.count, args.start)
+            publish_events(args.count, args.start)
             return
         began = time.monotonic()
         done = 0
         pause = threading.Event()
         while done < args.count:
-            wanted = min(args.count, int((time.monotonic() - began) * args.rate) + 1)
-            publish(wanted - done, args.start + done)
-            done = wanted
+            due_count = min(args.count, int((time.monotonic() - began) * args.rate) + 1)
+            publish_events(due_count - done, args.start + done)
+            done = due_count
             pause.wait(_PACING_SLEEP_SECONDS)
 
 

@@ -87,9 +87,9 @@ class Receivers:
 class WebhookCounter:
     """Counts webhooks from now on. Nothing else may call ``Receivers.count`` meanwhile."""
 
-    def __init__(self, to: Receivers) -> None:
-        self._to = to
-        self._not_ours = to.count()
+    def __init__(self, receivers: Receivers) -> None:
+        self._to = receivers
+        self._not_ours = receivers.count()
 
     def __call__(self) -> int:
         """Return the number of webhooks received since this counter was created."""
@@ -118,8 +118,8 @@ def running_receivers(plan: Plan, folder: Path) -> Iterator[Receivers]:
         if plan.failing:
             argv = _responder_argv(failing_port, "--fail")
             stack.enter_context(_run_receiver(argv, folder / "failing.log", failing_port))
-        alone = measure_max_request_rate(port, payload=plan.payload)
-        yield Receivers(kind, port, hanging_port, alone, failing_port, pid)
+        max_rate = measure_max_request_rate(port, payload=plan.payload)
+        yield Receivers(kind, port, hanging_port, max_rate, failing_port, pid)
 
 
 def _responder_argv(port: int, *options: str) -> list[str]:
@@ -127,12 +127,12 @@ def _responder_argv(port: int, *options: str) -> list[str]:
 
 
 def _nginx_version(nginx: str) -> str:
-    done = subprocess.run([nginx, "-v"], capture_output=True, text=True, check=False)  # noqa: S603 - found on the path
-    return done.stderr.strip().removeprefix("nginx version: ")
+    result = subprocess.run([nginx, "-v"], capture_output=True, text=True, check=False)  # noqa: S603 - found on the path
+    return result.stderr.strip().removeprefix("nginx version: ")
 
 
 def _write(plan: Plan, folder: Path, port: int) -> str:
-    answer = f'return 200 "{"x" * plan.response}";' if plan.response else "return 204;"
+    return_directive = f'return 200 "{"x" * plan.response}";' if plan.response else "return 204;"
     pairs = (line.split(": ") for line in responder.RESPONSE_HEADERS.strip().splitlines())
     headers = " ".join(
         f'add_header {name} "{value}";'
@@ -140,7 +140,7 @@ def _write(plan: Plan, folder: Path, port: int) -> str:
         if name not in _HEADERS_SENT_BY_NGINX
     ).replace("ID", "${request_id}")
     path = folder / "nginx.conf"
-    text = _NGINX_CONFIG.format(folder=folder, port=port, headers=headers, answer=answer)
+    text = _NGINX_CONFIG.format(folder=folder, port=port, headers=headers, answer=return_directive)
     path.write_text(text, encoding="utf-8")
     return str(path)
 
@@ -197,20 +197,20 @@ def _measure_rate_once(port: int, payload: int, seconds: float) -> float:
         b"POST /webhooks HTTP/1.1\r\nHost: receiver\r\nContent-Type: application/json\r\n"
         b"Content-Length: %d\r\n\r\n" % payload
     ) + b"x" * payload
-    answered = 0
+    response_count = 0
     with selectors.DefaultSelector() as selector:
         for _ in range(_LOAD_TEST_CONNECTIONS):
             sock = socket.create_connection(("127.0.0.1", port))
             selector.register(sock, selectors.EVENT_READ)
             sock.sendall(request)
         began = time.monotonic()
-        while (took := time.monotonic() - began) < seconds:
+        while (elapsed_seconds := time.monotonic() - began) < seconds:
             for key, _ in selector.select(timeout=seconds):
                 sock = cast("socket.socket", key.fileobj)
                 # A large response takes several reads; only the first has the status line.
                 if sock.recv(262_144).startswith(_SUCCESS_STATUS_PREFIX):
-                    answered += 1
+                    response_count += 1
                     sock.sendall(request)
         for key in list(selector.get_map().values()):
             cast("socket.socket", key.fileobj).close()
-    return answered / took
+    return response_count / elapsed_seconds

@@ -37,19 +37,19 @@ def measure_relay(db: Database, plan: Plan) -> tuple[dict[str, PublishCallResult
     traffic = replace(HTTPS_TRAFFIC, tenants=plan.tenants or HTTPS_TRAFFIC.tenants)
     with (
         _running_source_database(db) as (url, source),
-        running_customer_servers(db, "relay", traffic) as to,
+        running_customer_servers(db, "relay", traffic) as servers,
         db.connect("owner") as conn,
     ):
         db.run("source", "add", "bench", url)
         environ = {**db.environ, "FENCEPOST_DATABASE_URL": url, "FENCEPOST_OUTBOX": "1"}
-        with running_application(to, plan, environ=environ, event_type=_EVENT_TYPE) as app:
-            with running_workers(to.db, plan.workers) as programs:
-                run = Run(replace(plan, aged=0), app, to, programs, conn, source)
-                called = {
+        with running_application(servers, plan, environ=environ, event_type=_EVENT_TYPE) as app:
+            with running_workers(servers.db, plan.workers) as programs:
+                run = Run(replace(plan, aged=0), app, servers, programs, conn, source)
+                call_results = {
                     f"relay-{way}-latency": run.measure_at_fixed_rate(way)
                     for way in _PUBLISH_METHODS
                 }
-                called |= {
+                call_results |= {
                     f"relay-{way}": run.measure_at_full_speed(way) for way in _PUBLISH_METHODS
                 }
                 wal_kb = _measure_wal(run)
@@ -63,7 +63,7 @@ def measure_relay(db: Database, plan: Plan) -> tuple[dict[str, PublishCallResult
                 )
             db.run("source", "remove", "bench", "--yes")
             producers = measure_publish_methods(app, plan.seconds, _PUBLISH_METHODS)
-    return called, RelayResults(
+    return call_results, RelayResults(
         producers=producers,
         wal_kb=wal_kb,
         after_silence_ms=after_silence_ms,
@@ -88,14 +88,14 @@ def _running_source_database(db: Database) -> Iterator[tuple[str, Connection[Any
 def _measure_wal(run: Run) -> float:
     """Return the kB of WAL that one small event costs the source, from insert to vacuum."""
 
-    def wal_of(way: Way) -> float:
+    def wal_bytes_per_commit(way: Way) -> float:
         before = run.wal_bytes()
         count = len(run.publish(way, run.plan.seconds, run.rate, size=_SMALL_PAYLOAD_BYTES))
         run.admin.execute(_SQL.vacuum_source)
         return (run.wal_bytes() - before) / count
 
     run.admin.execute(_SQL.vacuum_source)
-    return (wal_of("insert") - wal_of("invoice")) / 1000
+    return (wal_bytes_per_commit("insert") - wal_bytes_per_commit("invoice")) / 1000
 
 
 def _measure_delay_after_idle(run: Run) -> float:
@@ -124,9 +124,9 @@ def _drain_backlog(
     """Relay a backlog without subscribers, while a transaction that has published stays open."""
     rows = max(plan.deliveries, _BACKLOG_SLICE_COUNT)
     db.run("source", "pause", "bench")
-    with connect_without_role(url) as long, long.transaction(force_rollback=True):
-        long.execute(_SQL.fill_source, {"rows": 1, "size": _SMALL_PAYLOAD_BYTES})
-        first = (fetch_value(long, _SQL.read_last_row) or 0) + 1
+    with connect_without_role(url) as open_conn, open_conn.transaction(force_rollback=True):
+        open_conn.execute(_SQL.fill_source, {"rows": 1, "size": _SMALL_PAYLOAD_BYTES})
+        first = (fetch_value(open_conn, _SQL.read_last_row) or 0) + 1
         source.execute(_SQL.fill_source, {"rows": rows, "size": _SMALL_PAYLOAD_BYTES})
         db.run("source", "resume", "bench")
         moments = []

@@ -42,18 +42,18 @@ def build_response(status: bytes = _SUCCESS_RESPONSE_HEAD, body: bytes = b"") ->
     return status + _ENCODED_RESPONSE_HEADERS.replace(b"ID", b"%016x" % next(_request_ids)) + body
 
 
-def split_messages(unread: bytes) -> tuple[list[bytes], bytes]:
+def split_messages(buffer: bytes) -> tuple[list[bytes], bytes]:
     """Return the complete HTTP messages in a buffer, and the rest. Chunking is unsupported."""
     messages = []
-    while (head := unread.find(_END_OF_HEADERS)) >= 0:
-        length = _CONTENT_LENGTH_PATTERN.search(unread, 0, head + 2)
+    while (headers_end := buffer.find(_END_OF_HEADERS)) >= 0:
+        length = _CONTENT_LENGTH_PATTERN.search(buffer, 0, headers_end + 2)
         body_length = int(length[1]) if length else 0
-        end = head + len(_END_OF_HEADERS) + body_length
-        if len(unread) < end:
+        end = headers_end + len(_END_OF_HEADERS) + body_length
+        if len(buffer) < end:
             break
-        messages.append(unread[:end])
-        unread = unread[end:]
-    return messages, unread
+        messages.append(buffer[:end])
+        buffer = buffer[end:]
+    return messages, buffer
 
 
 class Responder(asyncio.Protocol):

@@ -134,12 +134,12 @@ class DrainResults:
     @property
     def cpu_seconds_per_1000(self) -> dict[str, float]:
         """CPU time per 1,000 deliveries, for each program that could be measured."""
-        used = {
+        cpu_us = {
             "workers": self.worker_cpu_us,
             "PostgreSQL": self.postgres_cpu_us,
             "receiver": self.receiver_cpu_us,
         }
-        return {name: us / 1000 for name, us in used.items() if us is not None}
+        return {name: us / 1000 for name, us in cpu_us.items() if us is not None}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -232,15 +232,17 @@ class BenchmarkResults:
             "drain": self.drained,
             "one-endpoint": self.one_endpoint,
         }
-        return {**{part: found for part, found in drains.items() if found}, **self.called}
+        return {**{part: result for part, result in drains.items() if result}, **self.called}
 
     @property
     def is_limited_by_receiver(self) -> bool:
         """Whether the receiver was too slow for the result to be trusted."""
-        to_receiver = {"drain", "one-endpoint", "latency", "http"}
-        rates = (found.per_second for part, found in self.parts.items() if part in to_receiver)
-        reached = max(rate or 0.0 for rate in (*rates, self.published_to_delivered_per_second))
-        return self.receiver_per_second < _RECEIVER_HEADROOM_FACTOR * reached
+        parts_using_receiver = {"drain", "one-endpoint", "latency", "http"}
+        rates = (
+            result.per_second for part, result in self.parts.items() if part in parts_using_receiver
+        )
+        best_rate = max(rate or 0.0 for rate in (*rates, self.published_to_delivered_per_second))
+        return self.receiver_per_second < _RECEIVER_HEADROOM_FACTOR * best_rate
 
     def to_json(self) -> dict[str, Any]:
         """Return the output of ``--json``."""
@@ -255,8 +257,8 @@ class BenchmarkResults:
             "queue_wait_ms": _rounded_percentiles(queue_wait_ms),
             "ingest_ms": _rounded_percentiles(ingest_ms),
             "parts": {
-                part: asdict(found) | {"cpu_seconds_per_1000": found.cpu_seconds_per_1000}
-                for part, found in self.parts.items()
+                part: asdict(result) | {"cpu_seconds_per_1000": result.cpu_seconds_per_1000}
+                for part, result in self.parts.items()
             },
             "producers": self.producers and asdict(self.producers),
             "relay": self.relayed and asdict(self.relayed),
@@ -350,8 +352,10 @@ class SampleSeries:
 
     def sample_at_fraction(self, share: float) -> CounterSample:
         """Return the first sample with this fraction done, or else the last."""
-        wanted = share * self.total
-        return next((sample for sample in self.samples if sample.done >= wanted), self.samples[-1])
+        target_count = share * self.total
+        return next(
+            (sample for sample in self.samples if sample.done >= target_count), self.samples[-1]
+        )
 
     def steady(self) -> Self:
         """Return the series without its warm-up and cool-down, unless the run is too short."""
@@ -462,8 +466,8 @@ def _read_proc_stat(pid: int) -> list[str] | None:
 
 def sample_timeline(conn: Connection[Any], plan: Plan, rng: random.Random) -> Sequence[str]:
     """Return the timeline of a random successful delivery, as a sanity check on the run."""
-    place = rng.randrange(max(1, plan.count_events_to_healthy(plan.deliveries)))
-    row = conn.execute(_SQL.pick_one, {"place": place}).fetchone()
+    offset = rng.randrange(max(1, plan.count_events_to_healthy(plan.deliveries)))
+    row = conn.execute(_SQL.pick_one, {"place": offset}).fetchone()
     if row is None:
         return ()
     timeline = build(

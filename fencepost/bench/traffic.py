@@ -57,20 +57,20 @@ def measure_traffic(db: Database, plan: Plan) -> dict[str, PublishCallResults]:
 
 
 def _measure_part(db: Database, plan: Plan, part: Part) -> PublishCallResults:
-    usual = TRAFFIC_BY_PART[part]
-    rate = usual.rate
+    default_profile = TRAFFIC_BY_PART[part]
+    rate = default_profile.rate
     if rate and plan.rate:
         rate = plan.rate
-    traffic = replace(usual, tenants=plan.tenants or usual.tenants, rate=rate)
+    traffic = replace(default_profile, tenants=plan.tenants or default_profile.tenants, rate=rate)
     port = free_port()
     token = db.run("token", "create", part, "--role", "admin")
     with (
-        running_customer_servers(db, part, traffic) as to,
-        running_workers_and_api(to.db, plan.workers, port) as programs,
+        running_customer_servers(db, part, traffic) as servers,
+        running_workers_and_api(servers.db, plan.workers, port) as programs,
         closing(Caller(port, token)) as caller,
     ):
         programs.wait_for("the API to start", lambda: is_listening(port))
-        return _Run(db, plan, part, traffic, to, programs, caller).measure()
+        return _Run(db, plan, part, traffic, servers, programs, caller).measure()
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,10 +96,10 @@ class _Run:
             after = cpu_by_program(conn, self.programs, receiver)
             end = self.to.report(since=warm_up)
             self.programs.wait_until_delivered(conn, f"bench.{self.part}", warm_up + events)
-        families = {
+        pids_by_program = {
             name: results.pid_and_child_pids(pid) for name, pid in self.programs.pids.items()
         }
-        pids = [pid for family in families.values() for pid in family]
+        pids = [pid for family in pids_by_program.values() for pid in family]
         return PublishCallResults(
             events=events,
             per_second=events / (end["last_at"] - began),
@@ -107,7 +107,7 @@ class _Run:
             cpu_seconds_per_1000=results.cpu_per_1000_events(before, after, events),
             rss_mb=results.total_memory_mb(pids, "Rss"),
             pss_mb=results.total_memory_mb(pids, "Pss"),
-            worker_mb=results.largest_rss_mb(families["workers"], peak=True),
+            worker_mb=results.largest_rss_mb(pids_by_program["workers"], peak=True),
             connections_per_1000=(end["connections"] - start["connections"]) / events * 1000,
         )
 
@@ -127,8 +127,10 @@ class _Run:
     def _publish(self, calls: Iterator[bytes], seconds: float, *, done: int) -> int:
         """Publish for ``seconds``, wait for all the webhooks, and return the number of events."""
         if rate := self.traffic.rate:
-            made = self.caller.call_at_rate(calls, max(1, int(rate * seconds)), rate=rate)
+            call_count = self.caller.call_at_rate(calls, max(1, int(rate * seconds)), rate=rate)
         else:
-            made = self.caller.call_at_full_speed(calls, seconds, connections=self.plan.connections)
-        self.to.wait_for(done + made, self.programs, seconds=seconds)
-        return made
+            call_count = self.caller.call_at_full_speed(
+                calls, seconds, connections=self.plan.connections
+            )
+        self.to.wait_for(done + call_count, self.programs, seconds=seconds)
+        return call_count

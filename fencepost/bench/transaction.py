@@ -58,7 +58,7 @@ def measure_transaction(
     """
     traffic = replace(HTTPS_TRAFFIC, tenants=plan.tenants or HTTPS_TRAFFIC.tenants)
     with (
-        running_customer_servers(db, "transaction", traffic) as to,
+        running_customer_servers(db, "transaction", traffic) as servers,
         connect_without_role(db.admin_url) as admin,
         db.connect("owner") as conn,
     ):
@@ -66,21 +66,23 @@ def measure_transaction(
         conn.execute(_SQL.grant_application)
         for first in range(0, plan.aged, _OLD_EVENTS_PER_BATCH):
             last = min(first + _OLD_EVENTS_PER_BATCH, plan.aged) - 1
-            conn.execute(_SQL.add_old_events, {"first": first, "last": last, "tenants": to.tenants})
+            conn.execute(
+                _SQL.add_old_events, {"first": first, "last": last, "tenants": servers.tenants}
+            )
         if plan.aged:
             conn.execute(_SQL.vacuum_old_events)
-        with running_application(to, plan, environ=to.db.environ) as app:
-            with running_workers(to.db, plan.workers) as programs:
-                run = Run(plan, app, to, programs, conn, admin)
-                called = {
+        with running_application(servers, plan, environ=servers.db.environ) as app:
+            with running_workers(servers.db, plan.workers) as programs:
+                run = Run(plan, app, servers, programs, conn, admin)
+                call_results = {
                     f"transaction-{way}-latency": run.measure_at_fixed_rate(way)
                     for way in _PUBLISH_METHODS
                 }
-                called |= {
+                call_results |= {
                     f"transaction-{way}": run.measure_at_full_speed(way) for way in _PUBLISH_METHODS
                 }
             conn.execute(_SQL.clear_sleep_mark)
-            return called, measure_publish_methods(app, plan.seconds, _PUBLISH_METHODS)
+            return call_results, measure_publish_methods(app, plan.seconds, _PUBLISH_METHODS)
 
 
 @dataclass(slots=True)
@@ -114,14 +116,14 @@ class Application:
 
 @contextmanager
 def running_application(
-    to: CustomerServers,
+    servers: CustomerServers,
     plan: Plan,
     *,
     environ: Mapping[str, str],
     event_type: str = "bench.transaction",
 ) -> Iterator[Application]:
     """Start the application, on the database that ``environ`` names."""
-    argv = argv_exiting_with_parent([to.db.python, "-P", application.__file__])
+    argv = argv_exiting_with_parent([servers.db.python, "-P", application.__file__])
     pipe = subprocess.PIPE
     with subprocess.Popen(argv, env=environ, stdin=pipe, stdout=pipe, text=True) as process:  # noqa: S603 - our own program
         app = Application(process, event_type)
@@ -130,7 +132,7 @@ def running_application(
                 "url": environ["FENCEPOST_DATABASE_URL"],
                 "event_type": event_type,
                 "clients": _CLIENT_COUNT,
-                "tenants": to.tenants,
+                "tenants": servers.tenants,
                 "size": plan.tenant_payload,
             }
         )
@@ -142,19 +144,23 @@ def measure_publish_methods(
 ) -> PublishMethodResults:
     """Measure the publishing methods in short turns, since a shared machine's speed fluctuates."""
     rates: dict[str, list[float]] = defaultdict(list)
-    lone: dict[str, list[float]] = defaultdict(list)
+    single_client_seconds: dict[str, list[float]] = defaultdict(list)
     for _ in range(_MEASUREMENT_ROUNDS):
         for way in ("outbox", *ways):
             began = time.monotonic()
             committed = app.commit_at_full_speed(way, seconds / 2 / _MEASUREMENT_ROUNDS)
             rates[way].append(len(committed) / (time.monotonic() - began))
         for way in ("invoice", *ways):
-            lone[way] += app.commit_at_full_speed(
+            single_client_seconds[way] += app.commit_at_full_speed(
                 way, seconds / 8 / _MEASUREMENT_ROUNDS, clients=1
             ).values()
     return PublishMethodResults(
         per_second={way: median(each) for way, each in rates.items()},
-        added_ms={way: 1000 * (median(lone[way]) - median(lone["invoice"])) for way in ways},
+        added_ms={
+            way: 1000
+            * (median(single_client_seconds[way]) - median(single_client_seconds["invoice"]))
+            for way in ways
+        },
     )
 
 
@@ -236,9 +242,11 @@ class Run:
         return int(position)
 
     def _cpu_seconds(self) -> dict[str, float]:
-        others = {"receiver": self.to.process.pid, "application": self.app.process.pid}
+        other_pids = {"receiver": self.to.process.pid, "application": self.app.process.pid}
         if self.admin.info.host != self.conn.info.host:
-            others["source"] = results.postmaster_pid(self.admin.info.backend_pid) or 0
-        used = cpu_by_program(self.conn, self.programs, others)
-        used.pop("caller", None)  # omit the benchmark's own process, which only waits here
-        return used
+            other_pids["source"] = results.postmaster_pid(self.admin.info.backend_pid) or 0
+        seconds_by_program = cpu_by_program(self.conn, self.programs, other_pids)
+        seconds_by_program.pop(
+            "caller", None
+        )  # omit the benchmark's own process, which only waits here
+        return seconds_by_program

@@ -119,14 +119,14 @@ class ImportResult:
         return f"{added} added, {updated} updated, {unchanged} unchanged."
 
 
-def check_fields(given: Mapping[str, object]) -> dict[str, Any]:
+def check_fields(fields: Mapping[str, object]) -> dict[str, Any]:
     """Validate and normalize any of a type's fields, or raise InvalidInputError."""
-    for name in given:
+    for name in fields:
         if name not in _VALIDATOR_BY_FIELD:
             raise InvalidInputError(
                 name, f"there is no field {name[:60]!r}; use {', '.join(_VALIDATOR_BY_FIELD)}"
             )
-    return {name: _VALIDATOR_BY_FIELD[name](value) for name, value in given.items()}
+    return {name: _VALIDATOR_BY_FIELD[name](value) for name, value in fields.items()}
 
 
 def check_feature_name(value: object, *, field: str = "feature") -> str:
@@ -171,11 +171,11 @@ def _check_description(value: object) -> str:
 
 
 def _check_group(value: object) -> str:
-    return "" if value == "" else check_line(value, field="group", longest=MAX_GROUP_LENGTH)
+    return "" if value == "" else check_line(value, field="group", max_length=MAX_GROUP_LENGTH)
 
 
 def _check_label(value: object) -> str:
-    label = "" if value == "" else check_line(value, field="label", longest=MAX_GROUP_LENGTH)
+    label = "" if value == "" else check_line(value, field="label", max_length=MAX_GROUP_LENGTH)
     if not label.isascii():
         raise InvalidInputError("label", "label must be ASCII, since it goes in a header")
     return label
@@ -200,7 +200,7 @@ def _check_schema(value: object) -> object:
 
 
 def _check_json(field: str, document: object) -> object:
-    def visit(value: object, path: tuple[str, ...]) -> None:
+    def check_value(value: object, path: tuple[str, ...]) -> None:
         problem = None
         if len(path) > MAX_JSON_DEPTH:
             problem = f"is nested more than {MAX_JSON_DEPTH} levels deep"
@@ -208,14 +208,14 @@ def _check_json(field: str, document: object) -> object:
             problem = "has NaN or an infinite number, which JSON cannot hold,"
         elif isinstance(value, dict | list):
             children = value.items() if isinstance(value, dict) else enumerate(value)
-            for key, each in children:
-                visit(each, (*path, str(key)))
+            for key, child in children:
+                check_value(child, (*path, str(key)))
         if problem:
             raise InvalidInputError(
                 field, f"{field} {problem} at {escape_to_one_line('.'.join(path))[:100]}"
             )
 
-    visit(document, ("$",))
+    check_value(document, ("$",))
     text = json.dumps(document, ensure_ascii=False, separators=(",", ":"))
     if _SURROGATE_PATTERN.search(text):
         raise InvalidInputError(field, f"{field} must not contain an unpaired surrogate")

@@ -73,25 +73,38 @@ class _ExampleGenerator:
         if "$ref" in merged:
             parts.append(resolve_ref(self._root, merged.pop("$ref")))
         for keyword in ("anyOf", "oneOf"):
-            options = sorted(merged.pop(keyword, ()), key=lambda one: one == {"type": "null"})
+            options = sorted(merged.pop(keyword, ()), key=lambda option: option == {"type": "null"})
             parts += options[: self._variant + 1][-1:]
         for part in map(self._flatten_schema, parts):
-            own = merged.get("properties", {})
-            more = part.get("properties", {})
-            both = {name: {"allOf": [own[name], more[name]]} for name in own if name in more}
+            own_properties = merged.get("properties", {})
+            part_properties = part.get("properties", {})
+            shared_properties = {
+                name: {"allOf": [own_properties[name], part_properties[name]]}
+                for name in own_properties
+                if name in part_properties
+            }
             required = [*merged.get("required", ()), *part.get("required", ())]
-            merged = part | merged | {"properties": own | more | both, "required": required}
+            merged = (
+                part
+                | merged
+                | {
+                    "properties": own_properties | part_properties | shared_properties,
+                    "required": required,
+                }
+            )
         return merged
 
-    def make(self, given: object, depth: int, name: str = "text") -> object:
-        schema = self._flatten_schema(given)
-        own = [schema[keyword] for keyword in ("example", "default") if keyword in schema]
-        listed = schema["examples"] if isinstance(schema.get("examples"), list) else []
+    def make(self, raw_schema: object, depth: int, name: str = "text") -> object:
+        schema = self._flatten_schema(raw_schema)
+        single_examples = [
+            schema[keyword] for keyword in ("example", "default") if keyword in schema
+        ]
+        listed_examples = schema["examples"] if isinstance(schema.get("examples"), list) else []
         # The last try, at depth 0, ignores the schema's examples, which may be invalid.
-        offered = [*listed, *own] if depth > 0 else []
+        examples = [*listed_examples, *single_examples] if depth > 0 else []
         if "const" in schema:
             return schema["const"]
-        if values := offered or schema.get("enum"):
+        if values := examples or schema.get("enum"):
             return values[0]
         return self._make_value_of_type(_json_type_of(schema), schema, depth, name)
 
@@ -102,19 +115,19 @@ class _ExampleGenerator:
             fields = schema.get("properties", {})
             required = schema.get("required", ())
             optional = [key for key in fields if depth > 0 and fields[key] is not False]
-            other = schema.get("additionalProperties")
+            additional_schema = schema.get("additionalProperties")
             return {
-                key: self.make(fields.get(key, other), depth - 1, key)
+                key: self.make(fields.get(key, additional_schema), depth - 1, key)
                 for key in dict.fromkeys([*optional, *required])
             }
         if kind == "array":
             items = schema.get("items")
-            first = items if isinstance(items, list) else schema.get("prefixItems", [])
+            prefix_items = items if isinstance(items, list) else schema.get("prefixItems", [])
             default_count = 1 if depth > 0 else 0
             count = max(schema.get("minItems", 0), default_count)
             count = min(count, schema.get("maxItems", math.inf))
-            rest = [items] * self._count_steps(max(0, int(count) - len(first)))
-            return [self.make(each, depth - 1, name) for each in (*first, *rest)]
+            rest = [items] * self._count_steps(max(0, int(count) - len(prefix_items)))
+            return [self.make(each, depth - 1, name) for each in (*prefix_items, *rest)]
         if kind in {"integer", "number"}:
             return _make_number(schema, is_whole=kind == "integer")
         if kind == "string":
@@ -148,11 +161,11 @@ class _ExampleGenerator:
                 case "SUBPATTERN":
                     text += self._make_regex_match(value[3], repeats)
                 case "MAX_REPEAT" | "MIN_REPEAT":
-                    once = self._make_regex_match(value[2], repeats)
-                    preferred_count = repeats if len(once) == 1 else 0
+                    repeated_text = self._make_regex_match(value[2], repeats)
+                    preferred_count = repeats if len(repeated_text) == 1 else 0
                     count = max(value[0], min(preferred_count, value[1]))
-                    self._count_steps(count * len(once))
-                    text += once * count
+                    self._count_steps(count * len(repeated_text))
+                    text += repeated_text * count
                 case _:  # anchors and look-arounds add no text
                     pass
         return text
@@ -175,8 +188,12 @@ def _make_number(schema: dict[str, Any], *, is_whole: bool) -> float:
     low = max(above, schema.get("minimum", above))
     high = min(below, schema.get("maximum", below))
     step = schema.get("multipleOf", 1)
-    near = round(min(max(1, low), high) / step)
-    for value in (near * step, (near + 1) * step, (near - 1) * step):
+    nearest_multiple = round(min(max(1, low), high) / step)
+    for value in (
+        nearest_multiple * step,
+        (nearest_multiple + 1) * step,
+        (nearest_multiple - 1) * step,
+    ):
         if low <= value <= high and above < value < below:
             return float(value) if not is_whole and value % 1 else int(value)
     return float(low + high) / 2
@@ -185,8 +202,8 @@ def _make_number(schema: dict[str, Any], *, is_whole: bool) -> float:
 def _pick_char_from_class(parts: list[tuple[object, Any]]) -> str:
     operator, value = parts[0]
     if str(operator) == "NEGATE":
-        listed = {chr(each) for _, each in parts if type(each) is int}
-        return next(each for each in reversed(string.ascii_lowercase) if each not in listed)
+        excluded = {chr(each) for _, each in parts if type(each) is int}
+        return next(each for each in reversed(string.ascii_lowercase) if each not in excluded)
     if str(operator) == "CATEGORY":
         return {"CATEGORY_DIGIT": "1", "CATEGORY_SPACE": " "}.get(str(value), "a")
     if str(operator) == "RANGE":

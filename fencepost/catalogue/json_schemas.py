@@ -76,8 +76,8 @@ def find_mismatch(
             path = _format_json_path(_masked_error_path(error, document))
             if error.kind.name in _RULES_THAT_QUOTE_KEYS:
                 reason = "a property is not allowed"
-        where, why, which = map(_truncate_as_ascii, (path, reason, str(rule)))
-        return f"{where}: {why} (rule: {which})"
+        path_text, reason_text, rule_text = map(_truncate_as_ascii, (path, reason, str(rule)))
+        return f"{path_text}: {reason_text} (rule: {rule_text})"
     return None
 
 
@@ -96,6 +96,6 @@ def _format_json_path(steps: Iterable[str | int]) -> str:
     return "$" + "".join(segments)
 
 
-def _truncate_as_ascii(text: str, longest: int = _MAX_PATH_LENGTH) -> str:
+def _truncate_as_ascii(text: str, max_chars: int = _MAX_PATH_LENGTH) -> str:
     text = escape_to_one_line(text).encode("ascii", "backslashreplace").decode()
-    return text if len(text) <= longest else f"{text[: longest - 3]}..."
+    return text if len(text) <= max_chars else f"{text[: max_chars - 3]}..."

@@ -52,9 +52,9 @@ def repair(schema: object, on_dropped: Callable[[str], None] | None = None) -> o
     for part in list(_walk_schemas(repaired)):
         if _OPENAPI_DIALECT_PATTERN.fullmatch(str(part.get("$schema"))):
             part["$schema"] = _DRAFT_2020_URI  # OpenAPI's dialect only adds annotations to 2020-12
-        if isinstance(named := part.get("patternProperties"), dict):
+        if isinstance(pattern_properties := part.get("patternProperties"), dict):
             part["patternProperties"] = {
-                _escape_literals(key): value for key, value in named.items()
+                _escape_literals(key): value for key, value in pattern_properties.items()
             }
         pattern = part.get("pattern")
         if isinstance(pattern, str) and not _repair_pattern(part):
@@ -89,16 +89,18 @@ def _repair_pattern(schema: dict[str, Any]) -> bool:
     pattern = schema["pattern"] = _escape_literals(schema["pattern"])
     # The validator expands a counted repetition such as [a-z]{1,5000} and hits its size limit, so
     # move the counts to minLength and maxLength.
-    counted = None if _pattern_compiles(pattern) else _COUNTED_REPETITION.fullmatch(pattern)
-    if counted:
-        one, least, comma, maximum = counted.groups()
-        lengths = {"minLength": int(least)}
+    repetition = None if _pattern_compiles(pattern) else _COUNTED_REPETITION.fullmatch(pattern)
+    if repetition:
+        atom, minimum, comma, maximum = repetition.groups()
+        lengths = {"minLength": int(minimum)}
         if maximum or not comma:
-            lengths["maxLength"] = int(maximum or least)
-        schema["pattern"] = f"^{one}*$"
+            lengths["maxLength"] = int(maximum or minimum)
+        schema["pattern"] = f"^{atom}*$"
         for key, length in lengths.items():
-            known = schema[key] if isinstance(schema.get(key), int) else length
-            schema[key] = max(known, length) if key == "minLength" else min(known, length)
+            existing_limit = schema[key] if isinstance(schema.get(key), int) else length
+            schema[key] = (
+                max(existing_limit, length) if key == "minLength" else min(existing_limit, length)
+            )
     return _pattern_compiles(schema["pattern"])
 
 

@@ -73,7 +73,10 @@ def add(name: str, role: str, *, password_stdin: bool) -> None:
     Prompts for a password of at least 12 characters.
     """
     password_hash = hash_password(_read_password(from_stdin=password_stdin))
-    with open_session() as db, db.acting("user.add", asked={"name": name}) as (conn, actor):
+    with (
+        open_session() as db,
+        db.acting("user.add", request_params={"name": name}) as (conn, actor),
+    ):
         user = accounts.add_user(conn, name, password_hash=password_hash, role=role, actor=actor)
     click.echo(f"Added {user.name}, {user.role}.")
 
@@ -122,8 +125,8 @@ def set_role(name: str, role: str) -> None:
     with open_session() as db:
         user = accounts.find_user(db.conn, name)
         with db.acting("user.set_role", user.id) as (conn, actor):
-            changed = accounts.set_role(conn, user.id, role, actor=actor)
-    click.echo(f"{changed.name} is {changed.role}.")
+            updated_user = accounts.set_role(conn, user.id, role, actor=actor)
+    click.echo(f"{updated_user.name} is {updated_user.role}.")
 
 
 @user_command.command("set-password", examples=("fencepost user set-password dana",))
@@ -198,9 +201,9 @@ def logout(name: str) -> None:
     with open_session() as db:
         user = accounts.find_user(db.conn, name)
         with db.acting("user.end_sessions", user.id) as (conn, actor):
-            ended = end_sessions(conn, user.id, actor=actor)
-    noun = "session" if ended == 1 else "sessions"
-    click.echo(f"{ended} {noun} of {user.name} ended.")
+            session_count = end_sessions(conn, user.id, actor=actor)
+    noun = "session" if session_count == 1 else "sessions"
+    click.echo(f"{session_count} {noun} of {user.name} ended.")
 
 
 def _read_password(*, from_stdin: bool) -> str:
@@ -257,7 +260,10 @@ def create(
     The token is shown only once. Clients send it as `Authorization: Bearer TOKEN`.
     """
     life = None if days is None else timedelta(days=days)
-    with open_session() as db, db.acting("token.create", asked={"name": name}) as (conn, actor):
+    with (
+        open_session() as db,
+        db.acting("token.create", request_params={"name": name}) as (conn, actor),
+    ):
         token, text = create_token(
             conn, name, role=role, scopes=scopes or None, life=life, tenant=tenant, actor=actor
         )
@@ -313,16 +319,18 @@ def revoke(which: str, tenant: str | None) -> None:
         _print_tokens(list(children.values()))
 
 
-def _choose_tokens(listed: Sequence[ApiToken], which: str) -> list[ApiToken]:
+def _choose_tokens(all_tokens: Sequence[ApiToken], name_or_id: str) -> list[ApiToken]:
     """Return the unrevoked tokens with this id or name. Raise if they span several tenants."""
-    named = [token for token in listed if token.id == parse_id(which)]
-    named = named or [token for token in listed if token.name == which]
+    matches = [token for token in all_tokens if token.id == parse_id(name_or_id)]
+    matches = matches or [token for token in all_tokens if token.name == name_or_id]
     # An unbound token takes precedence even if it is revoked, so that repeating the command
     # cannot revoke a tenant's token of the same name.
-    unbound = [token for token in named if token.tenant is None]
-    tokens = [token for token in unbound or named if token.revoked_at is None]
+    unbound = [token for token in matches if token.tenant is None]
+    tokens = [token for token in unbound or matches if token.revoked_at is None]
     if len({token.tenant for token in tokens}) > 1:
-        raise ConflictError(f"Several tenants have a token {which!r}; give --tenant or its id.")
+        raise ConflictError(
+            f"Several tenants have a token {name_or_id!r}; give --tenant or its id."
+        )
     if not tokens:
-        raise NotFoundError(f"There is no token {which!r} to revoke.")
+        raise NotFoundError(f"There is no token {name_or_id!r} to revoke.")
     return tokens

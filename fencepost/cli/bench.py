@@ -168,11 +168,14 @@ def bench_command(
     aged_events = AGED_DATABASE_EVENT_COUNT if aged else 0
     plan = Plan(is_sleeping=sleeping, deliveries=count, aged=aged_events, **options)
     _check_option_conflicts(plan)
-    with temporary_database(plan, say=print_status) as db, running_receivers(plan, db.folder) as to:
+    with (
+        temporary_database(plan, say=print_status) as db,
+        running_receivers(plan, db.folder) as receivers,
+    ):
         print_status(
-            f"The receiver ({to.kind}) answers {to.alone_per_second:,.0f} requests/s when alone."
+            f"The receiver ({receivers.kind}) answers {receivers.alone_per_second:,.0f} requests/s when alone."
         )
-        figures = run_benchmark(db, plan, to, show_progress)
+        figures = run_benchmark(db, plan, receivers, show_progress)
     if figures.is_limited_by_receiver:
         print_status("The receiver is the bottleneck, so these results understate the throughput.")
     if as_json:
@@ -215,10 +218,10 @@ def _check_options_of_parts(plan: Plan) -> None:
 def _print(figures: BenchmarkResults) -> None:
     host = describe_machine()
     packages = software_versions()
-    mark = " (the receiver is the limit)" if figures.is_limited_by_receiver else ""
+    limit_note = " (the receiver is the limit)" if figures.is_limited_by_receiver else ""
     facts: dict[str, str | None] = {}
-    for part, found in figures.parts.items():
-        facts |= _format_part_results(part, found, mark)
+    for part, part_results in figures.parts.items():
+        facts |= _format_part_results(part, part_results, limit_note)
     if figures.producers:
         facts |= _format_producer_results(figures.producers)
     if figures.relayed:
@@ -226,7 +229,7 @@ def _print(figures: BenchmarkResults) -> None:
     if figures.overload:
         facts |= _format_overload_results(figures.overload)
     published = figures.published_to_delivered_per_second
-    facts["published and delivered"] = _format_with_unit(published, f"events/s{mark}")
+    facts["published and delivered"] = _format_with_unit(published, f"events/s{limit_note}")
     if steady := figures.steady:
         facts[f"queue wait at {steady.rate:,.0f}/s"] = _format_percentiles(steady.queue_wait_ms)
         facts["ingest before that"] = _format_percentiles(steady.ingest_ms)
@@ -248,52 +251,52 @@ def _print(figures: BenchmarkResults) -> None:
 
 
 def _format_part_results(
-    part: str, found: DrainResults | PublishCallResults, mark: str
+    part: str, results: DrainResults | PublishCallResults, limit_note: str
 ) -> dict[str, str | None]:
-    unit = "events" if isinstance(found, PublishCallResults) else "deliveries"
+    unit = "events" if isinstance(results, PublishCallResults) else "deliveries"
     is_paced = part.endswith("latency") or part == "long-tail"
     pace = "at a fixed rate" if is_paced else "at full speed"
-    facts = {part: _format_with_unit(found.per_second, f"{unit}/s {pace}{mark}")}
-    if cpu := found.cpu_seconds_per_1000:
+    facts = {part: _format_with_unit(results.per_second, f"{unit}/s {pace}{limit_note}")}
+    if cpu := results.cpu_seconds_per_1000:
         shares = ", ".join(f"{name} {seconds:.3f}" for name, seconds in cpu.items())
         facts[f"{part}, CPU"] = f"{sum(cpu.values()):.3f} s per 1,000 {unit} ({shares})"
-    if isinstance(found, PublishCallResults):
-        facts[f"{part}, publishing to arrival"] = _format_percentiles(found.latency_ms)
+    if isinstance(results, PublishCallResults):
+        facts[f"{part}, publishing to arrival"] = _format_percentiles(results.latency_ms)
         facts[f"{part}, new connections"] = _format_with_unit(
-            found.connections_per_1000, "per 1,000 events"
+            results.connections_per_1000, "per 1,000 events"
         )
-        facts[f"{part}, memory of a worker"] = _format_with_unit(found.worker_mb, "MB at most")
-        if found.wal_kb:
-            facts[f"{part}, WAL"] = f"{found.wal_kb:.1f} kB per event"
-        if found.rss_mb and found.pss_mb:
+        facts[f"{part}, memory of a worker"] = _format_with_unit(results.worker_mb, "MB at most")
+        if results.wal_kb:
+            facts[f"{part}, WAL"] = f"{results.wal_kb:.1f} kB per event"
+        if results.rss_mb and results.pss_mb:
             facts[f"{part}, workers and API"] = (
-                f"{found.rss_mb:,.0f} MB RSS, {found.pss_mb:,.0f} MB PSS"
+                f"{results.rss_mb:,.0f} MB RSS, {results.pss_mb:,.0f} MB PSS"
             )
     return facts
 
 
 def _format_producer_results(producers: PublishMethodResults) -> dict[str, str]:
-    plain = producers.per_second["outbox"]
-    facts = {"no worker, a plain outbox table": f"{plain:,.0f} commits/s"}
-    for way, added_ms in producers.added_ms.items():
-        rate = producers.per_second[way]
-        facts[f"no worker, {way}"] = (
-            f"{rate:,.0f} commits/s, {rate / plain:.0%} of the plain table's"
+    baseline_rate = producers.per_second["outbox"]
+    facts = {"no worker, a plain outbox table": f"{baseline_rate:,.0f} commits/s"}
+    for method, added_ms in producers.added_ms.items():
+        rate = producers.per_second[method]
+        facts[f"no worker, {method}"] = (
+            f"{rate:,.0f} commits/s, {rate / baseline_rate:.0%} of the plain table's"
         )
-        facts[f"no worker, {way}, one connection"] = f"an event adds {added_ms:.2f} ms"
+        facts[f"no worker, {method}, one connection"] = f"an event adds {added_ms:.2f} ms"
     return facts
 
 
-def _format_relay_results(relayed: RelayResults) -> dict[str, str]:
-    backlog = relayed.backlog
+def _format_relay_results(results: RelayResults) -> dict[str, str]:
+    backlog = results.backlog
     rates = ", ".join(f"{rate:,.0f}" for rate in backlog.per_second)
     memory = ", ".join(_format_with_unit(megabytes, "MB") or "-" for megabytes in backlog.worker_mb)
     facts = {
-        "the source's WAL": f"{relayed.wal_kb:.2f} kB for an event of 500 bytes",
-        "after silence": f"{relayed.after_silence_ms:,.0f} ms at most, from commit to request",
-        "idle": f"{relayed.idle_writes} writes; connections: {', '.join(relayed.idle_sessions)}",
+        "the source's WAL": f"{results.wal_kb:.2f} kB for an event of 500 bytes",
+        "after silence": f"{results.after_silence_ms:,.0f} ms at most, from commit to request",
+        "idle": f"{results.idle_writes} writes; connections: {', '.join(results.idle_sessions)}",
         f"backlog of {backlog.rows:,}": f"{rates} rows/s in its quarters; worker {memory}",
-        **_format_producer_results(relayed.producers),
+        **_format_producer_results(results.producers),
     }
     return {f"relay, {name}": text for name, text in facts.items()}
 

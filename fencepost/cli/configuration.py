@@ -114,21 +114,22 @@ def apply_command(
 
 def _print_plan(plan: Plan, *, dry_run: bool) -> None:
     for change in plan.changes:
-        whose = "" if change.tenant is None else f" (tenant {change.tenant})"
-        head = f"{_DIFF_SIGN_BY_ACTION[change.action]} {change.kind} {change.name}{whose}"
+        tenant_note = "" if change.tenant is None else f" (tenant {change.tenant})"
+        head = f"{_DIFF_SIGN_BY_ACTION[change.action]} {change.kind} {change.name}{tenant_note}"
         click.echo("\n    ".join(map(escape_to_one_line, [head, *change.details])))
     counts = Counter(change.action for change in plan.changes)
-    words = ("to add", "to update", "to remove") if dry_run else ("added", "updated", "removed")
-    done = ", ".join(
-        f"{counts[action]} {word}" for action, word in zip(_DIFF_SIGN_BY_ACTION, words, strict=True)
+    labels = ("to add", "to update", "to remove") if dry_run else ("added", "updated", "removed")
+    summary = ", ".join(
+        f"{counts[action]} {word}"
+        for action, word in zip(_DIFF_SIGN_BY_ACTION, labels, strict=True)
     )
     note = " Nothing was saved." if dry_run else ""
-    click.echo(f"{done}, {plan.unchanged} unchanged.{note}")
+    click.echo(f"{summary}, {plan.unchanged} unchanged.{note}")
 
 
 def _print_plan_json(plan: Plan, *, dry_run: bool) -> None:
-    shown = ("action", "kind", "name", "tenant", "details")
-    changes = [{name: getattr(change, name) for name in shown} for change in plan.changes]
+    field_names = ("action", "kind", "name", "tenant", "details")
+    changes = [{name: getattr(change, name) for name in field_names} for change in plan.changes]
     print_json({"changes": changes, "unchanged": plan.unchanged, "dry_run": dry_run})
 
 

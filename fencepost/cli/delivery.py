@@ -110,13 +110,13 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
     with open_session() as db:
         id_ = _locate_delivery(db, delivery_id)
         with db.snapshot():
-            story = read_detailed_delivery(db.conn, id_)
-    delivery = story.delivery
-    timeline = story.timeline
-    subscription = story.about.subscription
+            details = read_detailed_delivery(db.conn, id_)
+    delivery = details.delivery
+    timeline = details.timeline
+    subscription = details.about.subscription
     if as_json:
         print_json(
-            {**delivery_json(delivery), "timeline": timeline_json(timeline, story.explanation)}
+            {**delivery_json(delivery), "timeline": timeline_json(timeline, details.explanation)}
         )
         return
     print_name_value_lines(
@@ -131,11 +131,11 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
                 delivery.created_at,
             ),
             "next attempt": delivery.next_attempt_at,
-            "why": story.explanation.state,
-            "next": story.explanation.next,
+            "why": details.explanation.state,
+            "next": details.explanation.next,
         }
     )
-    for cause in story.explanation.causes:
+    for cause in details.explanation.causes:
         click.echo(f"- {format_cell(cause)}")
     click.echo()
     for line in format_trail(timeline.rows, timeline.fenced):
@@ -167,13 +167,13 @@ def _describe_state(delivery: Delivery) -> str:
 
 
 def _format_time_breakdown(timeline: Timeline) -> str:
-    spent: Counter[str] = Counter()
+    ms_by_kind: Counter[str] = Counter()
     for segment in timeline.segments:
         if segment.kind is not SegmentKind.FENCED:
-            spent[segment.kind.replace("_", " ")] += segment.duration_ms
+            ms_by_kind[segment.kind.replace("_", " ")] += segment.duration_ms
     parts = [
         f"{kind} {format_duration(ms)} ({ms / timeline.total_ms:.0%})"
-        for kind, ms in spent.most_common()
+        for kind, ms in ms_by_kind.most_common()
         if ms
     ]
     return f"{format_duration(timeline.total_ms)} total: {', '.join(parts) or 'nothing'}"
@@ -214,8 +214,8 @@ def discard(delivery_id: UUID, reason: str | None, *, as_json: bool) -> None:
     _print_result(delivery, "is discarded; it stays in the DLQ", as_json=as_json)
 
 
-def _print_result(delivery: Delivery, what: str, *, as_json: bool) -> None:
+def _print_result(delivery: Delivery, outcome_text: str, *, as_json: bool) -> None:
     if as_json:
         print_json(delivery_json(delivery))
     else:
-        click.echo(f"{delivery.id} {what}.")
+        click.echo(f"{delivery.id} {outcome_text}.")

@@ -81,39 +81,43 @@ def demo_command(seconds: float | None) -> None:
     """
     print_status("Starting; the first run takes a few seconds longer.")
     home = Settings.load(os.environ).home
-    with run_receivers(home / "demo.json") as targets:
+    with run_receivers(home / "demo.json") as receivers:
         port = PortFile(home / "shop_port").choose(_free_port())
         # The example shop embeds the portal in a frame. Both must be on the same host, since
         # WebKit stores no cookies in cross-site frames.
-        environ = _child_environ(targets, f"http://127.0.0.1:{port},http://localhost:{port}")
+        environ = _child_environ(receivers, f"http://127.0.0.1:{port},http://localhost:{port}")
         logs = home / "logs"
-        with run_services(environ, logs=logs, fill=partial(_seed_database, targets)) as services:
+        with run_services(
+            environ, logs=logs, seed_database=partial(_seed_database, receivers)
+        ) as services:
             if services is None:
                 return
-            print_login_details(services, token_name="demo", opens="/overview?from=-1d")  # noqa: S106 - a name
+            print_login_details(services, token_name="demo", landing_path="/overview?from=-1d")  # noqa: S106 - a name
             _print_portal_links(services)
             _start_shop(services, environ, port)
-            state = "is down; repair" if targets.is_down else "is up; break"
+            state = "is down; repair" if receivers.is_down else "is up; break"
             click.echo(
                 f"Receiver   {DOWN_ENDPOINT.tenant}/{DOWN_ENDPOINT.name} {state} it at"
-                f" {targets.url}"
+                f" {receivers.url}"
             )
             click.echo(f"Logs       {logs}")
             click.echo("Ctrl-C stops everything.")
-            with closing(LiveDemo(services, targets, environ, seconds=seconds)) as show:
-                supervise_services(services, every=show.step, pause=_STEP_INTERVAL_SECONDS)
+            with closing(LiveDemo(services, receivers, environ, seconds=seconds)) as demo:
+                supervise_services(
+                    services, on_interval=demo.step, interval_seconds=_STEP_INTERVAL_SECONDS
+                )
             services.drain()  # wait for requests in flight
-            has_everything = show.sum_up()
-    _print_received_counts(targets)
-    if seconds is not None and not has_everything:
+            saw_retry_and_dead_letter = demo.sum_up()
+    _print_received_counts(receivers)
+    if seconds is not None and not saw_retry_and_dead_letter:
         raise click.ClickException("not everything has happened yet; give it more --seconds")
 
 
-def _child_environ(targets: Receivers, shop_origins: str) -> dict[str, str]:
+def _child_environ(receivers: Receivers, shop_origins: str) -> dict[str, str]:
     """Return the environment for the child processes."""
     notice = (
         "Demo: the history before its start is generated, and everything since is real."
-        f" [Repair or break {DOWN_ENDPOINT.tenant}'s server]({targets.url})"
+        f" [Repair or break {DOWN_ENDPOINT.tenant}'s server]({receivers.url})"
     )
     environ = _DEFAULT_ENV_VARS | {"FENCEPOST_NOTICE": notice} | dict(os.environ)
     origins = environ.get("FENCEPOST_PORTAL_ORIGINS")
@@ -142,35 +146,40 @@ def _free_port() -> int:
 def _start_shop(services: RunningServices, environ: dict[str, str], port: int) -> None:
     with open_connection(services.settings, "dashboard") as conn, conn.transaction():
         token = shop.make_token(conn, actor=audit_actor_name())
-    own = {"FENCEPOST_URL": services.url, "FENCEPOST_TOKEN": token}
-    own["SHOP_DATABASE_URL"] = services.settings.database_url or ""
+    shop_environ = {"FENCEPOST_URL": services.url, "FENCEPOST_TOKEN": token}
+    shop_environ["SHOP_DATABASE_URL"] = services.settings.database_url or ""
     log = services.logs and services.logs / "shop.log"
-    services.supervisor.add(shop.build_shop_program(environ | own, port, log))
+    services.supervisor.add(shop.build_shop_program(environ | shop_environ, port, log))
     click.echo(f"Embedded   http://127.0.0.1:{port}  (the portal inside examples/portal/shop.py)")
 
 
-def _seed_database(targets: Receivers, settings: Settings) -> None:
+def _seed_database(receivers: Receivers, settings: Settings) -> None:
     """Write the subscriptions, the catalogue and the history."""
     keys = DatabaseKeyStore(settings, "dashboard")
-    who = audit_actor_name()
+    actor = audit_actor_name()
     keyring = settings.endpoint_keyring(keys)
-    specs = setup.build_subscription_specs(settings.endpoint_rules, targets.url)
+    specs = setup.build_subscription_specs(settings.endpoint_rules, receivers.url)
     with open_connection(settings, "dashboard") as conn, conn.transaction():
         ids = setup.subscribe_receivers(
-            conn, keyring, settings.endpoint_rules, targets.url, specs, actor=who
+            conn, keyring, settings.endpoint_rules, receivers.url, specs, actor=actor
         )
-        setup.seed_event_catalogue(conn, actor=who)
+        setup.seed_event_catalogue(conn, actor=actor)
         is_fleet = bool(read_fleet(conn))
-    targets.back_url = f"{dashboard_url(settings)}/incidents/latest?sub={ids[DOWN_ENDPOINT]}"
-    targets.remember()
+    receivers.back_url = f"{dashboard_url(settings)}/incidents/latest?sub={ids[DOWN_ENDPOINT]}"
+    receivers.remember()
     if is_fleet:
         print_status("A fleet gets no generated history.")
         return
-    ours = Installation(
-        ids, targets.url, settings.keyring(keys), keyring, settings.lease_seconds, targets.is_down
+    installation = Installation(
+        ids,
+        receivers.url,
+        settings.keyring(keys),
+        keyring,
+        settings.lease_seconds,
+        receivers.is_down,
     )
     with open_connection(settings, "owner") as conn:
-        write_history(conn, ours)
+        write_history(conn, installation)
 
 
 def _print_portal_links(services: RunningServices) -> None:
@@ -185,11 +194,11 @@ def _print_portal_links(services: RunningServices) -> None:
         click.echo(f"Portal     {link.url}  (as {tenant}; once, within a day)")
 
 
-def _print_received_counts(targets: Receivers) -> None:
+def _print_received_counts(receivers: Receivers) -> None:
     for tenant in FEATURED_TENANTS:
-        counts = targets.count_received(tenant)
-        words = f"{counts.pop(tenant, 0)} of its own, {counts.total()} of others"
-        click.echo(f"Events that reached {tenant}'s endpoints: {words}.")
+        counts = receivers.count_received(tenant)
+        summary = f"{counts.pop(tenant, 0)} of its own, {counts.total()} of others"
+        click.echo(f"Events that reached {tenant}'s endpoints: {summary}.")
 
 
 class LiveDemo:
@@ -198,7 +207,7 @@ class LiveDemo:
     def __init__(
         self,
         services: RunningServices,
-        targets: Receivers,
+        receivers: Receivers,
         environ: dict[str, str],
         *,
         seconds: float | None,
@@ -214,7 +223,7 @@ class LiveDemo:
             self._publish_traffic(),
             self._show_first_retry(),
             self._show_takeover(environ),
-            self._publish_on_outage_toggle(targets),
+            self._publish_on_outage_toggle(receivers),
         ]
 
     def step(self) -> None:
@@ -222,10 +231,10 @@ class LiveDemo:
         if self._until is not None and time.monotonic() >= self._until:
             self._services.stop.set()
             return
-        for scene in self._scenes:
+        for scenario in self._scenes:
             try:
                 with translate_database_errors():
-                    next(scene, None)
+                    next(scenario, None)
             except DatabaseUnavailableError as error:  # a generator that raised cannot be resumed
                 print_status(f"{error} Trying again.")
                 self._disconnect()
@@ -233,8 +242,8 @@ class LiveDemo:
 
     def close(self) -> None:
         """Close the demo's generators and connections. A worker that is still frozen is resumed."""
-        for scene in self._scenes:
-            scene.close()
+        for scenario in self._scenes:
+            scenario.close()
         self._disconnect()
 
     def sum_up(self) -> bool:
@@ -259,11 +268,11 @@ class LiveDemo:
             )
             self._publish(tenant)
 
-    def _publish_on_outage_toggle(self, targets: Receivers) -> Generator[None, None, None]:
+    def _publish_on_outage_toggle(self, receivers: Receivers) -> Generator[None, None, None]:
         """Publish an event whenever the user repairs or breaks the server, to show the effect."""
         while True:
-            was_down = targets.is_down
-            while targets.is_down == was_down:
+            was_down = receivers.is_down
+            while receivers.is_down == was_down:
                 yield
             self._publish(DOWN_ENDPOINT.tenant)
 
@@ -281,13 +290,16 @@ class LiveDemo:
         argv = module_argv("fencepost.worker", "--name", _SECOND_WORKER_NAME)
         environ = environ | metrics_port_environ(self._services.settings, 1)
         log = logs and logs / f"{_SECOND_WORKER_NAME}-worker.log"
-        before = {worker.worker_id for worker in read_workers(self._conn())}
+        old_worker_ids = {worker.worker_id for worker in read_workers(self._conn())}
         supervisor.add(Program(_SECOND_WORKER_NAME, argv, environ, log))
-        while not (new := {worker.worker_id for worker in read_workers(self._conn())} - before):
+        while not (
+            new_worker_ids := {worker.worker_id for worker in read_workers(self._conn())}
+            - old_worker_ids
+        ):
             yield
 
         def pid_of_worker(worker_id: str) -> int:
-            process_name = _SECOND_WORKER_NAME if worker_id in new else "worker"
+            process_name = _SECOND_WORKER_NAME if worker_id in new_worker_ids else "worker"
             return supervisor.pid(process_name)
 
         delivery = None
@@ -319,9 +331,9 @@ class LiveDemo:
         rows = list_deliveries(self._conn(), scope, limit=1).rows
         return next((row for row in rows if row.updated_at > self._began), None)
 
-    def _print_delivery_link(self, what: str, delivery: Delivery) -> None:
+    def _print_delivery_link(self, caption: str, delivery: Delivery) -> None:
         click.echo(
-            f"\n{what}\n  {self._services.url}/deliveries/{delivery.id}\n"
+            f"\n{caption}\n  {self._services.url}/deliveries/{delivery.id}\n"
             f"  {pasteable_command(f'delivery show {delivery.id}', os.environ)}"
         )
 

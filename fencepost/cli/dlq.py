@@ -219,11 +219,11 @@ def _watch_and_print_replay(db: Session, action: Replay, *, as_json: bool) -> No
     elif action.state == "DRAFT":
         click.echo(f"0 sent{_again_unless_backfill(action)}")
     else:
-        rest = "not sent" if action.state == "CANCELLED" else "to go"
+        remaining_label = "not sent" if action.state == "CANCELLED" else "to go"
         click.echo(
             f"replay {action.id}: {action.state}, {action.requeued}"
             f" sent{_again_unless_backfill(action)},"
-            f" {action.skipped} skipped, {action.remaining} {rest}"
+            f" {action.skipped} skipped, {action.remaining} {remaining_label}"
         )
 
 
@@ -248,20 +248,22 @@ def _describe_match_count(draft: BulkAction) -> str:
 
 
 @contextmanager
-def _bulk_action_progress(action: BulkAction, what: str) -> Iterator[Show]:
+def _bulk_action_progress(action: BulkAction, label: str) -> Iterator[Show]:
     """Show progress. Ctrl-C does not stop the bulk action, so explain how to cancel it."""
     try:
-        with show_progress(what, action.eligible) as show:
+        with show_progress(label, action.eligible) as show:
             yield show
     except KeyboardInterrupt:
         if isinstance(action, Replay):
-            how = f"run: fencepost replay cancel {action.id}"
+            cancel_hint = f"run: fencepost replay cancel {action.id}"
         else:
-            how = (
+            cancel_hint = (
                 f"cancel it on the dashboard's page /discards/{action.id}, or with"
                 f" POST /api/v1/discards/{action.id}/cancel."
             )
-        message = f"{_bulk_action_label(action)} continues on the workers. To stop it, {how}"
+        message = (
+            f"{_bulk_action_label(action)} continues on the workers. To stop it, {cancel_hint}"
+        )
         raise click.ClickException(message) from None
 
 
@@ -275,15 +277,17 @@ def _describe_replay_draft(draft: Replay) -> str:
     if bulk.FAILED_SINCE_KEY in draft.filter:
         return f"Failed deliveries: {draft.matched}, of which {draft.eligible} can be sent again."
     not_eligible = draft.matched - draft.eligible
-    why = summarize_skip_reasons(draft.not_eligible)
-    left = f", {not_eligible} of them cannot be sent again: {why}" if not_eligible else ""
-    return f"{_describe_match_count(draft)}{left}."
+    skip_reasons = summarize_skip_reasons(draft.not_eligible)
+    skipped_note = (
+        f", {not_eligible} of them cannot be sent again: {skip_reasons}" if not_eligible else ""
+    )
+    return f"{_describe_match_count(draft)}{skipped_note}."
 
 
 def _watch_replay(db: Session, started: Replay) -> Replay:
     """Show progress until the replay ends. Return early if no worker is running."""
-    tick = threading.Event()
-    seen = started.state
+    sleeper = threading.Event()
+    last_state = started.state
     with _bulk_action_progress(started, f"Sending{_again_unless_backfill(started)}") as show:
         while True:
             action = ops.bulk.find_action(db, Replay, started.id)
@@ -292,16 +296,16 @@ def _watch_replay(db: Session, started: Replay) -> Replay:
             show(action.requeued + action.skipped)
             if action.paused_reason is not None:
                 raise ConflictError(explain_auto_pause(action))
-            if action.state != seen:
-                seen = action.state
-                verb = "paused" if seen == "PAUSED" else "resumed"
+            if action.state != last_state:
+                last_state = action.state
+                verb = "paused" if last_state == "PAUSED" else "resumed"
                 print_status(f"Replay {action.id} was {verb}.")
             if ops.bulk.awaits_worker(db, action):
                 print_status(
                     f"No worker is alive: replay {action.id} will continue when one starts."
                 )
                 break
-            tick.wait(_POLL_SECONDS)
+            sleeper.wait(_POLL_SECONDS)
         show(action.requeued + action.skipped)
     return _raise_if_action_failed(action)
 
@@ -349,7 +353,7 @@ def _describe_discard_draft(draft: Discard) -> str:
 def _finish_discard(db: Session, started: Discard) -> Discard:
     """Process batches until the bulk discard is done. Workers may process batches too."""
     action = started
-    tick = threading.Event()
+    sleeper = threading.Event()
     with _bulk_action_progress(started, "Discarding") as show:
         while action.state == "RUNNING":
             before = action
@@ -357,7 +361,7 @@ def _finish_discard(db: Session, started: Discard) -> Discard:
             show(action.discarded + action.skipped)
             # A batch makes no progress while other transactions lock the remaining deliveries.
             if action.state == "RUNNING" and action == before:
-                tick.wait(_POLL_SECONDS)
+                sleeper.wait(_POLL_SECONDS)
     return _raise_if_action_failed(action)
 
 

@@ -144,21 +144,23 @@ def _examine_databases(settings: Settings) -> Iterator[Finding]:
             yield from _examine_database(conn, resolved)
             return
         with closing(Session(conn, resolved, "dashboard")) as db:
-            reached = db.reach()
+            connections = db.reach()
             for node in fleet:
-                found = _catch_errors(
-                    _examine_node(reached, node, settings_for_node(resolved, node))
+                findings = _catch_errors(
+                    _examine_node(connections, node, settings_for_node(resolved, node))
                 )
-                yield from (replace(finding, node=node.name) for finding in found)
-            yield from _catch_errors(check_fleet(reached, resolved))
+                yield from (replace(finding, node=node.name) for finding in findings)
+            yield from _catch_errors(check_fleet(connections, resolved))
 
 
-def _examine_node(reached: NodeConnections, node: Node, settings: Settings) -> Iterator[Finding]:
-    if node.name in reached.away:
+def _examine_node(
+    connections: NodeConnections, node: Node, settings: Settings
+) -> Iterator[Finding]:
+    if node.name in connections.away:
         fix = f"start it, and check that this login may connect to {node.address}"
-        yield Finding("problem", "database", f"it is away: {reached.away[node.name]}", fix)
+        yield Finding("problem", "database", f"it is away: {connections.away[node.name]}", fix)
         return
-    conn = reached.conns[node.name]
+    conn = connections.conns[node.name]
     # Suggest --all-nodes, because nodes must be migrated in order, the owner last.
     if (current := current_revision(conn) or "") < head_revision():
         message = f"it is at {current}, and this version needs {head_revision()}"
@@ -169,11 +171,11 @@ def _examine_node(reached: NodeConnections, node: Node, settings: Settings) -> I
     yield from _examine_database(
         conn,
         settings,
-        our_slots=[replication_slot_name(each) for each in reached.fleet],
+        our_slots=[replication_slot_name(each) for each in connections.fleet],
         with_configuration=node.is_here,
-        owner=reached.conns.get(reached.fleet.owner.name),
+        owner=connections.conns.get(connections.fleet.owner.name),
     )
-    yield from check_node(conn, node, reached.fleet)
+    yield from check_node(conn, node, connections.fleet)
 
 
 def _examine_database(
@@ -193,13 +195,13 @@ def _examine_database(
     check_revision(conn)
     yield from check_schema(conn)
     yield from check_publishing_limits(conn, settings)
-    found = environment.read_accepted(conn, settings.environment)
-    yield from check_environment(found)
-    if found is None or (found.mismatch and not found.is_sending):
+    environments = environment.read_accepted(conn, settings.environment)
+    yield from check_environment(environments)
+    if environments is None or (environments.mismatch and not environments.is_sending):
         # The database may be a clone from another environment. Further checks would only report
         # symptoms of that, and ask for the original database's keys.
         return
-    yield from check_keys(conn, settings, is_detached=found.is_detached)
+    yield from check_keys(conn, settings, is_detached=environments.is_detached)
     yield from check_workers_and_queue(conn)
     yield from check_background_jobs(conn)
     yield from check_sources(conn)
@@ -238,19 +240,19 @@ def check_settings(settings: Settings) -> Iterator[Finding]:
             "put a TLS proxy in front and set FENCEPOST_PROXY_HOPS=1, or bind to 127.0.0.1",
         )
     if settings.allow_networks:
-        listed = ", ".join(map(str, settings.allow_networks))
+        networks = ", ".join(map(str, settings.allow_networks))
         yield Finding(
             "warning",
             "endpoints",
-            f"subscriptions may reach {listed}, including any internal service there",
+            f"subscriptions may reach {networks}, including any internal service there",
             "unset FENCEPOST_ALLOW_NETWORKS unless your receivers are in these networks",
         )
     if settings.tenant_allow_networks:
-        listed = ", ".join(map(str, settings.tenant_allow_networks))
+        networks = ", ".join(map(str, settings.tenant_allow_networks))
         yield Finding(
             "warning",
             "tenants",
-            f"customers can send requests to {listed} and read the answers",
+            f"customers can send requests to {networks} and read the answers",
             "unset FENCEPOST_TENANT_ALLOW_NETWORKS unless these networks hold only their receivers",
         )
 
@@ -369,15 +371,15 @@ def check_schema(conn: Connection[Any]) -> Iterator[Finding]:
         yield Finding("ok", "schema", f"it is at {current}, its guards are on")
 
 
-def check_environment(found: environment.AcceptedEnvironments | None) -> Iterator[Finding]:
+def check_environment(environments: environment.AcceptedEnvironments | None) -> Iterator[Finding]:
     """Check that the database belongs to this environment, and that a copy would not send."""
-    if found is None:
+    if environments is None:
         yield Finding("problem", "environment", "it is not recorded", "fencepost migrate")
         return
-    message = f"this database belongs to {environment.format_names(*found.names or [found.name])}"
-    if found.mismatch:
-        yield Finding("problem", "environment", found.mismatch, environment.MISMATCH_ADVICE)
-    elif "" in found.names and any(found.names):
+    message = f"this database belongs to {environment.format_names(*environments.names or [environments.name])}"
+    if environments.mismatch:
+        yield Finding("problem", "environment", environments.mismatch, environment.MISMATCH_ADVICE)
+    elif "" in environments.names and any(environments.names):
         yield Finding(
             "warning",
             "environment",
@@ -397,9 +399,9 @@ def check_background_jobs(conn: Connection[Any]) -> Iterator[Finding]:
 
 def check_refused_rows(conn: Connection[Any]) -> Iterator[Finding]:
     """Report the deliveries and events that were set aside because the database refused them."""
-    for each in read_refused_groups(conn):
-        message = f"{each.summary} (see: fencepost {each.thing} show {each.example})"
-        yield Finding("problem", "set aside", message, each.advice)
+    for group in read_refused_groups(conn):
+        message = f"{group.summary} (see: fencepost {group.thing} show {group.example})"
+        yield Finding("problem", "set aside", message, group.advice)
 
 
 def check_delivery_health(
@@ -410,16 +412,18 @@ def check_delivery_health(
     totals = diagnoses.count_subscriptions(conn)
     if owner is not None and owner is not conn:
         survey = diagnoses.apply_owner_edits_to_survey(owner, survey)
-    for reason, hit in survey.problems_by_reason().items():
-        _, problem = hit[0]
-        named = ", ".join(
-            f"{each.full_name} is {each.health}" for each, _ in hit[:_MAX_NAMES_SHOWN]
+    for reason, affected in survey.problems_by_reason().items():
+        _, problem = affected[0]
+        names = ", ".join(
+            f"{each.full_name} is {each.health}" for each, _ in affected[:_MAX_NAMES_SHOWN]
         )
-        unnamed_count = len(hit) - _MAX_NAMES_SHOWN
+        unnamed_count = len(affected) - _MAX_NAMES_SHOWN
         others = f", and {unnamed_count:,} more have this" if unnamed_count > 0 else ""
-        see = f" (see: fencepost delivery show {problem.example_id})" if problem.example_id else ""
+        example_hint = (
+            f" (see: fencepost delivery show {problem.example_id})" if problem.example_id else ""
+        )
         is_ours = reason.whose is ResponsibleParty.SENDER and reason.stops
-        message = f"{named}{others}: {problem.detail}{see}"
+        message = f"{names}{others}: {problem.detail}{example_hint}"
         advice = reason.operators_advice
         yield Finding("problem" if is_ours else "warning", "subscriptions", message, advice)
     if with_pauses:
@@ -475,9 +479,9 @@ def check_workers_and_queue(conn: Connection[Any]) -> Iterator[Finding]:
                 f" {format_duration(abs(worker.clock_ahead or 0) * 1000)}",
                 "sync both with NTP",
             )
-    waited = database_checks.oldest_outbox_event_age(conn)
-    if waited is not None and waited > _STUCK_SECONDS:
-        message = f"an event has waited {format_duration(waited * 1000)} for its fan-out"
+    outbox_age = database_checks.oldest_outbox_event_age(conn)
+    if outbox_age is not None and outbox_age > _STUCK_SECONDS:
+        message = f"an event has waited {format_duration(outbox_age * 1000)} for its fan-out"
         if diagnoses.is_awaiting_replication(conn):
             fix = REASONS["node_behind"].advice
         else:
@@ -485,12 +489,12 @@ def check_workers_and_queue(conn: Connection[Any]) -> Iterator[Finding]:
         yield Finding("problem", "outbox", message, fix)
     else:
         yield Finding("ok", "outbox", "no event is stuck")
-    expired = database_checks.oldest_expired_lease_age(conn)
-    if expired is not None and expired > _STUCK_SECONDS:
+    expired_lease_age = database_checks.oldest_expired_lease_age(conn)
+    if expired_lease_age is not None and expired_lease_age > _STUCK_SECONDS:
         yield Finding(
             "problem",
             "leases",
-            f"a lease expired {format_duration(expired * 1000)} ago and has not been reclaimed",
+            f"a lease expired {format_duration(expired_lease_age * 1000)} ago and has not been reclaimed",
             "start a worker, or check the log of the running one",
         )
 
@@ -502,7 +506,7 @@ def check_keys(
     conn: Connection[Any], settings: Settings, *, is_detached: bool = False
 ) -> Iterator[Finding]:
     """Check that the configured keys decrypt the stored data, and report which keys encrypt."""
-    key_store = DatabaseKeyStore(settings, "dashboard", is_for_looking=True)
+    key_store = DatabaseKeyStore(settings, "dashboard", is_read_only=True)
     try:
         keyring = settings.keyring(key_store)
         endpoint_keyring = settings.endpoint_keyring(key_store)
@@ -570,11 +574,11 @@ def _missing_payload_keys(conn: Connection[Any], keyring: Keyring) -> Iterator[F
             "append them to FENCEPOST_KEYS",
         )
     newest = count_newest_payloads(conn, keyring, _KEY_CHECK_SAMPLE_SIZE).keys() - missing
-    if lacked := sorted(key for key in newest if key and not keyring.has(key)):
+    if recent_missing := sorted(key for key in newest if key and not keyring.has(key)):
         yield Finding(
             "warning",
             "keys",
-            f"recent payloads are sealed with keys that are not set: {', '.join(lacked)}",
+            f"recent payloads are sealed with keys that are not set: {', '.join(recent_missing)}",
             "append them to FENCEPOST_KEYS until `fencepost keys rotate` has succeeded",
         )
 
@@ -680,8 +684,8 @@ def check_storage(conn: Connection[Any]) -> Iterator[Finding]:
 
 def _check_bloat(conn: Connection[Any]) -> Iterator[Finding]:
     """Check for dead rows and oversized indexes."""
-    crowded = database_checks.list_under_vacuumed_tables(conn)
-    for table in crowded:
+    unvacuumed_tables = database_checks.list_under_vacuumed_tables(conn)
+    for table in unvacuumed_tables:
         yield Finding(
             "warning",
             "bloat",
@@ -690,8 +694,8 @@ def _check_bloat(conn: Connection[Any]) -> Iterator[Finding]:
             f" pg_replication_slots), then: VACUUM {table.name}",
         )
     # Index sizes are misleading until dead rows have been vacuumed.
-    swollen = [] if crowded else database_checks.list_bloated_indexes(conn)
-    for index in swollen:
+    bloated_indexes = [] if unvacuumed_tables else database_checks.list_bloated_indexes(conn)
+    for index in bloated_indexes:
         yield Finding(
             "warning",
             "bloat",
@@ -699,7 +703,7 @@ def _check_bloat(conn: Connection[Any]) -> Iterator[Finding]:
             " bloat",
             f"REINDEX INDEX CONCURRENTLY {index.name}",
         )
-    if not crowded and not swollen:
+    if not unvacuumed_tables and not bloated_indexes:
         yield Finding("ok", "bloat", "tables and indexes are not bloated")
 
 
@@ -811,28 +815,28 @@ def check_recent_mail_attempt(conn: Connection[Any], settings: Settings) -> Iter
 
 def check_egress(conn: Connection[Any]) -> Iterator[Finding]:
     """Check outbound connectivity, based on the last hour's requests."""
-    ways = database_checks.count_network_outcomes(conn)
-    if any(way.error is None for way in ways):
+    outcomes = database_checks.count_network_outcomes(conn)
+    if any(outcome.error is None for outcome in outcomes):
         yield Finding("ok", "egress", "receivers answer")
-    for way in ways:
-        if way.error == ErrorClass.ADDRESS_FORBIDDEN:
-            if way.is_blocked_for_tenants:
+    for outcome in outcomes:
+        if outcome.error == ErrorClass.ADDRESS_FORBIDDEN:
+            if outcome.is_blocked_for_tenants:
                 setting = "FENCEPOST_TENANT_ALLOW_NETWORKS"
             else:
                 setting = "FENCEPOST_ALLOW_NETWORKS"
             yield Finding(
                 "warning",
                 "egress",
-                f"{way.deliveries} recent deliveries, such as those of {way.subscription}, were"
+                f"{outcome.deliveries} recent deliveries, such as those of {outcome.subscription}, were"
                 " blocked because the address is not allowed",
                 f"use a public address, or add the endpoint's network to {setting}",
             )
-        elif way.error is not None and all(other.error is not None for other in ways):
+        elif outcome.error is not None and all(other.error is not None for other in outcomes):
             yield Finding(
                 "problem",
                 "egress",
-                f"no receiver answered within the last hour; {way.deliveries} recent deliveries"
-                f" failed with {way.error!r}",
+                f"no receiver answered within the last hour; {outcome.deliveries} recent deliveries"
+                f" failed with {outcome.error!r}",
                 "check DNS, firewall and proxy on the workers' hosts",
             )
 
@@ -862,46 +866,46 @@ def check_node(conn: Connection[Any], node: Node, fleet: Fleet) -> Iterator[Find
             yield Finding("ok" if move.is_running else "problem", "tenants", move.summary)
 
 
-def check_fleet(reached: NodeConnections, settings: Settings) -> Iterator[Finding]:
+def check_fleet(connections: NodeConnections, settings: Settings) -> Iterator[Finding]:
     """Check replication, and compare each node with the owner or else the first reachable node."""
-    owner = reached.conns.get(reached.fleet.owner.name)
+    owner = connections.conns.get(connections.fleet.owner.name)
     mark = None if owner is None else write_replication_mark(owner)
     behind: Collection[str] = []
     if mark is not None:
-        behind = reached.wait_for_replication(mark, seconds=REPLICATION_WAIT_SECONDS)
-    for one in reached.read_health()[1:]:
-        for finding in _check_node_replication(one, is_behind=one.node.name in behind):
-            yield replace(finding, node=one.node.name)
-    usable = {name: conn for name, conn in reached.conns.items() if not conn.closed}
+        behind = connections.wait_for_replication(mark, seconds=REPLICATION_WAIT_SECONDS)
+    for health in connections.read_health()[1:]:
+        for finding in _check_node_replication(health, is_behind=health.node.name in behind):
+            yield replace(finding, node=health.node.name)
+    usable = {name: conn for name, conn in connections.conns.items() if not conn.closed}
     for name, conn in usable.items():
         first, reference = next(iter(usable.items()))
-        found = _check_shared_keys(conn, reference, settings)
+        findings = _check_shared_keys(conn, reference, settings)
         if name != first:
-            found = chain(
-                _compare_nodes(conn, reference, first, is_owner=reference is owner), found
+            findings = chain(
+                _compare_nodes(conn, reference, first, is_owner=reference is owner), findings
             )
-        yield from (replace(finding, node=name) for finding in _catch_errors(found))
+        yield from (replace(finding, node=name) for finding in _catch_errors(findings))
 
 
 def _rejoin_advice(name: str) -> str:
     return f"run on the owner: fencepost node join {name} URL"
 
 
-def _check_node_replication(one: NodeHealth, *, is_behind: bool) -> Iterator[Finding]:
-    problems = one.problems
-    fix = _rejoin_advice(one.node.name)
+def _check_node_replication(health: NodeHealth, *, is_behind: bool) -> Iterator[Finding]:
+    problems = health.problems
+    fix = _rejoin_advice(health.node.name)
     if lost := problems.get(Problem.SLOT_LOST):
         yield Finding("problem", "replication", f"its {lost}, so it gets no changes", fix)
-    elif one.status and one.slot is None:
-        age = format_duration((one.status.mark_age or 0) * 1000)
+    elif health.status and health.slot is None:
+        age = format_duration((health.status.mark_age or 0) * 1000)
         yield Finding("warning", "replication", f"without the owner, its copies are {age} old")
-    elif one.status and is_behind:
+    elif health.status and is_behind:
         message = f"a change has not reached it within {REPLICATION_WAIT_SECONDS:g} s"
         yield Finding("problem", "replication", message, f"read its server's log, or {fix}")
-    elif one.status:
+    elif health.status:
         yield Finding("ok", "replication", "its copies are up to date")
     if held := problems.get(Problem.WAL_HELD):
-        fix = f"bring it back, or give it up: fencepost node leave {one.node.name} --lost"
+        fix = f"bring it back, or give it up: fencepost node leave {health.node.name} --lost"
         yield Finding("warning", "replication", f"it {held}", fix)
 
 
@@ -946,9 +950,7 @@ def _check_shared_keys(
 ) -> Iterator[Finding]:
     """Check that a node's workers have the keys with which the owner encrypts endpoints."""
     try:
-        ring = settings.endpoint_keyring(
-            DatabaseKeyStore(settings, "dashboard", is_for_looking=True)
-        )
+        ring = settings.endpoint_keyring(DatabaseKeyStore(settings, "dashboard", is_read_only=True))
         sealing_id = keyring_for_workers(owner, ring, "endpoints").sealing_id
     except (SettingsError, KeyUnavailableError):  # check_keys has reported this error
         return

@@ -67,11 +67,18 @@ def _report_grant_differences(
         yield Finding(
             "problem", "rights", f"{owners}, not fencepost_owner, owns {names}", _MIGRATE_COMMAND
         )
-    for verb, found in (("lacks", comparison.missing), ("has too many", comparison.excess)):
-        for role in sorted({grant.role for grant in found}):
-            who = "every login (PUBLIC)" if role == "PUBLIC" else role
-            names = _format_first_names(grant.on.name for grant in found if grant.role == role)
-            yield Finding("problem", "rights", f"{who} {verb} rights on {names}", _MIGRATE_COMMAND)
+    for verb, differing_grants in (
+        ("lacks", comparison.missing),
+        ("has too many", comparison.excess),
+    ):
+        for role in sorted({grant.role for grant in differing_grants}):
+            grantee = "every login (PUBLIC)" if role == "PUBLIC" else role
+            names = _format_first_names(
+                grant.on.name for grant in differing_grants if grant.role == role
+            )
+            yield Finding(
+                "problem", "rights", f"{grantee} {verb} rights on {names}", _MIGRATE_COMMAND
+            )
 
 
 def _direct_grant_finding(role: str, granted: Collection[Grant], *, is_shared: bool) -> Finding:
@@ -97,7 +104,7 @@ def _revoke_target_sql(kind: str, addresses: Collection[str], *, is_shared: bool
 
 
 def _format_first_names(names: Iterable[str]) -> str:
-    listed = sorted(set(names))
-    unnamed_count = len(listed) - _MAX_NAMES_SHOWN
+    sorted_names = sorted(set(names))
+    unnamed_count = len(sorted_names) - _MAX_NAMES_SHOWN
     more = f" and {unnamed_count:,} more" if unnamed_count > 0 else ""
-    return ", ".join(listed[:_MAX_NAMES_SHOWN]) + more
+    return ", ".join(sorted_names[:_MAX_NAMES_SHOWN]) + more

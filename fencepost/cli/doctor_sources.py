@@ -17,11 +17,11 @@ _MAX_CLOCK_SKEW_SECONDS: Final = 60.0
 
 def check_sources(conn: Connection[Any]) -> Iterator[Finding]:
     """Report each source's state, refused rows and clock skew, and sources that share a table."""
-    first_of: dict[tuple[str, str], str] = {}
+    first_source_by_table: dict[tuple[str, str], str] = {}
     for source in list_sources(conn):
         subject = f"source {source.name}"
         yield _state_finding(subject, source)
-        first = first_of.setdefault((source.address, source.schema), source.name)
+        first = first_source_by_table.setdefault((source.address, source.schema), source.name)
         if first != source.name:
             yield Finding(
                 "warning",

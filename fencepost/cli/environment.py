@@ -41,16 +41,22 @@ def environment_command() -> None:
 def show(*, as_json: bool) -> None:
     """Show whom the database belongs to, and what it would send."""
     with open_session() as db:
-        found = _read_environment(db)
+        environments = _read_environment(db)
         outbound = environment.count_outbound(db.conn)
     if as_json:
-        print_json({"names": found.names, "may_send": found.is_accepted, **outbound._asdict()})
+        print_json(
+            {
+                "names": environments.names,
+                "may_send": environments.is_accepted,
+                **outbound._asdict(),
+            }
+        )
         return
     print_name_value_lines(
         {
-            "database of": format_names(*found.names) or "the first worker's environment",
-            "this shell": format_names(found.name),
-            "may send": found.is_accepted,
+            "database of": format_names(*environments.names) or "the first worker's environment",
+            "this shell": format_names(environments.name),
+            "may send": environments.is_accepted,
             "subscriptions": outbound.subscriptions,
             "waiting events": outbound.events,
             "waiting deliveries": outbound.deliveries,
@@ -71,14 +77,14 @@ def show(*, as_json: bool) -> None:
 def confirm_command(*, only: bool, yes: bool) -> None:
     """Declare this the same installation, so that workers of this name send to its customers."""
     with open_session(role="owner") as db:
-        found = _read_environment(db)
-        if not found.is_accepted:
-            print_status(f"This database belongs to {format_names(*found.names)}.")
+        environments = _read_environment(db)
+        if not environments.is_accepted:
+            print_status(f"This database belongs to {format_names(*environments.names)}.")
             print_status(str(environment.count_outbound(db.conn)))
             confirm("send from it to the real endpoints", "send", yes=yes)
         with db.transaction() as conn:
-            environment.accept_environment(conn, found.name, is_only=only)
-            _write_audit_log(db, "confirm", found)
+            environment.accept_environment(conn, environments.name, is_only=only)
+            _write_audit_log(db, "confirm", environments)
         click.echo(f"This database belongs to {format_names(*_read_environment(db).names)}.")
 
 
@@ -95,46 +101,48 @@ def detach(*, force: bool, yes: bool) -> None:
     keys.
     """
     with open_session(role="owner") as db:
-        found = _read_environment(db)
-        if found.is_detached and found.name in found.names and not force:
-            click.echo(f"This copy already belongs to {format_names(found.name)}.")
+        environments = _read_environment(db)
+        if environments.is_detached and environments.name in environments.names and not force:
+            click.echo(f"This copy already belongs to {format_names(environments.name)}.")
             return
-        _require_copy(db, found, is_forced=force)
+        _require_copy(db, environments, is_forced=force)
         print_status(
             f"The database {db.conn.info.dbname} at {db.conn.info.host} is taken for a copy."
         )
         print_status(str(environment.count_outbound(db.conn)))
         confirm("remove its subscriptions and send none of that", "detach", yes=yes)
 
-        def make_safe() -> None:
+        def detach_cloned_database() -> None:
             if db.fleet:
                 revert_to_single_database(db.conn)
-            environment.detach_database_copy(db.conn, found.name)
-            _write_audit_log(db, "detach", found)
+            environment.detach_database_copy(db.conn, environments.name)
+            _write_audit_log(db, "detach", environments)
 
-        ddl.run_with_lock_retries(db.conn, make_safe)
-    click.echo(f"This copy now belongs to {format_names(found.name)}, and has no subscriptions.")
+        ddl.run_with_lock_retries(db.conn, detach_cloned_database)
+    click.echo(
+        f"This copy now belongs to {format_names(environments.name)}, and has no subscriptions."
+    )
 
 
 def _read_environment(db: Session) -> AcceptedEnvironments:
     check_revision(db.conn)
-    if (found := environment.read_accepted(db.conn, db.settings.environment)) is None:
+    if (environments := environment.read_accepted(db.conn, db.settings.environment)) is None:
         raise SchemaError(environment.explain_mismatch(db.settings.environment, ()))
-    return found
+    return environments
 
 
-def _require_copy(db: Session, found: AcceptedEnvironments, *, is_forced: bool) -> None:
-    if not found.name:
+def _require_copy(db: Session, environments: AcceptedEnvironments, *, is_forced: bool) -> None:
+    if not environments.name:
         raise SettingsError("give the copy a name, such as FENCEPOST_ENVIRONMENT=staging")
-    if found.name in found.names and not is_forced:
+    if environments.name in environments.names and not is_forced:
         raise ConflictError(
-            f"this database belongs to {format_names(found.name)}, so it may be the original; a"
+            f"this database belongs to {format_names(environments.name)}, so it may be the original; a"
             " copy"
             " needs another FENCEPOST_ENVIRONMENT, or --force"
         )
-    if found.is_sending:
+    if environments.is_sending:
         raise ConflictError(
-            f"workers of {format_names(*found.names)} run on this very database, so it is not a"
+            f"workers of {format_names(*environments.names)} run on this very database, so it is not a"
             " copy;"
             " check FENCEPOST_DATABASE_URL. A heartbeat counts for 30 seconds"
         )
@@ -145,11 +153,11 @@ def _require_copy(db: Session, found: AcceptedEnvironments, *, is_forced: bool) 
         )
 
 
-def _write_audit_log(db: Session, action: str, found: AcceptedEnvironments) -> None:
+def _write_audit_log(db: Session, action: str, environments: AcceptedEnvironments) -> None:
     log_action(
         db.conn,
         actor=audit_actor_name(),
         action=f"environment.{action}",
-        target=found.name or "-",
-        params={"before": list(found.names)},
+        target=environments.name or "-",
+        params={"before": list(environments.names)},
     )

@@ -64,10 +64,10 @@ def show(event_id: UUID, *, as_json: bool) -> None:
         names = subscription_names(db, deliveries)
         refs = _read_refs_or_empty(db, event_id)
         finding = read_schema_finding(db.conn, event_id)
-        left_out = list_filtered_subscriptions(db.conn, event_id)
+        filtered_out = list_filtered_subscriptions(db.conn, event_id)
     if as_json:
         print_json(
-            event_json(event, deliveries, refs=refs, schema_finding=finding, filtered=left_out)
+            event_json(event, deliveries, refs=refs, schema_finding=finding, filtered=filtered_out)
         )
         return
     print_name_value_lines(
@@ -89,7 +89,7 @@ def show(event_id: UUID, *, as_json: bool) -> None:
     if not event.is_fanned_out:
         click.echo("Not fanned out yet: waiting for a worker.")
     elif not deliveries:
-        click.echo("No subscription got it." if left_out else "No subscription matched it.")
+        click.echo("No subscription got it." if filtered_out else "No subscription matched it.")
     else:
         print_table(
             ("delivery", "state", "attempts", "last answer", "subscription"),
@@ -99,9 +99,9 @@ def show(event_id: UUID, *, as_json: bool) -> None:
                 for row in deliveries
             ],
         )  # fmt: skip
-    if left_out:
+    if filtered_out:
         click.echo()
-        rows = [(each.name, each.condition) for each in left_out]
+        rows = [(each.name, each.condition) for each in filtered_out]
         print_table(("not sent to", "because this is false"), rows)
 
 
@@ -132,13 +132,13 @@ def erase(event_id: UUID, reason: str | None, *, yes: bool, as_json: bool) -> No
     confirm("erase its payload", str(event_id)[:8], yes=yes)
     with open_session() as db:
         ops.deliveries.switch_to_event_node(db, event_id)
-        with db.acting("event.erase", event_id, asked={"reason": reason}) as (conn, actor):
+        with db.acting("event.erase", event_id, request_params={"reason": reason}) as (conn, actor):
             event = erase_event(conn, event_id, actor=actor, reason=reason)
         deliveries = list_of_event(db.conn, event_id)
         finding = read_schema_finding(db.conn, event_id)
-        left_out = list_filtered_subscriptions(db.conn, event_id)
+        filtered_out = list_filtered_subscriptions(db.conn, event_id)
     if as_json:
-        print_json(event_json(event, deliveries, schema_finding=finding, filtered=left_out))
+        print_json(event_json(event, deliveries, schema_finding=finding, filtered=filtered_out))
     else:
         click.echo(f"The payload of {event_id} is erased.")
 
@@ -214,30 +214,30 @@ def publish_command(
             event_type, payload, content_type, idempotency_key, tenant, refs, subscription
         )
 
-        def publish(homes: ops.publishing.Homes) -> Published:
+        def publish_on_tenant_node(homes: ops.publishing.Homes) -> Published:
             with db.on(homes[tenant]), db.transaction() as conn:
                 return publish_sealed_many(conn, [event], producer=db.producer())[0]
 
-        published = ops.publishing.publish_on_tenant_nodes(db, [tenant], publish)
+        published = ops.publishing.publish_on_tenant_nodes(db, [tenant], publish_on_tenant_node)
     if as_json:
         print_json({"id": str(published.id), "duplicate": published.duplicate})
     else:
         click.echo(published.id)
 
 
-def _publish_ndjson_batch(file: BinaryIO, address: EventEnvelope, *, as_json: bool) -> None:
+def _publish_ndjson_batch(file: BinaryIO, envelope: EventEnvelope, *, as_json: bool) -> None:
     limits = Settings.load(program="command")
     try:
         body = _as_utf8(read_at_most(file, limits.max_batch_bytes))
     except TooLargeError as error:
-        why = f"{error}; split it, or raise FENCEPOST_MAX_BATCH_BYTES"
-        raise click.BadParameter(why, param_hint="--ndjson") from None
+        message = f"{error}; split it, or raise FENCEPOST_MAX_BATCH_BYTES"
+        raise click.BadParameter(message, param_hint="--ndjson") from None
     entries = parse_event_lines(body, limits.max_payload_bytes, _MAX_BATCH_LINES)
     if not entries:
         raise click.BadParameter("it is empty; write one event a line", param_hint="--ndjson")
     with open_session(require=("keys",), role="producer") as db:
         try:
-            published = ops.batches.publish_batch(db, entries, address)
+            published = ops.batches.publish_batch(db, entries, envelope)
         except ops.batches.RefusedLineError as refusal:
             if isinstance(refusal.error, InvalidInputError):
                 raise InvalidInputError(refusal.error.field, str(refusal)) from None

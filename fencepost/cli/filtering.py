@@ -127,9 +127,9 @@ def choose_nodes_to_query(db: Session, tenants: Collection[str | None], *, all_n
     """Choose the nodes to query: all, those of the named tenants, or else the local node."""
     if all_nodes or not db.fleet:
         return
-    named = [each for each in tenants if each and each != EVERY_TENANT]
-    nodes = [node for tenant in named for node in db.nodes(tenant)]
-    if not named or len(named) < len(tenants):
+    named_tenants = [each for each in tenants if each and each != EVERY_TENANT]
+    nodes = [node for tenant in named_tenants for node in db.nodes(tenant)]
+    if not named_tenants or len(named_tenants) < len(tenants):
         nodes.append(db.fleet.here)
         if others := [node.name for node in db.fleet if node not in nodes]:
             print_status(
@@ -159,15 +159,15 @@ def print_deliveries(db: Session, scope: DeliveryFilter, options: Mapping[str, A
         after=cursors.read(after, scope=fingerprint, field="after"),
         before=cursors.read(before, scope=fingerprint, field="before"),
     )
-    following = cursors.write(page.next, scope=fingerprint)
+    next_cursor = cursors.write(page.next, scope=fingerprint)
     references = partial(ops.deliveries.read_references, db, scope, page.rows)
     if options["as_json"]:
-        preceding = cursors.write(page.prev, scope=fingerprint)
+        previous_cursor = cursors.write(page.prev, scope=fingerprint)
         objects = [dict(delivery_json(row)) for row in page.rows]
         if options["with_references"]:
             for each, refs in zip(objects, references(), strict=True):
                 each["references"] = refs
-        print_json({"data": objects, "next": following, "prev": preceding})
+        print_json({"data": objects, "next": next_cursor, "prev": previous_cursor})
         return
     names = subscription_names(db, page.rows)
     columns: tuple[str, ...]
@@ -181,13 +181,15 @@ def print_deliveries(db: Session, scope: DeliveryFilter, options: Mapping[str, A
     ]
     tenants = [row.tenant for row in page.rows]
     print_table_with_tenants(("id", *columns), rows, tenants, references=references())
-    if following is not None:
-        print_status(f"Next page: --after {following}")
+    if next_cursor is not None:
+        print_status(f"Next page: --after {next_cursor}")
 
 
 def _delivery_table_row(row: Delivery, subscription: str, *, is_dlq: bool) -> tuple[object, ...]:
-    answer = " ".join(str(part) for part in (row.last_status, row.last_error) if part is not None)
-    common = subscription, row.event_type, row.attempt_count, answer or None
+    last_result = " ".join(
+        str(part) for part in (row.last_status, row.last_error) if part is not None
+    )
+    common = subscription, row.event_type, row.attempt_count, last_result or None
     if is_dlq:
         return row.id, *common, row.dead_reason, row.dead_at
     due = row.next_attempt_at if row.current_state in WAITING else None

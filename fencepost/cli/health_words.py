@@ -8,10 +8,10 @@ from fencepost.health.diagnosis import Diagnosis
 from fencepost.models import Subscription, Tenant
 
 
-def health_label(thing: Subscription | Tenant, diagnosis: Diagnosis | None) -> str:
+def health_label(subject: Subscription | Tenant, diagnosis: Diagnosis | None) -> str:
     """Return the health of a subscription or tenant as one word, for a table."""
-    if thing.removed_at:
-        return "removing" if thing.state == "removing" else "removed"
+    if subject.removed_at:
+        return "removing" if subject.state == "removing" else "removed"
     if diagnosis is None:
         return "unknown"
     return "off" if diagnosis.is_off else diagnosis.health

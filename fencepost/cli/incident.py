@@ -82,21 +82,21 @@ def _format_cause(incident: Incident) -> str:
 def show(incident_id: UUID, *, as_json: bool) -> None:
     """Show an incident's timeline, and what has become of its events."""
     with open_session() as db:
-        story = ops.incidents.read_incident_report(db, incident_id)
+        report = ops.incidents.read_incident_report(db, incident_id)
     if as_json:
-        print_json(detailed_incident_json(story, for_customer=False))
+        print_json(detailed_incident_json(report, for_customer=False))
         return
-    click.echo(f"{format_cell(headline(story, for_customer=False))}.\n")
+    click.echo(f"{format_cell(headline(report, for_customer=False))}.\n")
     counts: dict[str, object] = {}
-    for name, count in story.account._asdict().items():
+    for name, count in report.account._asdict().items():
         counts[name] = f"over {MAX_DELIVERIES_COUNTED}" if count > MAX_DELIVERIES_COUNTED else count
     print_name_value_lines(
-        {"stage": story.incident.stage, "cause": _format_cause(story.incident), **counts}
+        {"stage": report.incident.stage, "cause": _format_cause(report.incident), **counts}
     )
     click.echo()
     rows = [
         (entry.at, f"{entry.summary}. {entry.detail or ''}".strip())
-        for entry in timeline(story, for_customer=False)
+        for entry in timeline(report, for_customer=False)
     ]
     print_table(("time", "what happened"), rows)
 
@@ -113,13 +113,13 @@ def send_missing(incident_id: UUID, *, as_json: bool) -> None:
     waiting retries now. Workers do the sending; `fencepost incident show` tells how far they are.
     """
     with open_session() as db:
-        sent = ops.incidents.send_missing_events(db, incident_id)
+        result = ops.incidents.send_missing_events(db, incident_id)
     if as_json:
-        print_json(sent_missing_events_json(sent.replay, was_resumed=sent.was_resumed))
+        print_json(sent_missing_events_json(result.replay, was_resumed=result.was_resumed))
         return
-    if sent.was_resumed:
+    if result.was_resumed:
         click.echo("The subscription was resumed.")
-    if sent.replay:
-        click.echo(f"Replay {sent.replay.id} sends {sent.replay.eligible} again.")
+    if result.replay:
+        click.echo(f"Replay {result.replay.id} sends {result.replay.eligible} again.")
     else:
         click.echo("Nothing has to be sent again.")

@@ -118,7 +118,7 @@ def rotate(*, as_json: bool) -> None:
     while a running worker lacks the new key. Requires the privileges of the tables' owner.
     """
     failures: Counter[str] = Counter()
-    done: dict[str, int] = {}
+    rewrapped_counts: dict[str, int] = {}
     with _connect_to_all_nodes() as (db, conns, reached):
         rings = _keyrings_by_setting(db)
         _require_workers_keys(conns, rings)
@@ -132,24 +132,30 @@ def rotate(*, as_json: bool) -> None:
                 ring,
                 [counts[kind] for kind in REWRAPPABLE_DATA_KINDS if kind.setting == setting],
             )
-        active = {setting: ring.sealing_id for setting, ring in rings.items()}
+        active_key_ids = {setting: ring.sealing_id for setting, ring in rings.items()}
         # Every node must have the new keys before any row is rewrapped with them.
         _wait_for_replication(db, reached)
         log_action(
-            db.conn, actor=audit_actor_name(), action="keys.rotate", target="-", params=active
+            db.conn,
+            actor=audit_actor_name(),
+            action="keys.rotate",
+            target="-",
+            params=active_key_ids,
         )
         for kind in REWRAPPABLE_DATA_KINDS:
-            total = counts[kind].total() - counts[kind][active[kind.setting]]
+            total = counts[kind].total() - counts[kind][active_key_ids[kind.setting]]
             if counts[kind] or not kind.is_optional:
-                where = conns[:1] if kind.is_copied else conns
-                done[kind.name] = _rewrap_rows(where, rings[kind.setting], kind, total, failures)
+                target_conns = conns[:1] if kind.is_copied else conns
+                rewrapped_counts[kind.name] = _rewrap_rows(
+                    target_conns, rings[kind.setting], kind, total, failures
+                )
         _wait_for_replication(db, reached)
         if not failures:
-            record_rotation_complete(db.conn, list(active.values()))
+            record_rotation_complete(db.conn, list(active_key_ids.values()))
     if as_json:
-        print_json({"wrapped_anew": done, "failures": dict(failures)})
+        print_json({"wrapped_anew": rewrapped_counts, "failures": dict(failures)})
     else:
-        print_table(("what", "rewrapped"), list(done.items()))
+        print_table(("what", "rewrapped"), list(rewrapped_counts.items()))
     if failures:
         reasons = "; ".join(f"{count} times: {reason}" for reason, count in failures.items())
         raise KeyUnavailableError(f"some rows could not be rewrapped: {reasons}")
@@ -181,14 +187,16 @@ def _connect_to_all_nodes() -> Iterator[tuple[Session, _Conns, NodeConnections]]
             raise ConflictError(f"tenant {min(moved)[1]!r} has moved meanwhile; run this again")
 
 
-def _read_tenant_node_pairs(reached: NodeConnections) -> set[tuple[str, str]]:
+def _read_tenant_node_pairs(connections: NodeConnections) -> set[tuple[str, str]]:
     homes = set()
-    for name, conn in reached.conns.items():
-        for one in read_resident_tenants(conn):
-            if one.is_moving:
-                raise ConflictError(f"tenant {one.tenant!r} is moving; run this after its move")
-            if one.state == "here":
-                homes.add((name, one.tenant))
+    for name, conn in connections.conns.items():
+        for resident in read_resident_tenants(conn):
+            if resident.is_moving:
+                raise ConflictError(
+                    f"tenant {resident.tenant!r} is moving; run this after its move"
+                )
+            if resident.state == "here":
+                homes.add((name, resident.tenant))
     return homes
 
 
@@ -202,11 +210,11 @@ def _require_workers_keys(conns: _Conns, rings: Mapping[str, Keyring]) -> None:
                 )
 
 
-def _wait_for_replication(db: Session, reached: NodeConnections) -> None:
+def _wait_for_replication(db: Session, connections: NodeConnections) -> None:
     mark = write_replication_mark(db.conn)
     if not mark:
         return
-    if behind := reached.wait_for_replication(mark, seconds=5 * REPLICATION_WAIT_SECONDS):
+    if behind := connections.wait_for_replication(mark, seconds=5 * REPLICATION_WAIT_SECONDS):
         raise ConflictError(
             f"changes do not reach node {behind[0]}, so it still needs the old keys;"
             " see: fencepost doctor, then run this again"
@@ -217,13 +225,13 @@ def _count_rows_by_key(conns: _Conns, kind: SealedDataKind, ring: Keyring) -> Co
     """Count rows by key on all nodes. For replicated rows, take the highest count, not the sum."""
     counts: Counter[str | None] = Counter()
     for conn in conns:
-        found = count_rows_by_key(conn, kind, ring)
-        counts = counts | found if kind.is_copied else counts + found
+        node_counts = count_rows_by_key(conn, kind, ring)
+        counts = counts | node_counts if kind.is_copied else counts + node_counts
     return counts
 
 
 def _keyrings_by_setting(db: Session, *, is_for_looking: bool = False) -> dict[str, Keyring]:
-    key_store = DatabaseKeyStore(db.settings, "owner", is_for_looking=is_for_looking)
+    key_store = DatabaseKeyStore(db.settings, "owner", is_read_only=is_for_looking)
     return {
         "FENCEPOST_KEYS": db.settings.keyring(key_store),
         "FENCEPOST_ENDPOINT_KEYS": db.settings.endpoint_keyring(key_store),
@@ -237,11 +245,11 @@ def _key_table_rows(conns: _Conns, setting: str, ring: Keyring) -> Iterator[_Key
     ]
     counts = {kind.name: _count_rows_by_key(conns, kind, ring) for kind in kinds}
     used = {key for of_kind in counts.values() for key in of_kind}
-    seals = ring.sealing_id if ring.can_seal else None
+    sealing_id = ring.sealing_id if ring.can_seal else None
     used_ids = sorted(key for key in used if key is not None)
     for key in dict.fromkeys((*ring.key_ids, *used_ids)):
         role: Literal["seals", "opens", "missing"] = "opens" if ring.has(key) else "missing"
-        if key == seals:
+        if key == sealing_id:
             role = "seals"
         yield _KeyRow(setting, key, role, _counts_for_key(counts, key))
     if None in used:
@@ -271,11 +279,11 @@ def _rewrap_rows(
 ) -> int:
     if not total:
         return 0
-    done = seen = 0
+    rewrapped_count = processed_count = 0
     with show_progress(f"Rewrapping {kind.name}", total) as show:
         for batch in chain.from_iterable(rewrap(conn, ring, kind) for conn in conns):
             failures.update(batch.failures)
-            done += batch.done
-            seen += batch.done + batch.failures.total()
-            show(seen)
-    return done
+            rewrapped_count += batch.done
+            processed_count += batch.done + batch.failures.total()
+            show(processed_count)
+    return rewrapped_count

@@ -65,11 +65,11 @@ def _read_url(_ctx: click.Context, _option: click.Parameter, text: str | None) -
 
 
 def _read_headers(
-    _ctx: click.Context, _option: click.Parameter, given: tuple[str, ...]
+    _ctx: click.Context, _option: click.Parameter, lines: tuple[str, ...]
 ) -> dict[str, str]:
-    if not all(":" in line for line in given):
+    if not all(":" in line for line in lines):
         raise click.BadParameter("expected 'Name: value'")
-    pairs = (line.split(":", 1) for line in given)
+    pairs = (line.split(":", 1) for line in lines)
     headers = {name.strip(): value.strip() for name, value in pairs}
     # check_headers forbids proxy headers such as Host. Rename them, so only their values count.
     renamed: dict[str, str] = {}
@@ -151,9 +151,9 @@ def listen_command(
     """
     if forward_to is None and not print_secret:
         raise click.UsageError("add --forward-to, such as http://localhost:3000/hooks")
-    terms: shapes.ListenRequest = {"event_types": list(types) or None, "tenant": tenant}
+    request: shapes.ListenRequest = {"event_types": list(types) or None, "tenant": tenant}
     if subscription is not None:
-        terms["subscription"] = subscription
+        request["subscription"] = subscription
     try:
         client = Fencepost(url, token, retries=0)
     except ValueError as error:
@@ -163,13 +163,13 @@ def listen_command(
     )
     with client, suppress(KeyboardInterrupt):
         try:
-            first = client.listen(**terms)
+            first_poll = client.listen(**request)
             if print_secret:
-                click.echo(forwarder.verification_key(first))
+                click.echo(forwarder.verification_key(first_poll))
             else:
                 # Let SIGINT stop the listener: a shell starts background jobs with SIGINT ignored.
                 signal.signal(signal.SIGINT, signal.default_int_handler)
-                _listen(client, terms, first, forwarder)
+                _listen(client, request, first_poll, forwarder)
         except (ApiError, NoAnswerError) as error:
             raise click.ClickException(f"{mask_url(url)}: {_describe_error(error)}") from None
         except json.JSONDecodeError:
@@ -177,77 +177,80 @@ def listen_command(
 
 
 def _listen(
-    client: Fencepost, terms: shapes.ListenRequest, first: shapes.PollResult, forwarder: Forwarder
+    client: Fencepost,
+    request: shapes.ListenRequest,
+    first_poll: shapes.PollResult,
+    forwarder: Forwarder,
 ) -> None:
-    shown = forwarder.verification_key(first)
-    _print_ready_message(first, forwarder)
-    for heard in _poll_forever(client, terms, first):
-        key = forwarder.verification_key(heard)
-        if key != shown:
-            shown = key
-            print_status(f"The signature scheme changed. Verify with {shown}")
-        for event in heard["data"]:
-            forwarder.handle(event, heard)
+    printed_key = forwarder.verification_key(first_poll)
+    _print_ready_message(first_poll, forwarder)
+    for poll in _poll_forever(client, request, first_poll):
+        key = forwarder.verification_key(poll)
+        if key != printed_key:
+            printed_key = key
+            print_status(f"The signature scheme changed. Verify with {printed_key}")
+        for event in poll["data"]:
+            forwarder.handle(event, poll)
 
 
-def _print_ready_message(first: shapes.PollResult, forwarder: Forwarder) -> None:
-    sub = first["subscription"]
-    tenant = first["tenant"]
+def _print_ready_message(first_poll: shapes.PollResult, forwarder: Forwarder) -> None:
+    sub = first_poll["subscription"]
+    tenant = first_poll["tenant"]
     if sub:
-        what = f"the deliveries of {sub['name']}"
+        subject = f"the deliveries of {sub['name']}"
     elif tenant is None:
-        what = "the events without a tenant"
+        subject = "the events without a tenant"
     else:
-        what = "all events" if tenant == EVERY_TENANT else f"the events of tenant {tenant}"
-    print_status(escape_to_one_line(f"Forwarding {what} to {mask_url(forwarder.url)}"))
+        subject = "all events" if tenant == EVERY_TENANT else f"the events of tenant {tenant}"
+    print_status(escape_to_one_line(f"Forwarding {subject} to {mask_url(forwarder.url)}"))
     if sub:
-        given = {name.lower() for name in forwarder.headers}
+        own_header_names = {name.lower() for name in forwarder.headers}
         names = list(sub["headers"])
         if sub["oauth2"]:
             names.append("Authorization")
-        if missing := ", ".join(name for name in names if name.lower() not in given):
+        if missing := ", ".join(name for name in names if name.lower() not in own_header_names):
             print_status(
                 escape_to_one_line(
                     f"Secret headers are left out; set your own with --header: {missing}"
                 )
             )
-    how = "your --secret" if forwarder.secret else forwarder.verification_key(first)
-    print_status(f"Ready. Verify signatures with {how} (Ctrl-C to quit)")
+    key_hint = "your --secret" if forwarder.secret else forwarder.verification_key(first_poll)
+    print_status(f"Ready. Verify signatures with {key_hint} (Ctrl-C to quit)")
 
 
 def _poll_forever(
-    client: Fencepost, terms: shapes.ListenRequest, heard: shapes.PollResult
+    client: Fencepost, request: shapes.ListenRequest, poll: shapes.PollResult
 ) -> Iterator[shapes.PollResult]:
     """Poll the API for new events forever. After an outage, resume from the last cursor."""
-    terms = terms | {"cursor": heard["cursor"]}
-    if heard["subscription"]:
+    request = request | {"cursor": poll["cursor"]}
+    if poll["subscription"]:
         # Poll by the subscription's id, so that renaming the subscription does not end the polling.
-        terms["subscription"] = heard["subscription"]["id"]
-    trouble = None
+        request["subscription"] = poll["subscription"]["id"]
+    last_error = None
     while True:
         try:
-            heard = client.listen(**terms)
+            poll = client.listen(**request)
         except (ApiError, NoAnswerError) as error:
             if isinstance(error, ApiError) and error.field == "cursor":
                 print_status(
                     f"Starting again from now, so events may be missing. {_describe_error(error)}"
                 )
-                del terms["cursor"]
+                del request["cursor"]
                 continue
             if isinstance(error, ApiError) and not _is_temporary_error(error):
                 raise
             description = _describe_error(error)
-            if description != trouble:
-                trouble = description
-                print_status(f"Waiting for Fencepost: {trouble}")
+            if description != last_error:
+                last_error = description
+                print_status(f"Waiting for Fencepost: {last_error}")
             threading.Event().wait(RETRY_SECONDS)
             continue
-        if trouble:
-            trouble = None
+        if last_error:
+            last_error = None
             print_status("Connected again.")
-        terms["cursor"] = heard["cursor"]
-        yield heard
-        if not heard["data"]:
+        request["cursor"] = poll["cursor"]
+        yield poll
+        if not poll["data"]:
             threading.Event().wait(POLL_SECONDS)
 
 
@@ -285,9 +288,9 @@ class Forwarder:
     verify: bool
     as_json: bool
 
-    def verification_key(self, heard: shapes.PollResult) -> str:
+    def verification_key(self, poll: shapes.PollResult) -> str:
         """Return the secret or public key that the receiver verifies signatures with."""
-        scheme = _read_signature_settings(heard).scheme
+        scheme = _read_signature_settings(poll).scheme
         return signing.verification_key(self._secret(scheme), scheme)
 
     def _secret(self, scheme: str) -> str:
@@ -300,15 +303,15 @@ class Forwarder:
         key = hmac.digest(self.token.encode(), f"fencepost.listen.{prefix}".encode(), "sha256")
         return prefix + base64.b64encode(key).decode()
 
-    def handle(self, event: shapes.HeardEvent, heard: shapes.PollResult) -> None:
+    def handle(self, event: shapes.HeardEvent, poll: shapes.PollResult) -> None:
         """Forward an event if it has a body to send, and print its outcome."""
         at = datetime.now(UTC)
         reply = None
         outcome = str(event["outcome"])
         message = event["message"]
         if event["body"] is not None:
-            reply = self._send(event, base64.b64decode(event["body"]["body_base64"]), heard)
-            is_success, message = _classify_response(reply, heard["subscription"])
+            reply = self._send(event, base64.b64decode(event["body"]["body_base64"]), poll)
+            is_success, message = _classify_response(reply, poll["subscription"])
             outcome = "delivered" if is_success else "failed"
         text = reply.body.decode(errors="replace") if reply and outcome == "failed" else None
         line: dict[str, Any] = {
@@ -328,15 +331,15 @@ class Forwarder:
             _print_outcome(at, line)
 
     def _send(
-        self, event: shapes.HeardEvent, body: bytes, heard: shapes.PollResult
+        self, event: shapes.HeardEvent, body: bytes, poll: shapes.PollResult
     ) -> AttemptResult:
-        sub = heard["subscription"]
-        signature = _read_signature_settings(heard)
+        sub = poll["subscription"]
+        signature = _read_signature_settings(poll)
         now = int(time.time())
         secrets = [self._secret(signature.scheme)]
         signed = signature.sign(secrets, message_id=event["event_id"], timestamp=now, body=body)
         # Use defaults for the response fields that a Fencepost 0.4.0 server does not return.
-        options: Mapping[str, Any] = sub or heard.get("signature", {})
+        options: Mapping[str, Any] = sub or poll.get("signature", {})
         templated = templates.render(
             options.get("header_templates", ()),
             event.get("header_parts", {}),
@@ -368,8 +371,8 @@ class Forwarder:
         return reply
 
 
-def _read_signature_settings(heard: shapes.PollResult) -> signing.Signature:
-    return signing.read_signature(heard["subscription"] or heard.get("signature", {}))
+def _read_signature_settings(poll: shapes.PollResult) -> signing.Signature:
+    return signing.read_signature(poll["subscription"] or poll.get("signature", {}))
 
 
 def _classify_response(
@@ -406,8 +409,8 @@ def _print_outcome(at: datetime, line: Mapping[str, Any]) -> None:
     ]
     click.echo("  ".join(filter(None, parts)))
     text = (line["response"] or "").strip()
-    shown = text[:_MAX_SHOWN_CHARACTERS].splitlines()
-    if len(text) > _MAX_SHOWN_CHARACTERS or len(shown) > _MAX_SHOWN_LINES:
-        shown[_MAX_SHOWN_LINES:] = ["..."]
-    for each in shown:
-        click.echo(f"    {escape_to_one_line(each)}")
+    response_lines = text[:_MAX_SHOWN_CHARACTERS].splitlines()
+    if len(text) > _MAX_SHOWN_CHARACTERS or len(response_lines) > _MAX_SHOWN_LINES:
+        response_lines[_MAX_SHOWN_LINES:] = ["..."]
+    for response_line in response_lines:
+        click.echo(f"    {escape_to_one_line(response_line)}")

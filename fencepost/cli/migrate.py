@@ -51,12 +51,14 @@ def migrate_command(*, all_nodes: bool, despite_subscribers: bool) -> None:
         if all_nodes and fleet:
             _migrate_all_nodes(settings, fleet, away, despite_subscribers=despite_subscribers)
             return
-        reached = prepare(settings, despite_subscribers=despite_subscribers)
-    click.echo(f"The schema {settings.schema} is at {reached}.")
-    for name, at in revisions.items():
-        if name != fleet.here.name and at < reached:
+        revision = prepare(settings, despite_subscribers=despite_subscribers)
+    click.echo(f"The schema {settings.schema} is at {revision}.")
+    for name, node_revision in revisions.items():
+        if name != fleet.here.name and node_revision < revision:
             risk = ", and its copies may stall" if fleet.here.is_owner else ""
-            print_status(f"Node {name} is still at {at}{risk}; run: fencepost migrate --all-nodes")
+            print_status(
+                f"Node {name} is still at {node_revision}{risk}; run: fencepost migrate --all-nodes"
+            )
     for name, why in away.items():
         print_status(f"Node {name} is away, and may be behind: {why}")
 
@@ -71,9 +73,11 @@ def _read_fleet_revisions(
             open_connection(settings, "owner") as conn,
             closing(Session(conn, settings, "owner")) as db,
         ):
-            reached = db.reach()
-            revisions = {name: current_revision(each) or "" for name, each in reached.conns.items()}
-            return reached.fleet, revisions, reached.away
+            connections = db.reach()
+            revisions = {
+                name: current_revision(each) or "" for name, each in connections.conns.items()
+            }
+            return connections.fleet, revisions, connections.away
     except (SettingsError, InsufficientPrivilege):
         # Missing privileges can be ignored here: the migration grants them, or says why it cannot.
         if is_required:
@@ -93,7 +97,7 @@ def _migrate_all_nodes(
         try:
             if node.name in away:
                 raise DatabaseUnavailableError(away[node.name])
-            reached = prepare(
+            revision = prepare(
                 settings_for_node(settings, node), despite_subscribers=despite_subscribers
             )
         except FencepostError as error:
@@ -101,14 +105,14 @@ def _migrate_all_nodes(
             raise click.ClickException(
                 f"node {node.name} is not migrated{rest}: {error}"
             ) from error
-        click.echo(f"Node {node.name}: the schema {settings.schema} is at {reached}.")
+        click.echo(f"Node {node.name}: the schema {settings.schema} is at {revision}.")
 
 
 def prepare(settings: Settings, *, despite_subscribers: bool = False) -> str:
     """Migrate, store the publishing limits and the environment, and return the schema revision."""
     if settings.database_url is None:
         raise ValueError("migrating needs a database URL")
-    reached = migrate(
+    revision = migrate(
         settings.database_url,
         settings.schema,
         despite_subscribers=despite_subscribers,
@@ -122,7 +126,7 @@ def prepare(settings: Settings, *, despite_subscribers: bool = False) -> str:
         )
         if settings.environment:
             _record_environment(conn, settings.environment)
-    return reached
+    return revision
 
 
 def _record_environment(conn: Connection[Any], name: str) -> None:

@@ -26,10 +26,10 @@ from fencepost.store.fleet.nodes import NodeHealth, Status
 
 def _check_database_url(text: str) -> str:
     try:
-        given = psycopg.conninfo.conninfo_to_dict(text)
+        parameters = psycopg.conninfo.conninfo_to_dict(text)
     except psycopg.ProgrammingError:  # hide the error, whose message may quote a password
-        given = {}
-    if "dbname" not in given or not given.keys() & {"host", "hostaddr"}:
+        parameters = {}
+    if "dbname" not in parameters or not parameters.keys() & {"host", "hostaddr"}:
         raise click.BadParameter("must name a host and a database, as in postgresql://db2/app")
     return text
 
@@ -83,10 +83,10 @@ def join(name: str, url: str, replication_url: str | None, **options: str | None
     that is missing. The same login is used at URL, unless URL has its own. Safe to rerun.
     """
     owner_url, schema = _owner_url_and_schema()
-    new = membership.JoiningNode(
+    joining_node = membership.JoiningNode(
         name, url_with_address(owner_url, url), owner_url, replication_url, **options
     )
-    keeps_all_wal = membership.join(new, in_schema=schema, actor=audit_actor_name())
+    keeps_all_wal = membership.join(joining_node, in_schema=schema, actor=audit_actor_name())
     click.echo(
         f"Node {name} is in the fleet, and its copies are up to date."
         " If it has no workers yet, start some."
@@ -105,8 +105,8 @@ def list_nodes(*, as_json: bool) -> None:
     The exit status is 0 whatever their state. For a check that fails, use: fencepost doctor
     """
     with open_session() as db:
-        reached = db.reach()
-        nodes = reached.read_health()
+        connections = db.reach()
+        nodes = connections.read_health()
     if as_json:
         print_json([_node_as_json(one) for one in nodes])
     elif nodes:
@@ -114,33 +114,35 @@ def list_nodes(*, as_json: bool) -> None:
         print_table((*columns, "state"), [_node_table_row(one) for one in nodes])
     else:
         print_status("This database is not in a fleet; see: fencepost node join --help")
-    for name, why in reached.away.items():
+    for name, why in connections.away.items():
         print_status(f"Node {name} is away: {why}")
 
 
-def _node_table_row(one: NodeHealth) -> tuple[object, ...]:
-    node = one.node
-    status = one.status
+def _node_table_row(health: NodeHealth) -> tuple[object, ...]:
+    node = health.node
+    status = health.status
     role = "owner" if node.is_owner else "copy"
-    named = node.name, role, node.address
+    identity_cells = node.name, role, node.address
     if status is None:
-        return *named, None, None, None, None, one.verdict
-    copied = None if status.mark_age is None else f"{format_duration(status.mark_age * 1000)} ago"
+        return *identity_cells, None, None, None, None, health.verdict
+    last_copied = (
+        None if status.mark_age is None else f"{format_duration(status.mark_age * 1000)} ago"
+    )
     tenants = f"{status.tenants} ({status.moves} moving)" if status.moves else status.tenants
-    return *named, status.revision, status.workers, tenants, copied, one.verdict
+    return *identity_cells, status.revision, status.workers, tenants, last_copied, health.verdict
 
 
-def _node_as_json(one: NodeHealth) -> dict[str, object]:
+def _node_as_json(health: NodeHealth) -> dict[str, object]:
     unknown = dict.fromkeys(field.name for field in fields(Status))
-    status = asdict(one.status) if one.status else unknown
+    status = asdict(health.status) if health.status else unknown
     return {
-        "name": one.node.name,
-        "address": one.node.address,
-        "is_owner": one.node.is_owner,
+        "name": health.node.name,
+        "address": health.node.address,
+        "is_owner": health.node.is_owner,
         **status,
-        "slot": one.slot and asdict(one.slot),
-        "problems": list(one.problems),
-        "verdict": one.verdict,
+        "slot": health.slot and asdict(health.slot),
+        "problems": list(health.problems),
+        "verdict": health.verdict,
     }
 
 

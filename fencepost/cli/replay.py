@@ -60,7 +60,7 @@ def _add_control_command(verb: bulk.Move, summary: str) -> None:
     @replay_command.command(verb, help=summary, examples=(example,))
     @click.argument("replay_id", metavar="ID", type=click.UUID)
     @json_option
-    def move(replay_id: UUID, *, as_json: bool) -> None:
+    def change_replay_state(replay_id: UUID, *, as_json: bool) -> None:
         with open_session() as db:
             replay = ops.bulk.change_action_state(db, Replay, replay_id, verb)
         if as_json:

@@ -100,11 +100,11 @@ def run_services(
     environ: Mapping[str, str],
     *,
     logs: Path | None = None,
-    fill: Callable[[Settings], None] = lambda _: None,
+    seed_database: Callable[[Settings], None] = lambda _: None,
 ) -> Iterator[RunningServices | None]:
     """Run the database, the dashboard and a worker for the duration of the block.
 
-    Output goes to files in ``logs`` if given. ``fill`` runs while the dashboard and the worker
+    Output goes to files in ``logs`` if given. ``seed_database`` runs while the dashboard and the worker
     are starting. Yields None if a signal interrupts the startup.
     """
     configured = Settings.load(environ, require=("keys", "endpoint_keys", "secret_key"))
@@ -121,7 +121,7 @@ def run_services(
         with ExitStack() as started:
             started.callback(_stop_gracefully, supervisor, stop, settings)
             services = RunningServices(settings, supervisor, stop, logs, started.close)
-            is_ready = _start_services(services, fill)
+            is_ready = _start_services(services, seed_database)
             yield services if is_ready else None
 
 
@@ -138,12 +138,15 @@ def _stop_gracefully(supervisor: Supervisor, stop: StopSignal, settings: Setting
 
 
 def supervise_services(
-    services: RunningServices, *, every: Callable[[], None] = lambda: None, pause: float = 0.25
+    services: RunningServices,
+    *,
+    on_interval: Callable[[], None] = lambda: None,
+    interval_seconds: float = 0.25,
 ) -> None:
-    """Restart dead processes and call ``every`` each ``pause`` seconds, until a signal arrives."""
-    while not services.stop.wait(pause):
+    """Restart dead processes and call ``on_interval`` each ``interval_seconds`` seconds, until a signal arrives."""
+    while not services.stop.wait(interval_seconds):
         services.supervisor.restart_exited()
-        every()
+        on_interval()
 
 
 def _check_address_free(settings: Settings) -> None:
@@ -161,21 +164,23 @@ def _check_address_free(settings: Settings) -> None:
             ) from error
 
 
-def _start_services(services: RunningServices, fill: Callable[[Settings], None]) -> bool:
+def _start_services(services: RunningServices, seed_database: Callable[[Settings], None]) -> bool:
     """Start the dashboard and worker and wait until they are ready. Return False on a signal."""
     waited = 0.0
     with open_connection(services.settings, "dashboard") as conn:
-        before = {worker.worker_id for worker in read_workers(conn)}
+        old_worker_ids = {worker.worker_id for worker in read_workers(conn)}
         services.supervisor.start()
-        fill(services.settings)
-        while not (_is_dashboard_ready(services.settings) and _has_new_worker(conn, before)):
+        seed_database(services.settings)
+        while not (
+            _is_dashboard_ready(services.settings) and _has_new_worker(conn, old_worker_ids)
+        ):
             for name, status in services.supervisor.dead:
-                why = "see its output above"
+                log_hint = "see its output above"
                 if services.logs is not None:
                     log = services.logs / f"{name}.log"
                     print_status(_read_log_tail(log))
-                    why = f"see {log}"
-                raise StartError(f"{name} {describe_exit(status)}; {why}")
+                    log_hint = f"see {log}"
+                raise StartError(f"{name} {describe_exit(status)}; {log_hint}")
             if waited >= _START_TIMEOUT_SECONDS:
                 raise StartError(
                     f"dashboard and worker are not ready after {_START_TIMEOUT_SECONDS:g} s"
@@ -192,8 +197,8 @@ def _read_log_tail(log: Path) -> str:
         return "\n".join(file.read().decode(errors="replace").splitlines()[-5:])
 
 
-def _has_new_worker(conn: Connection[Any], before: set[str]) -> bool:
-    return any(worker.worker_id not in before for worker in read_workers(conn))
+def _has_new_worker(conn: Connection[Any], old_worker_ids: set[str]) -> bool:
+    return any(worker.worker_id not in old_worker_ids for worker in read_workers(conn))
 
 
 def _is_dashboard_ready(settings: Settings) -> bool:
@@ -322,15 +327,17 @@ def dashboard_command() -> None:
     os.execv(argv[0], argv)  # noqa: S606 - deliberately without a shell
 
 
-def print_login_details(services: RunningServices, *, token_name: str, opens: str = "") -> None:
+def print_login_details(
+    services: RunningServices, *, token_name: str, landing_path: str = ""
+) -> None:
     """Print the dashboard's URL, a login link and an API token, revoking the last run's token.
 
-    The link leads to the page ``opens``, if given.
+    The link leads to the page ``landing_path``, if given.
     """
-    more = ""
+    database_line = ""
     if services.settings.is_embedded:
         with EmbeddedServer(services.settings.home, listens=True) as server:
-            more = f"\nDatabase   {server.tcp_url()}"
+            database_line = f"\nDatabase   {server.tcp_url()}"
     with open_connection(services.settings, "dashboard") as conn:
         db = Session(conn, services.settings, "dashboard")
         fleet = read_fleet(conn)
@@ -340,36 +347,42 @@ def print_login_details(services: RunningServices, *, token_name: str, opens: st
             click.echo(
                 f"\nDashboard  {services.url}\n"
                 f"Log in     with a password, or run on node {fleet.owner.name}:"
-                f" fencepost user link {ADMIN_USERNAME}{more}"
+                f" fencepost user link {ADMIN_USERNAME}{database_line}"
             )
         else:
-            _print_new_credentials(db, services.url, token_name, opens, more)
+            _print_new_credentials(db, services.url, token_name, landing_path, database_line)
 
 
-def _print_new_credentials(db: Session, url: str, token_name: str, opens: str, more: str) -> None:
+def _print_new_credentials(
+    db: Session, url: str, token_name: str, landing_path: str, database_line: str
+) -> None:
     conn = db.conn
-    who = audit_actor_name()
+    actor = audit_actor_name()
     with db.transaction():
         try:
             admin = find_user(conn, ADMIN_USERNAME)
         except NotFoundError:
             admin = add_user(
-                conn, ADMIN_USERNAME, password_hash=hash_random_password(), role="admin", actor=who
+                conn,
+                ADMIN_USERNAME,
+                password_hash=hash_random_password(),
+                role="admin",
+                actor=actor,
             )
-        link = issue_login_link(conn, admin.id, actor=who, life=LOGIN_LINK_LIFETIME)
+        link = issue_login_link(conn, admin.id, actor=actor, life=LOGIN_LINK_LIFETIME)
         for old in list_tokens(conn):
             if old.name == token_name and old.tenant is None and old.revoked_at is None:
-                revoke_token(conn, old.id, actor=who)
-        _, token = create_token(conn, token_name, role="admin", life=_TOKEN_LIFETIME, actor=who)
+                revoke_token(conn, old.id, actor=actor)
+        _, token = create_token(conn, token_name, role="admin", life=_TOKEN_LIFETIME, actor=actor)
     life = format_duration(LOGIN_LINK_LIFETIME.total_seconds() * 1000)
-    query = f"?next={quote(opens)}" if opens else ""
+    query = f"?next={quote(landing_path)}" if landing_path else ""
     link_command = f"user link {ADMIN_USERNAME} --base-url {shlex.quote(url)}"
     # Print the credentials in one write, so that no log line appears between them.
     click.echo(
         f"\nDashboard  {url}\n"
         f"Log in     {url}/login/{link}{query}  (once, within {life})\n"
         f"New link   {pasteable_command(link_command, os.environ)}\n"
-        f"API token  {token}  (for a day, or until the next start){more}"
+        f"API token  {token}  (for a day, or until the next start){database_line}"
     )
 
 

@@ -81,9 +81,7 @@ class Session(Context):
 
     @cached_property
     def keyring(self) -> Keyring:
-        return self.settings.keyring(
-            DatabaseKeyStore(self.settings, self.role, is_for_looking=True)
-        )
+        return self.settings.keyring(DatabaseKeyStore(self.settings, self.role, is_read_only=True))
 
     @cached_property
     def endpoint_keyring(self) -> Keyring:
@@ -171,7 +169,7 @@ class Session(Context):
 
     @contextmanager
     def on(self, node: Node | None) -> Iterator[None]:
-        before = self._node
+        previous_node = self._node
         self.use(node)
         try:
             yield
@@ -181,7 +179,7 @@ class Session(Context):
             self._away[node.name] = " ".join(str(error).split())
             raise self.node_away(node.name) from error
         finally:
-            self._node = before
+            self._node = previous_node
 
     def use(self, node: Node | None) -> None:
         if node is not None:
@@ -213,10 +211,10 @@ class Session(Context):
     def reach(self) -> NodeConnections:
         """Connect to every node, for the commands that manage the fleet itself."""
         self._connect(self.fleet)
-        there = (node for node in self.fleet if node.name not in self._away)
+        reachable_nodes = (node for node in self.fleet if node.name not in self._away)
         away = {node.name: self._away[node.name] for node in self.fleet if node.name in self._away}
         return NodeConnections(
-            self.fleet, {node.name: self._connection(node) for node in there}, away
+            self.fleet, {node.name: self._connection(node) for node in reachable_nodes}, away
         )
 
     def _connection(self, node: Node) -> Connection[Any]:
@@ -228,16 +226,21 @@ class Session(Context):
     def _connect(self, nodes: Iterable[Node]) -> None:
         """Connect to each given node, unless it is already connected or known to be unreachable."""
 
-        def open_(node: Node) -> Connection[Any]:
+        def open_node_connection(node: Node) -> Connection[Any]:
             return open_connection(settings_for_node(self._settings, node), self.role)
 
         tried = self._others.keys() | self._away
-        new = tuple(node for node in nodes if not node.is_here and node.name not in tried)
-        if new:
-            opening = reach(Fleet(new), self._here, open_, is_producer=self.role == "producer")
-            reached = self._open.enter_context(opening)
-            self._others |= reached.conns
-            self._away |= reached.away
+        untried_nodes = tuple(node for node in nodes if not node.is_here and node.name not in tried)
+        if untried_nodes:
+            opening = reach(
+                Fleet(untried_nodes),
+                self._here,
+                open_node_connection,
+                is_producer=self.role == "producer",
+            )
+            connections = self._open.enter_context(opening)
+            self._others |= connections.conns
+            self._away |= connections.away
 
 
 @contextmanager
@@ -272,10 +275,10 @@ def require_database(settings: Settings) -> None:
 
 def require_header_prefix(db: Session) -> None:
     """Raise SettingsError if a worker has a custom header prefix but this shell does not."""
-    ours = db.settings.conventions
-    if ours.has_own_name:
+    conventions = db.settings.conventions
+    if conventions.has_own_name:
         return
-    for worker, names in find_settings_mismatches(db.conn, ours).items():
+    for worker, names in find_settings_mismatches(db.conn, conventions).items():
         if "FENCEPOST_HEADER_PREFIX" in names:
             raise SettingsError(
                 f"worker {worker} has FENCEPOST_HEADER_PREFIX, but this command does not; give it"

@@ -124,8 +124,8 @@ def edit(
     **fields: Any,  # noqa: ANN401
 ) -> None:
     """Change a source's URL, its schema, or how long it keeps rows."""
-    given = {"url": _read_url(url, url_file), **fields}
-    changes = {field: value for field, value in given.items() if value is not None}
+    options = {"url": _read_url(url, url_file), **fields}
+    changes = {field: value for field, value in options.items() if value is not None}
     if not changes:
         raise click.UsageError("give at least one option to change")
     with open_session(require=("endpoint_keys",)) as db:
@@ -247,7 +247,9 @@ def reveal(name: str, row_id: UUID) -> None:
     columns["refs"] = _parse_json_or_keep_text(row.refs)
     columns["subscription"] = row.subscription and str(row.subscription)
     for column in ("payload", "binary_payload", "encrypted"):
-        columns |= _as_text_or_base64(column, getattr(row, column), is_only=row.payload is None)
+        columns |= _as_text_or_base64(
+            column, getattr(row, column), is_only_payload=row.payload is None
+        )
     print_json({column: value for column, value in columns.items() if value is not None})
 
 
@@ -258,10 +260,12 @@ def _parse_json_or_keep_text(text: str | None) -> object:
         return text
 
 
-def _as_text_or_base64(column: str, body: bytes | None, *, is_only: bool) -> dict[str, object]:
+def _as_text_or_base64(
+    column: str, body: bytes | None, *, is_only_payload: bool
+) -> dict[str, object]:
     if body is None:
         return {}
-    if column == "binary_payload" and is_only:
+    if column == "binary_payload" and is_only_payload:
         column = "payload"
     try:
         return {column: body.decode()}
@@ -280,7 +284,7 @@ def _as_text_or_base64(column: str, body: bytes | None, *, is_only: bool) -> dic
 def retry(name: str, ids: tuple[UUID, ...], code: str | None, *, is_all: bool) -> None:
     """Try refused rows again, as after raising a limit. Those that still fail stay refused."""
     count = _retry_or_discard_rows(
-        name, "retry", ops.sources.select_refused_rows(ids, code, is_all=is_all)
+        name, "retry", ops.sources.select_refused_rows(ids, code, select_all=is_all)
     )
     click.echo(f"Rows to be tried again: {count:,}. See: fencepost source refused {name}")
 
@@ -293,16 +297,23 @@ def retry(name: str, ids: tuple[UUID, ...], code: str | None, *, is_all: bool) -
 def discard(name: str, ids: tuple[UUID, ...], code: str | None, *, is_all: bool, yes: bool) -> None:
     """Delete refused rows for good."""
     count = _retry_or_discard_rows(
-        name, "discard", ops.sources.select_refused_rows(ids, code, is_all=is_all), is_confirmed=yes
+        name,
+        "discard",
+        ops.sources.select_refused_rows(ids, code, select_all=is_all),
+        is_confirmed=yes,
     )
     click.echo(f"Rows discarded: {count:,}.")
 
 
 def _retry_or_discard_rows(
-    name: str, verb: Literal["retry", "discard"], choice: RowSelection, *, is_confirmed: bool = True
+    name: str,
+    verb: Literal["retry", "discard"],
+    selection: RowSelection,
+    *,
+    is_confirmed: bool = True,
 ) -> int:
     with open_session() as db:
         ops.sources.get(db, name)
-        seen = replace(choice, until=read_database_time(db.conn))
+        bounded_selection = replace(selection, until=read_database_time(db.conn))
         confirm("delete these rows, which exist nowhere else", verb, yes=is_confirmed)
-        return ops.sources.retry_or_discard_rows(db, name, verb, seen)
+        return ops.sources.retry_or_discard_rows(db, name, verb, bounded_selection)

@@ -71,10 +71,10 @@ def stats_command(
     except InvalidInputError as error:
         raise click.BadParameter(str(error), param_hint=f"--{error.field}") from error
     with open_snapshot_session() as db:
-        each = ops.statistics.make_node_query_runner(db, tenant)
+        run_on_nodes = ops.statistics.make_node_query_runner(db, tenant)
         sub = None if subscription is None else find_subscription(db.conn, subscription, tenant).id
         stats = add_up_stats(
-            each, resolve_time_window(db.conn, window.since, window.until), sub, tenant
+            run_on_nodes, resolve_time_window(db.conn, window.since, window.until), sub, tenant
         )
     if as_json:
         print_json(stats_json(stats, tenant=tenant))

@@ -120,12 +120,12 @@ def add(*, if_missing: bool, as_json: bool, **options: object) -> None:
                 f" events twice. Change it with `fencepost subscription edit {error.existing.id}`,"
                 " or pass --if-missing to keep it."
             ) from None
-        shown = _as_json(db, added) if as_json else {}
+        json_object = _as_json(db, added) if as_json else {}
     if secret is None:
-        _print_already_exists(added, shown)
+        _print_already_exists(added, json_object)
         return
     if as_json:
-        print_json({**shown, "secret": secret})
+        print_json({**json_object, "secret": secret})
     else:
         label = "public key" if added.signature_scheme == "ed25519" else "secret"
         print_name_value_lines(
@@ -180,17 +180,19 @@ def edit(
     if not fields and not remove_header:
         raise click.UsageError("nothing to change; give an option such as --url")
 
-    def review(terms: SubscriptionOptions, _old: Subscription | None) -> None:
+    def warn_of_changed_fields(terms: SubscriptionOptions, _old: Subscription | None) -> None:
         if fields.keys() & {"event_types", "filter", "transform"}:
             warn_of_types_and_filters(db, [terms])
 
     with open_session(require=("endpoint_keys",)) as db:
         old = store.find_subscription(db.conn, which, tenant)
         merge = partial(_merge_headers_and_oauth2, removed_headers=remove_header)
-        sub = ops.subscriptions.update(db, old.id, fields, merge=merge, review=review)
-        shown = _as_json(db, sub) if as_json else {}
+        sub = ops.subscriptions.update(
+            db, old.id, fields, merge=merge, review=warn_of_changed_fields
+        )
+        json_object = _as_json(db, sub) if as_json else {}
     if as_json:
-        print_json(shown)
+        print_json(json_object)
     else:
         click.echo(f"{sub.name} is changed.")
     if (old.signature_scheme == "ed25519") != (sub.signature_scheme == "ed25519"):
@@ -201,8 +203,8 @@ def edit(
 def _clear_field(fields: dict[str, Any], name: str) -> None:
     if name not in _CLEARABLE_FIELDS:
         raise click.BadParameter(f"use {', '.join(_CLEARABLE_FIELDS)}", param_hint="--clear")
-    whole, _, part = name.rpartition(".")
-    values = fields.setdefault(whole, {}) if whole else fields
+    parent_field, _, part = name.rpartition(".")
+    values = fields.setdefault(parent_field, {}) if parent_field else fields
     if values.setdefault(part, None) is not None:
         raise click.UsageError(f"{name} is both set and cleared; choose one")
 
@@ -214,8 +216,10 @@ def _merge_headers_and_oauth2(
     if fields.get("headers", removed_headers):
         fields["headers"] = _merge_headers(old, fields.get("headers", {}), removed_headers)
     if fields.get("oauth2") and old.oauth2:
-        given = fields["oauth2"].get("parameters", {})
-        parameters = None if given is None else old.oauth2.get("parameters", {}) | given
+        new_parameters = fields["oauth2"].get("parameters", {})
+        parameters = (
+            None if new_parameters is None else old.oauth2.get("parameters", {}) | new_parameters
+        )
         fields["oauth2"] = {**old.oauth2, **fields["oauth2"], "parameters": parameters}
     elif "oauth2" in fields and not any((fields["oauth2"] or {}).values()):
         fields["oauth2"] = None  # --clear named OAuth2 parts, but there is no OAuth2 client
@@ -223,14 +227,16 @@ def _merge_headers_and_oauth2(
 
 
 def _merge_headers(
-    old: Subscription, given: Mapping[str, str], removed: tuple[str, ...]
+    old: Subscription, new_headers: Mapping[str, str], removed: tuple[str, ...]
 ) -> dict[str, str]:
     for name in removed:
         if name.lower() not in map(str.lower, old.header_names):
             message = f"its headers are: {', '.join(old.header_names) or 'none'}"
             raise click.BadParameter(message, param_hint="--remove-header")
-    gone = {name.lower() for name in (*given, *removed)}
-    return {name: MASK for name in old.header_names if name.lower() not in gone} | dict(given)
+    dropped_names = {name.lower() for name in (*new_headers, *removed)}
+    return {name: MASK for name in old.header_names if name.lower() not in dropped_names} | dict(
+        new_headers
+    )
 
 
 @subscription_command.command(
@@ -257,15 +263,15 @@ def try_(
 
     Options replace those of SUBSCRIPTION. The results reveal payloads, so this is audited.
     """
-    given = read_fields(options)
+    fields = read_fields(options)
     with open_session(require=("keys",)) as db:
         if which is not None:
             sub = store.find_subscription(db.conn, which, tenant)
-            given = {name: getattr(sub, name) for name in options} | given
+            fields = {name: getattr(sub, name) for name in options} | fields
             tenant = sub.tenant
-        if not any((given.get(name) or "").strip() for name in ("filter", "transform")):
+        if not any((fields.get(name) or "").strip() for name in ("filter", "transform")):
             raise click.UsageError("nothing to try; give --filter or --transform")
-        trials = ops.subscriptions.try_expressions(db, given | {"tenant": tenant, "limit": limit})
+        trials = ops.subscriptions.try_expressions(db, fields | {"tenant": tenant, "limit": limit})
     rows = []
     for trial in trials:
         result = trial.body.data.decode(errors="replace") if trial.body else trial.message
@@ -301,9 +307,9 @@ def _as_json(db: Session, sub: Subscription) -> Mapping[str, object]:
     return {**subscription_json(sub, diagnosis=diagnosis), "warnings": list(warnings.values())}
 
 
-def _print_already_exists(existing: Subscription, shown: Mapping[str, object]) -> None:
-    if shown:
-        print_json(shown)
+def _print_already_exists(existing: Subscription, json_object: Mapping[str, object]) -> None:
+    if json_object:
+        print_json(json_object)
     else:
         print_name_value_lines({"id": existing.id, "name": existing.name})
         print_status("It already exists and was not changed.")
@@ -325,13 +331,13 @@ def list_(*, tenant: str | None, with_removed: bool, as_json: bool) -> None:
         data = [subscription_json(sub, diagnosis=healths.get(sub.id)) for sub in subs]
         print_json({"data": data, "next": None, "prev": None})
         return
-    words = {sub.id: health_words.health_label(sub, healths.get(sub.id)) for sub in subs}
+    health_labels = {sub.id: health_words.health_label(sub, healths.get(sub.id)) for sub in subs}
     print_table_with_tenants(
         ("name", "health", "event types", "url", "id", "uses"),
         [
             (
                 sub.name,
-                words[sub.id],
+                health_labels[sub.id],
                 sub.event_types,
                 sub.endpoint_masked,
                 sub.id,
@@ -370,13 +376,15 @@ def show(which: str, tenant: str | None, *, as_json: bool) -> None:
         public_keys = [key for key, _ in store.list_public_keys(db.conn, sub.id)]
         diagnosis = ops.health.try_read_listed_health(db, [sub]).get(sub.id)
     _warn_certificate_expiry([sub])
-    shown = subscription_json(sub, url=url, diagnosis=diagnosis)
+    json_object = subscription_json(sub, url=url, diagnosis=diagnosis)
     if as_json:
         deliveries = {state.value: count for state, count in counts.items()}
         more = {"deliveries": deliveries, "public_keys": public_keys}
-        print_json({**shown, **more})
+        print_json({**json_object, **more})
         return
-    facts = health_words.with_readable_health(shown, diagnosis) | _terminal_fields(sub, public_keys)
+    facts = health_words.with_readable_health(json_object, diagnosis) | _terminal_fields(
+        sub, public_keys
+    )
     print_name_value_lines({name.replace("_", " "): value for name, value in facts.items()})
     states = (f"{count} {state}" for state, count in counts.items() if count)
     click.echo(f"deliveries: {', '.join(states) or 'none'}")
@@ -418,7 +426,10 @@ def pause(which: str, tenant: str | None, reason: str | None) -> None:
     """Hold a subscription's deliveries until it is resumed."""
     with open_session() as db:
         sub = store.find_subscription(db.conn, which, tenant)
-        with db.acting("subscription.pause", sub.id, asked={"reason": reason}) as (conn, actor):
+        with db.acting("subscription.pause", sub.id, request_params={"reason": reason}) as (
+            conn,
+            actor,
+        ):
             paused = store.pause_subscription(conn, sub.id, reason=reason, actor=actor)
     if paused.off_at:
         raise click.ClickException(f"{paused.name} is off; resume it before you pause it")
@@ -434,7 +445,10 @@ def turn_off(which: str, tenant: str | None, reason: str | None) -> None:
     """Give a subscription no events until it is resumed. None wait for it meanwhile."""
     with open_session() as db:
         sub = store.find_subscription(db.conn, which, tenant)
-        with db.acting("subscription.pause", sub.id, asked={"reason": reason}) as (conn, actor):
+        with db.acting("subscription.pause", sub.id, request_params={"reason": reason}) as (
+            conn,
+            actor,
+        ):
             off = store.turn_off(conn, sub.id, reason=reason, actor=actor)
     click.echo(f"{off.name} is off: {off.paused_reason}. It gets no events.")
 
@@ -492,9 +506,9 @@ def rotate(
         sub, secret = ops.subscriptions.rotate_secret(
             db, sub.id, timedelta(hours=overlap_hours), secret=read_fields(options).get("secret")
         )
-        shown = _as_json(db, sub) if as_json else {}
+        json_object = _as_json(db, sub) if as_json else {}
     if as_json:
-        print_json({**shown, "secret": secret})
+        print_json({**json_object, "secret": secret})
     else:
         click.echo(secret)
     if sub.signs_with_one_secret and overlap_hours:
@@ -534,9 +548,9 @@ def revoke(which: str, tenant: str | None) -> None:
     with open_session() as db:
         sub = store.find_subscription(db.conn, which, tenant)
         with db.acting("subscription.revoke_secret", sub.id) as (conn, actor):
-            ended = revoke_old_secrets(conn, sub.id, actor=actor)
-    noun = "secret" if ended == 1 else "secrets"
-    click.echo(f"Revoked {ended} older {noun} of {sub.name}.")
+            revoked_count = revoke_old_secrets(conn, sub.id, actor=actor)
+    noun = "secret" if revoked_count == 1 else "secrets"
+    click.echo(f"Revoked {revoked_count} older {noun} of {sub.name}.")
 
 
 @subscription_command.command("test", examples=("fencepost subscription test shop",))

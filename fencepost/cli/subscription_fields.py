@@ -93,9 +93,9 @@ def _read_nonempty_file(file: BinaryIO, option: str) -> str:
     return text
 
 
-def _parse_headers(ctx: click.Context, option: click.Parameter, given: Sequence[str]) -> object:
+def _parse_headers(ctx: click.Context, option: click.Parameter, values: Sequence[str]) -> object:
     headers: dict[str, str] = {}
-    for text in given:
+    for text in values:
         lines = str(read_text_or_file(ctx, option, text)).split("\n") if text[:1] == "@" else [text]
         if len(lines) > 1:
             lines = [line for line in lines if line.strip()]
@@ -108,27 +108,27 @@ def _parse_headers(ctx: click.Context, option: click.Parameter, given: Sequence[
 
 
 def _parse_name_value_pairs(
-    _ctx: click.Context, _option: click.Parameter, given: Sequence[str]
+    _ctx: click.Context, _option: click.Parameter, pairs: Sequence[str]
 ) -> object:
-    parameters = dict(text.split("=", 1) for text in given if "=" in text)
-    if len(parameters) < len(given):
+    parameters = dict(text.split("=", 1) for text in pairs if "=" in text)
+    if len(parameters) < len(pairs):
         raise click.BadParameter("each must be one NAME=VALUE, each name once")
     return parameters or None
 
 
-def _make_secret_options(flag: str, what: str) -> Callable[[F], F]:
+def _make_secret_options(flag: str, description: str) -> Callable[[F], F]:
     return combine_options(
         click.option(
             f"{flag}-file",
             type=_BINARY_FILE_TYPE,
             callback=read_file_option,
-            help=f"File with {what}.",
+            help=f"File with {description}.",
         ),
         click.option(
             f"{flag}-env",
             metavar="NAME",
             callback=_read_env_var_option,
-            help=f"Variable with {what}.",
+            help=f"Variable with {description}.",
         ),
     )
 

@@ -128,9 +128,9 @@ def svix(
 
 
 def _parse_column_mapping(
-    _ctx: click.Context, _option: click.Parameter, given: Iterable[str]
+    _ctx: click.Context, _option: click.Parameter, mappings: Iterable[str]
 ) -> object:
-    pairs = [text.partition("=") for text in given]
+    pairs = [text.partition("=") for text in mappings]
     if any(name not in table.HEADING_PATTERN_BY_FIELD or not equals for name, equals, _ in pairs):
         raise click.BadParameter(
             f"write FIELD=HEADING; the fields are {', '.join(table.HEADING_PATTERN_BY_FIELD)}"
@@ -185,14 +185,18 @@ def csv(
     """
     _check_output_path(output, force=force)
     settings = Settings.load(program="command")
-    given = read_fields(options)
-    asked = {name: OPTIONS[name].read(given[name]) for name in SIGNATURE_FIELDS if name in given}
-    signature = settings.conventions.fill_signature_defaults(asked)
+    option_fields = read_fields(options)
+    signature_fields = {
+        name: OPTIONS[name].read(option_fields[name])
+        for name in SIGNATURE_FIELDS
+        if name in option_fields
+    }
+    signature = settings.conventions.fill_signature_defaults(signature_fields)
     lines = templates.check_templates(
-        given.get("header_templates", settings.conventions.header_templates)
+        option_fields.get("header_templates", settings.conventions.header_templates)
     )
     check_signature_fields(signature, lines)
-    fields = {"retry_preset": settings.conventions.retry_preset, **given, **signature}
+    fields = {"retry_preset": settings.conventions.retry_preset, **option_fields, **signature}
     fields["header_templates"] = list(lines) or None
     draft = Draft(settings, disabled_as_off=disabled_as_off)
     try:
@@ -228,8 +232,8 @@ def _write_file_and_summary(draft: Draft, output: str, recipient: Recipient | No
     for note, count in (+draft.notes).items():
         print_status(escape_to_one_line(f"{note[0].upper()}{note[1:]}: {count:,}."))
     for entry in left_out[:_MAX_SKIPPED_SHOWN]:
-        whose = f" (tenant {entry['tenant']})" if entry.get("tenant") else ""
-        print_status(escape_to_one_line(f"Left out {entry['from']}{whose}: {entry['why']}"))
+        tenant_note = f" (tenant {entry['tenant']})" if entry.get("tenant") else ""
+        print_status(escape_to_one_line(f"Left out {entry['from']}{tenant_note}: {entry['why']}"))
     kinds = {"subscriptions": "endpoints", "event_types": "event types"}
     counts = ", ".join(f"{word}: {len(draft.sections[name]):,}" for name, word in kinds.items())
     destination = "the file" if output == "-" else output
@@ -241,14 +245,14 @@ def _write_file_and_summary(draft: Draft, output: str, recipient: Recipient | No
         raise click.exceptions.Exit(EXIT_CODE_INCOMPLETE)
 
 
-def _write(pieces: Iterable[bytes], output: str) -> None:
+def _write(chunks: Iterable[bytes], output: str) -> None:
     """Write to stdout, or atomically to a file that only its owner can read."""
     if output == "-":
-        sys.stdout.buffer.writelines(pieces)
+        sys.stdout.buffer.writelines(chunks)
         return
     with tempfile.TemporaryDirectory(dir=Path(output).parent) as folder:
         path = Path(folder, "file")
         path.touch(mode=0o600)
         with path.open("wb") as file:
-            file.writelines(pieces)
+            file.writelines(chunks)
         path.replace(output)

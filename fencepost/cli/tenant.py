@@ -123,8 +123,13 @@ def list_(*, with_removed: bool, as_json: bool) -> None:
     columns = ["tenant", "health", "max in flight", "per second"]
     if any(each.node for each in tenants):
         columns.append("node")
-    words = {each.id: health_words.health_label(each, healths.get(each.id)) for each in tenants}
-    rows = [(t.id, words[t.id], t.max_in_flight, t.rate_limit_per_second, t.node) for t in tenants]
+    health_labels = {
+        each.id: health_words.health_label(each, healths.get(each.id)) for each in tenants
+    }
+    rows = [
+        (t.id, health_labels[t.id], t.max_in_flight, t.rate_limit_per_second, t.node)
+        for t in tenants
+    ]
     print_table(columns, [row[: len(columns)] for row in rows])
 
 
@@ -143,21 +148,21 @@ def _list_all(conn: Connection[Any], *, with_removed: bool) -> list[Tenant]:
 def show(tenant: str, *, as_json: bool) -> None:
     """Show a tenant's endpoints, backlog and failures, or how far its removal is."""
     with open_snapshot_session() as db:
-        found = ops.tenants.read(db, tenant)
+        record = ops.tenants.read(db, tenant)
         for each in moves.list_moves(db.conn, tenant):
             print_status(each.summary)
-        activity = ops.tenants.read_activity(db, found)
-        diagnosis = ops.health.of_tenants(db, [found]).get(tenant)
-        facts = detailed_tenant_json(found, activity, diagnosis)
+        activity = ops.tenants.read_activity(db, record)
+        diagnosis = ops.health.of_tenants(db, [record]).get(tenant)
+        facts = detailed_tenant_json(record, activity, diagnosis)
         subs = list_subscriptions(db.conn, tenant=tenant)
         healths = ops.health.try_read_listed_health(db, subs.rows)
     if as_json:
         print_json(facts)
         return
     capped: dict[object, str] = {MAX_ROWS_COUNTED + 1: f"more than {MAX_ROWS_COUNTED}"}
-    shown = _format_for_display(facts, diagnosis)
+    display_fields = _format_for_display(facts, diagnosis)
     print_name_value_lines(
-        {name.replace("_", " "): capped.get(value, value) for name, value in shown.items()}
+        {name.replace("_", " "): capped.get(value, value) for name, value in display_fields.items()}
     )
     if subs.rows:
         click.echo()
@@ -198,7 +203,10 @@ def update(tenant: str, *, as_json: bool, **limits: object) -> None:
     The tenant need not have an event or a subscription yet.
     """
     with open_session() as db:
-        with db.acting("tenant.update", tenant, asked=_given_options(limits)) as (conn, actor):
+        with db.acting("tenant.update", tenant, request_params=_given_options(limits)) as (
+            conn,
+            actor,
+        ):
             _warn_if_tenant_is_new(conn, tenant)
             updated = store.update_tenant(conn, tenant, _given_options(limits), actor=actor)
         _warn_of_unknown_features(db.conn, limits)
@@ -214,8 +222,8 @@ def _warn_if_tenant_is_new(conn: Connection[Any], tenant: str) -> None:
 
 
 def _warn_of_unknown_features(conn: Connection[Any], limits: Mapping[str, Any]) -> None:
-    if given := set(limits["features"]) - {_NO_LIMIT_KEYWORD}:
-        for name in sorted(given - {each.feature for each in all_event_types(conn)}):
+    if features := set(limits["features"]) - {_NO_LIMIT_KEYWORD}:
+        for name in sorted(features - {each.feature for each in all_event_types(conn)}):
             print_status(f"warning: no event type names the feature {name}")
 
 
@@ -239,8 +247,10 @@ def _print_tenant(tenant: Tenant, diagnosis: Diagnosis | None, *, as_json: bool)
     if as_json:
         print_json(facts)
     else:
-        shown = _format_for_display(facts, diagnosis)
-        print_name_value_lines({name.replace("_", " "): value for name, value in shown.items()})
+        display_fields = _format_for_display(facts, diagnosis)
+        print_name_value_lines(
+            {name.replace("_", " "): value for name, value in display_fields.items()}
+        )
 
 
 @tenant_command.command("pause", examples=("fencepost tenant pause acme --reason maintenance",))
@@ -253,7 +263,7 @@ def pause(tenant: str, reason: str | None) -> None:
     """
     with (
         open_session() as db,
-        db.acting("tenant.pause", tenant, asked={"reason": reason}) as (conn, actor),
+        db.acting("tenant.pause", tenant, request_params={"reason": reason}) as (conn, actor),
     ):
         paused = store.pause_tenant(conn, tenant, reason=reason, actor=actor)
     click.echo(f"{tenant} is paused: {paused.paused_reason}. Its deliveries are held.")
@@ -300,9 +310,9 @@ def link(tenant: str, **terms: Any) -> None:  # noqa: ANN401  # the options abov
     """
     with (
         open_session() as db,
-        db.acting("tenant.portal_link", tenant, asked=terms) as (conn, actor),
+        db.acting("tenant.portal_link", tenant, request_params=terms) as (conn, actor),
     ):
-        made = accounts.make_portal_link(
+        portal_link = accounts.make_portal_link(
             conn,
             tenant,
             base_url=db.settings.base_url,
@@ -310,7 +320,7 @@ def link(tenant: str, **terms: Any) -> None:  # noqa: ANN401  # the options abov
             actor=actor,
             **terms,
         )
-    print_json(to_shape(PortalLink, made))
+    print_json(to_shape(PortalLink, portal_link))
 
 
 @tenant_command.command("end-sessions", examples=("fencepost tenant end-sessions acme",))
@@ -319,8 +329,8 @@ def end_sessions(tenant: str, user: str | None) -> None:
     """End the portal sessions and unused links of a tenant, or of one of its users."""
     with open_session() as db, db.acting("tenant.end_sessions", tenant) as (conn, actor):
         store.get_tenant(conn, tenant)
-        ended = accounts.end_portal_sessions(conn, tenant, user=user, actor=actor)
-    click.echo(f"Sessions and unused links ended: {ended}.")
+        ended_count = accounts.end_portal_sessions(conn, tenant, user=user, actor=actor)
+    click.echo(f"Sessions and unused links ended: {ended_count}.")
 
 
 @tenant_command.command("remove", examples=("fencepost tenant remove acme --yes",))
@@ -382,11 +392,13 @@ def move(tenants: Sequence[str], to: str, file: BinaryIO | None, all_from: str |
         _require_tenants(mover, ids)
         if all_from is not None:
             ids += _list_tenants_on_node(mover, all_from)
-        left = [tenant for tenant in dict.fromkeys(ids) if not _move_tenant(mover, tenant, to)]
+        unmoved_tenants = [
+            tenant for tenant in dict.fromkeys(ids) if not _move_tenant(mover, tenant, to)
+        ]
     if not ids:
         print_status("There is no tenant to move.")
-    if left:
-        raise ConflictError(f"tenants not moved: {len(left):,}; run this again for them")
+    if unmoved_tenants:
+        raise ConflictError(f"tenants not moved: {len(unmoved_tenants):,}; run this again for them")
 
 
 def _require_tenants(mover: moves.TenantMover, ids: Sequence[str]) -> None:

@@ -27,12 +27,16 @@ yes_option = click.option("--yes", is_flag=True, help="Skip the confirmation pro
 def tenant_option(help_text: str) -> Callable[[F], F]:
     """Return a ``--tenant`` option that may be given only once. Click would keep the last value."""
 
-    def only(_ctx: click.Context, _option: click.Parameter, given: tuple[str, ...]) -> str | None:
-        if len(given) > 1:
+    def require_single_value(
+        _ctx: click.Context, _option: click.Parameter, values: tuple[str, ...]
+    ) -> str | None:
+        if len(values) > 1:
             raise click.BadParameter("may be given only once")
-        return given[0] if given else None
+        return values[0] if values else None
 
-    return click.option("--tenant", metavar="ID", multiple=True, callback=only, help=help_text)
+    return click.option(
+        "--tenant", metavar="ID", multiple=True, callback=require_single_value, help=help_text
+    )
 
 
 def combine_options(*options: Callable[[Any], Any]) -> Callable[[F], F]:
@@ -76,10 +80,10 @@ def print_table_with_tenants(
     columns: Sequence[str],
     rows: Sequence[Sequence[object]],
     tenants: Sequence[str | None],
-    **more: Sequence[object],
+    **extra_columns: Sequence[object],
 ) -> None:
     """Print a table, plus a tenant column and the keyword columns, each only if it has a value."""
-    for name, values in {"tenant": tenants, **more}.items():
+    for name, values in {"tenant": tenants, **extra_columns}.items():
         if any(values):
             columns = (*columns, name)
             rows = [(*row, value) for row, value in zip(rows, values, strict=True)]
@@ -88,9 +92,9 @@ def print_table_with_tenants(
 
 def print_name_value_lines(facts: Mapping[str, object]) -> None:
     """Print one name and value per line, skipping values that are None."""
-    shown = {name: format_cell(value) for name, value in facts.items() if value is not None}
-    width = max(map(len, shown), default=0)
-    for name, text in shown.items():
+    texts = {name: format_cell(value) for name, value in facts.items() if value is not None}
+    width = max(map(len, texts), default=0)
+    for name, text in texts.items():
         click.echo(f"{name:<{width}}  {text}")
 
 
@@ -112,42 +116,42 @@ def print_status(line: str) -> None:
     click.echo(line, err=True)
 
 
-def confirm(what: str, answer: str, *, yes: bool, hint: str = "") -> None:
+def confirm(action: str, answer: str, *, yes: bool, hint: str = "") -> None:
     """Require the user to type ``answer`` before an irreversible action, unless ``yes`` is set."""
     if yes:
         return
     if not sys.stdin.isatty():
         raise click.UsageError(f"no terminal to ask on: {hint} add --yes".replace("  ", " "))
-    typed = click.prompt(f"Type {answer} to {what}", err=True)
+    typed = click.prompt(f"Type {answer} to {action}", err=True)
     if str(typed).strip() != answer:
         raise click.ClickException(f"{typed!r} is not {answer}; nothing was changed")
 
 
 @contextmanager
-def show_progress(what: str, total: int) -> Iterator[Show]:
+def show_progress(label: str, total: int) -> Iterator[Show]:
     """Show progress from 0 to ``total``, which may be an estimate, on stderr."""
     if not sys.stderr.isatty():
-        yield _plain_text_progress(what, total)
+        yield _plain_text_progress(label, total)
         return
     from rich.console import Console
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
 
     columns = BarColumn(), MofNCompleteColumn(), TimeRemainingColumn()
     with Progress("{task.description}", *columns, console=Console(stderr=True)) as bar:
-        task = bar.add_task(what, total=total)
+        task = bar.add_task(label, total=total)
         yield lambda done: bar.update(task, completed=done, total=max(done, total))
 
 
-def _plain_text_progress(what: str, total: int) -> Show:
+def _plain_text_progress(label: str, total: int) -> Show:
     printed_at = time.monotonic()
 
-    def show(done: int) -> None:
+    def print_progress(done: int) -> None:
         nonlocal printed_at
         now = time.monotonic()
         if done != total and now - printed_at < _PROGRESS_SECONDS:
             return
         printed_at = now
         of_total = "" if done > total else f" of {total}"
-        print_status(f"{what}: {done}{of_total}")
+        print_status(f"{label}: {done}{of_total}")
 
-    return show
+    return print_progress

@@ -62,8 +62,8 @@ def uninstall_command(*, dry_run: bool, force: bool, yes: bool) -> None:
             uninstall.drop_objects(
                 conn, schema, _list_objects_to_drop(conn, schema), is_forced=force
             )
-            kept = uninstall.drop_schemas_and_roles(conn, schema)
-    click.echo("\n".join([f"Fencepost is removed from the database {name}.", *kept]))
+            notes = uninstall.drop_schemas_and_roles(conn, schema)
+    click.echo("\n".join([f"Fencepost is removed from the database {name}.", *notes]))
 
 
 def _list_objects_to_drop(conn: Connection[Any], schema: str) -> list[SchemaObject]:

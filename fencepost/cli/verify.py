@@ -119,13 +119,13 @@ def _verify_node(
 
 
 def _verify_nodes(
-    reached: NodeConnections, check: Callable[[Connection[Any], str], VerificationResult]
+    connections: NodeConnections, check: Callable[[Connection[Any], str], VerificationResult]
 ) -> tuple[VerificationResult, list[str]]:
     """Return the fleet's result, and the nodes checked. An unchecked node counts as a violation."""
     result = VerificationResult("all", {})
     checked = {}
-    away = dict(reached.away)
-    for name, conn in reached.conns.items():
+    away = dict(connections.away)
+    for name, conn in connections.conns.items():
         try:
             with translate_database_errors():
                 result.add_node_result(name, check(conn, name))
@@ -133,17 +133,17 @@ def _verify_nodes(
         except (DatabaseUnavailableError, SchemaError) as error:
             away[name] = str(error)
     result.add(Fault("nodes", {"node": name, "error": why}) for name, why in away.items())
-    if reached.fleet.owner.name in checked:
-        result.add(verify_fleet(NodeConnections(reached.fleet, checked, away)))
+    if connections.fleet.owner.name in checked:
+        result.add(verify_fleet(NodeConnections(connections.fleet, checked, away)))
     return result, list(checked)
 
 
 def _print(result: VerificationResult, rules: Mapping[str, str]) -> None:
     width = max(map(len, rules))
-    for rule, says in rules.items():
+    for rule, description in rules.items():
         broken = result.broken[rule]
         status = "broken" if broken else "ok"
-        click.echo(f"{status:<6}  {rule:<{width}}  {says}")
+        click.echo(f"{status:<6}  {rule:<{width}}  {description}")
         for row in result.rows.get(rule, ())[:_MAX_VIOLATIONS_PRINTED]:
             click.echo(
                 " " * 8 + "  ".join(f"{name} {format_cell(value)}" for name, value in row.items())

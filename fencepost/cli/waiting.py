@@ -21,15 +21,15 @@ waiting_option = click.option(
 )
 
 
-def wants_discard(db: Session, scope: DeliveryFilter, given: str | None) -> bool:
+def wants_discard(db: Session, scope: DeliveryFilter, choice: str | None) -> bool:
     """Print a summary of the held deliveries, and return whether the user wants them discarded."""
     waiting = ops.pauses.count_waiting_deliveries(db, scope)
     if not waiting.number:
         return False
     print_status(waiting.in_words(read_database_time(db.conn)))
-    if given is None and sys.stdin.isatty():
-        given = click.prompt("Send or discard", type=_SEND_OR_DISCARD, default="send", err=True)
-    return given == "discard"
+    if choice is None and sys.stdin.isatty():
+        choice = click.prompt("Send or discard", type=_SEND_OR_DISCARD, default="send", err=True)
+    return choice == "discard"
 
 
 def print_resumed_message(name: str, *, has_discarded: bool) -> None:

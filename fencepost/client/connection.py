@@ -74,26 +74,30 @@ class Connection:
         A creating call is sent with ``?idempotent=true``. A server too old to honour the
         idempotency key rejects that unknown parameter, so a retry never takes effect twice.
         """
-        is_safe = is_creating or method == "GET" or path.startswith(f"{PREFIX}/events")
-        sent = {**options, "params": {_IDEMPOTENT_PARAMETER: "true"}} if is_creating else options
+        is_safe_to_retry = is_creating or method == "GET" or path.startswith(f"{PREFIX}/events")
+        request_options = (
+            {**options, "params": {_IDEMPOTENT_PARAMETER: "true"}} if is_creating else options
+        )
         attempt = 1
         while True:
             is_last = attempt == self._policy.max_attempts
             retry_after = None
             try:
-                response = self._request(method, path, sent)
+                response = self._request(method, path, request_options)
             except requests.RequestException as error:
                 is_in_doubt = not _failed_to_connect(error)
-                if is_last or (is_in_doubt and not is_safe):
+                if is_last or (is_in_doubt and not is_safe_to_retry):
                     raise NoAnswerError(f"{method} {path}: {error}") from error
             else:
                 if response.ok and not response.is_redirect:
                     _warn_if_incomplete(method, path, response)
                     return response
-                refusal = error_of(response)
-                retry_statuses = _RETRYABLE_STATUSES if is_safe else _NOT_PROCESSED_STATUSES
-                if is_last or refusal.status not in retry_statuses:
-                    raise refusal
+                api_error = error_of(response)
+                retry_statuses = (
+                    _RETRYABLE_STATUSES if is_safe_to_retry else _NOT_PROCESSED_STATUSES
+                )
+                if is_last or api_error.status not in retry_statuses:
+                    raise api_error
                 retry_after = parse_retry_after(
                     response.headers.get("Retry-After"), datetime.now(UTC)
                 )
@@ -156,13 +160,13 @@ class Connection:
 
     def list(self, _shape: type[Shape], *segments: object, **params: object) -> Iterator[Shape]:
         """Iterate over all pages of a list."""
-        window: dict[str, object] = {"limit": _MAX_PAGE_SIZE}
+        page_params: dict[str, object] = {"limit": _MAX_PAGE_SIZE}
         while True:
-            page = self.get(dict[str, Any], *segments, **params, **window)
+            page = self.get(dict[str, Any], *segments, **params, **page_params)
             yield from page["data"]
             if page["next"] is None:
                 return
-            window["after"] = page["next"]
+            page_params["after"] = page["next"]
 
     def _authorize(self, request: requests.PreparedRequest) -> requests.PreparedRequest:
         request.headers["Authorization"] = f"Bearer {self._token}"
@@ -180,16 +184,16 @@ def _warn_if_incomplete(method: str, path: str, response: Response) -> None:
         warnings.warn(f"{message} ({name}: {nodes})", IncompleteWarning, stacklevel=3)
 
 
-def _matches_header_name(name: str, ours: str) -> bool:
+def _matches_header_name(name: str, expected_name: str) -> bool:
     """Match a header name with any prefix, since bound tokens see the installation's prefix."""
-    return name.lower().endswith(ours.lower().removeprefix("fencepost-"))
+    return name.lower().endswith(expected_name.lower().removeprefix("fencepost-"))
 
 
 def _post_body_and_headers(fields: dict[str, object]) -> dict[str, Any]:
     """Return a POST's JSON body, without None fields, and the idempotency key for all retries."""
-    given = {name: value for name, value in fields.items() if value is not None}
-    key = given.pop("idempotency_key", new_key())
-    return {"json": _as_json(given), "headers": {"Idempotency-Key": str(id_as_text(key))}}
+    body_fields = {name: value for name, value in fields.items() if value is not None}
+    key = body_fields.pop("idempotency_key", new_key())
+    return {"json": _as_json(body_fields), "headers": {"Idempotency-Key": str(id_as_text(key))}}
 
 
 def _as_json(fields: dict[str, object]) -> object:

@@ -125,8 +125,10 @@ class Fencepost:
     ) -> Iterator[shapes.LoggedEvent]:
         """List events, newest first. ``q`` is a reference, an idempotency key or an id."""
         traits = {"tenant": tenant, "q": q, "type": event_type}
-        given = {name: each for name, each in traits.items() if each is not None}
-        return self._api.list(shapes.LoggedEvent, "events", **resources.scope(since, until, given))
+        filters = {name: each for name, each in traits.items() if each is not None}
+        return self._api.list(
+            shapes.LoggedEvent, "events", **resources.scope(since, until, filters)
+        )
 
     def erase_event(self, event_id: Id, *, reason: str | None = None) -> shapes.Event:
         """Permanently delete an event's payload, references and responses. Timelines are kept."""

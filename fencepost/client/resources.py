@@ -121,8 +121,8 @@ class Incidents(_Resource):
     ) -> Iterator[shapes.Incident]:
         """List incidents, newest first. ``unsettled`` ones are ongoing or have missing events."""
         traits = {"sub": sub, "tenant": tenant, "unsettled": "1" if unsettled else None}
-        given = {name: value for name, value in traits.items() if value is not None}
-        return self._api.list(shapes.Incident, "incidents", **scope(since, until, given))
+        filters = {name: value for name, value in traits.items() if value is not None}
+        return self._api.list(shapes.Incident, "incidents", **scope(since, until, filters))
 
     def get(self, incident_id: Id) -> shapes.DetailedIncident:
         """Return an incident with its timeline, and what has become of its events."""

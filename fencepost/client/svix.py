@@ -67,7 +67,7 @@ class Svix:
     def get(self, *segments: str, **params: str | int) -> dict[str, Any]:
         """GET a path below ``/api/v1``, and return the JSON object in the response."""
         path = "/api/v1/" + "/".join(quote(each, safe="") for each in segments)
-        where = f"{mask_url(self._url)}, GET {path}"
+        request_label = f"{mask_url(self._url)}, GET {path}"
         try:
             response = self._session.get(
                 self._url + path,
@@ -79,7 +79,7 @@ class Svix:
             inner: BaseException = error
             while cause := inner.__cause__ or inner.__context__:
                 inner = cause
-            raise SvixError(escape_to_one_line(f"{where}: no answer: {inner}")) from None
+            raise SvixError(escape_to_one_line(f"{request_label}: no answer: {inner}")) from None
         try:
             body = response.json()
         except ValueError:
@@ -88,12 +88,12 @@ class Svix:
         if status == HTTPStatus.OK and isinstance(body, dict):
             return body
         code = str(body.get("code", ""))[:60] if isinstance(body, dict) else ""
-        why = f"it answered {status} {code}".strip()
+        problem = f"it answered {status} {code}".strip()
         if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
-            why += "; the token must be an API key of this environment, and --url its region"
+            problem += "; the token must be an API key of this environment, and --url its region"
         elif status < HTTPStatus.BAD_REQUEST or status == HTTPStatus.NOT_FOUND:
-            why += "; --url must be Svix's API, such as https://api.eu.svix.com"
-        raise SvixError(escape_to_one_line(f"{where}: {why}"), status, code)
+            problem += "; --url must be Svix's API, such as https://api.eu.svix.com"
+        raise SvixError(escape_to_one_line(f"{request_label}: {problem}"), status, code)
 
     def pages(self, *segments: str, **params: str | int) -> Iterator[list[dict[str, Any]]]:
         """Yield each page of one of Svix's paginated lists, oldest items first."""

@@ -137,34 +137,34 @@ def database_of(connection: AnyConnection) -> object:
             return libpq.host, libpq.port, libpq.db
 
 
-def _library_and_connection(given: AnyConnection, advice: str = "") -> tuple[str, AnyConnection]:
+def _library_and_connection(handle: AnyConnection, advice: str = "") -> tuple[str, AnyConnection]:
     """Return the library's name and the underlying connection, or raise TypeError."""
-    connection = _unwrap_connection(given)
+    connection = _unwrap_connection(handle)
     if isinstance(connection, psycopg.Connection):
         return "psycopg", connection
     if isinstance(connection, psycopg.AsyncConnection):
         return "async psycopg", connection
     library = _library_of(connection.__class__)
     if library is None or not _is_connection(library, connection):
-        raise _unsupported_type_error(given, advice)
+        raise _unsupported_type_error(handle, advice)
     if library == "sqlalchemy" and hasattr(connection, "run_sync"):
         return "async sqlalchemy", connection
     return library, connection
 
 
-def _unwrap_connection(given: AnyConnection) -> AnyConnection:
+def _unwrap_connection(handle: AnyConnection) -> AnyConnection:
     """Return the connection behind a cursor, a scoped session or a pool's proxy."""
-    match _library_of(given.__class__):
-        case "psycopg" | "psycopg2" if hasattr(given, "fetchall"):
-            return given.connection
-        case "django" if hasattr(given, "fetchall"):
-            return given.db
-        case "sqlalchemy" if hasattr(given, "registry") and callable(given):
-            return given()
-        case "sqlalchemy" if hasattr(given, "dbapi_connection"):
-            return given.dbapi_connection
+    match _library_of(handle.__class__):
+        case "psycopg" | "psycopg2" if hasattr(handle, "fetchall"):
+            return handle.connection
+        case "django" if hasattr(handle, "fetchall"):
+            return handle.db
+        case "sqlalchemy" if hasattr(handle, "registry") and callable(handle):
+            return handle()
+        case "sqlalchemy" if hasattr(handle, "dbapi_connection"):
+            return handle.dbapi_connection
         case _:
-            return given
+            return handle
 
 
 def _is_connection(library: str, value: AnyConnection) -> bool:

@@ -29,12 +29,12 @@ def join_transaction(connection: AnyConnection, *, in_transaction: bool) -> Asyn
             "the connection is in autocommit: call this inside `async with conn.transaction():`"
         )
 
-    async def run(statement: str, parameters: Parameters) -> Rows:
+    async def run_statement(statement: str, parameters: Parameters) -> Rows:
         text, arguments = translate_for_asyncpg(statement, parameters)
         rows: Rows = await connection.fetch(text, *arguments, record_class=Record)
         return rows
 
-    return run
+    return run_statement
 
 
 # asyncpg has no public API for a connection's address, so the functions below read private fields.

@@ -30,7 +30,7 @@ def join_transaction(connection: AnyConnection, *, in_transaction: bool) -> Run:
     if in_transaction:
         _require_transaction(connection)
 
-    def run(statement: str, parameters: Parameters) -> Rows:
+    def run_statement(statement: str, parameters: Parameters) -> Rows:
         with connection.cursor() as cursor:
             if connection.Database is psycopg:
                 with no_prepared_statements(connection.connection):
@@ -40,7 +40,7 @@ def join_transaction(connection: AnyConnection, *, in_transaction: bool) -> Run:
             rows: Rows = cursor.fetchall()
             return rows
 
-    return run
+    return run_statement
 
 
 def driver_connection_of(connection: AnyConnection) -> AnyConnection:

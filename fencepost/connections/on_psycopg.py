@@ -27,13 +27,13 @@ def join_transaction(connection: psycopg.Connection[Any], *, in_transaction: boo
     if in_transaction:
         _require_transaction(connection, "with")
 
-    def run(statement: str, parameters: Parameters) -> Rows:
+    def run_statement(statement: str, parameters: Parameters) -> Rows:
         # Avoid connection.cursor(): the caller may have set its own cursor and row factories.
         with psycopg.Cursor(connection, row_factory=tuple_row) as cursor:
             _force_text_as_str(cursor)
             return cursor.execute(statement.encode(), parameters, prepare=False).fetchall()
 
-    return run
+    return run_statement
 
 
 def join_transaction_async(
@@ -43,13 +43,13 @@ def join_transaction_async(
     if in_transaction:
         _require_transaction(connection, "async with")
 
-    async def run(statement: str, parameters: Parameters) -> Rows:
+    async def run_statement(statement: str, parameters: Parameters) -> Rows:
         async with psycopg.AsyncCursor(connection, row_factory=tuple_row) as cursor:
             _force_text_as_str(cursor)
             await cursor.execute(statement.encode(), parameters, prepare=False)
             return await cursor.fetchall()
 
-    return run
+    return run_statement
 
 
 def connection_string(connection: _Connection) -> str:

@@ -19,7 +19,7 @@ def join_transaction(connection: AnyConnection, *, in_transaction: bool) -> Run:
     """Return a function that runs statements on the connection."""
     from psycopg2 import extensions  # noqa: PLC0415 - not a dependency
 
-    def run(statement: str, parameters: Parameters) -> Rows:
+    def run_statement(statement: str, parameters: Parameters) -> Rows:
         # The caller may have chosen cursors that return dictionaries.
         with connection.cursor(cursor_factory=extensions.cursor) as cursor:
             cursor.execute(*translate_for_psycopg2(statement, parameters))
@@ -27,20 +27,24 @@ def join_transaction(connection: AnyConnection, *, in_transaction: bool) -> Run:
             return rows
 
     if in_transaction and connection.autocommit and _is_idle(connection):
-        run("SELECT 1", {})  # inside `with conn:`, psycopg2 sends BEGIN with the first statement
+        run_statement(
+            "SELECT 1", {}
+        )  # inside `with conn:`, psycopg2 sends BEGIN with the first statement
         if _is_idle(connection):
             raise NotInTransactionError(
                 "the connection is in autocommit: call this inside `with conn:`"
             )
-    return run
+    return run_statement
 
 
 def connection_string(connection: AnyConnection) -> str:
     """Return the connection string, including the password."""
     # Drop the options that psycopg's libpq does not know: psycopg2 may bundle a newer libpq.
-    known = {option.keyword.decode() for option in Conninfo.get_defaults()}
-    given = connection.info.dsn_parameters | {"password": connection.info.password}
-    return make_conninfo(**{name: value for name, value in given.items() if name in known})
+    known_keywords = {option.keyword.decode() for option in Conninfo.get_defaults()}
+    parameters = connection.info.dsn_parameters | {"password": connection.info.password}
+    return make_conninfo(
+        **{name: value for name, value in parameters.items() if name in known_keywords}
+    )
 
 
 def _is_idle(connection: AnyConnection) -> bool:

@@ -19,24 +19,24 @@ from fencepost.connections.statements import (
 from fencepost.errors import NotInTransactionError
 
 
-def join_transaction(bound: AnyConnection, advice: str, *, in_transaction: bool) -> Run:
+def join_transaction(session_or_conn: AnyConnection, advice: str, *, in_transaction: bool) -> Run:
     """Return a function that runs statements on a Session or Connection."""
-    connection = _connection_of(bound)
+    connection = _connection_of(session_or_conn)
 
-    def execute(statement: str, arguments: object) -> Rows:
+    def execute_and_fetch(statement: str, arguments: object) -> Rows:
         rows: Rows = connection.exec_driver_sql(statement, arguments).fetchall()
         return rows
 
-    def on_psycopg(statement: str, parameters: Parameters) -> Rows:
+    def run_on_psycopg(statement: str, parameters: Parameters) -> Rows:
         with no_prepared_statements(connection.connection.driver_connection):
-            return execute(statement, parameters)
+            return execute_and_fetch(statement, parameters)
 
-    def on_another(statement: str, parameters: Parameters) -> Rows:
+    def run_on_other_driver(statement: str, parameters: Parameters) -> Rows:
         translate = translate_for_asyncpg if dialect.driver == "asyncpg" else translate_for_psycopg2
         text, arguments = translate(statement, parameters)
         # Wrap the arguments in a list. Otherwise SQLAlchemy takes an array in the first argument
         # for several rows of parameters.
-        return execute(text, [arguments])
+        return execute_and_fetch(text, [arguments])
 
     dialect = connection.dialect
     if dialect.name != "postgresql" or dialect.paramstyle not in {"pyformat", "numeric_dollar"}:
@@ -46,40 +46,40 @@ def join_transaction(bound: AnyConnection, advice: str, *, in_transaction: bool)
         )
     if in_transaction:
         _require_transaction(connection)
-    return on_psycopg if dialect.driver == "psycopg" else on_another
+    return run_on_psycopg if dialect.driver == "psycopg" else run_on_other_driver
 
 
 async def join_transaction_async(
-    bound: AnyConnection, advice: str, *, in_transaction: bool
+    session_or_conn: AnyConnection, advice: str, *, in_transaction: bool
 ) -> AsyncRun:
     """Like ``join_transaction``, for an AsyncSession or AsyncConnection."""
-    run = await bound.run_sync(join_transaction, advice, in_transaction=in_transaction)
+    run = await session_or_conn.run_sync(join_transaction, advice, in_transaction=in_transaction)
 
-    async def run_bridged(statement: str, parameters: Parameters) -> Rows:
-        rows: Rows = await bound.run_sync(lambda _: run(statement, parameters))
+    async def run_statement_async(statement: str, parameters: Parameters) -> Rows:
+        rows: Rows = await session_or_conn.run_sync(lambda _: run(statement, parameters))
         return rows
 
-    return run_bridged
+    return run_statement_async
 
 
-def driver_connection_of(bound: AnyConnection) -> AnyConnection:
+def driver_connection_of(session_or_conn: AnyConnection) -> AnyConnection:
     """Return the driver's connection under a Session or Connection."""
-    return _connection_of(bound).connection.driver_connection
+    return _connection_of(session_or_conn).connection.driver_connection
 
 
-def database_identity(bound: AnyConnection) -> object:
+def database_identity(session_or_conn: AnyConnection) -> object:
     """Return a hashable value that identifies the database."""
-    if hasattr(bound, "get_bind"):
-        bound = bound.get_bind()
-    return bound.engine.url
+    if hasattr(session_or_conn, "get_bind"):
+        session_or_conn = session_or_conn.get_bind()
+    return session_or_conn.engine.url
 
 
-def _connection_of(bound: AnyConnection) -> AnyConnection:
-    if not hasattr(bound, "get_bind"):
-        return bound
-    if not bound.in_transaction() and not getattr(bound, "autobegin", True):
+def _connection_of(session_or_conn: AnyConnection) -> AnyConnection:
+    if not hasattr(session_or_conn, "get_bind"):
+        return session_or_conn
+    if not session_or_conn.in_transaction() and not getattr(session_or_conn, "autobegin", True):
         raise NotInTransactionError("the session has no transaction: call session.begin()")
-    return bound.connection()
+    return session_or_conn.connection()
 
 
 def _require_transaction(connection: AnyConnection) -> None:

@@ -34,7 +34,7 @@ def server_error(error: BaseException) -> ServerError | None:
 
 def wrong_node(error: BaseException) -> WrongNodeError | None:
     """Return a WrongNodeError if a fleet node refused a write that belongs on another node."""
-    found = server_error(error)
-    if found is None or found.sqlstate != "WN001":
+    postgres_error = server_error(error)
+    if postgres_error is None or postgres_error.sqlstate != "WN001":
         return None
-    return WrongNodeError(found.detail or "", found.message)
+    return WrongNodeError(postgres_error.detail or "", postgres_error.message)

@@ -62,14 +62,14 @@ def translate_for_asyncpg(statement: str, parameters: Parameters) -> tuple[str, 
 def _with_positional_placeholders(statement: str, placeholder: str) -> tuple[str, Sequence[str]]:
     names: list[str] = []
 
-    def replace(match: re.Match[str]) -> str:
+    def replace_placeholder(match: re.Match[str]) -> str:
         if match["name"] is None:
             return match[0]
         names.append(match["name"])
         casts = f"::text[]{match['array']}" if match["array"] else "::text"
         return placeholder.format(number=len(names)) + casts
 
-    text = _PLACEHOLDER_PATTERN.sub(replace, statement)
+    text = _PLACEHOLDER_PATTERN.sub(replace_placeholder, statement)
     # Psycopg2 unescapes %% itself, but only if there are arguments.
     if placeholder == "%s" and names:
         return text, names

@@ -19,36 +19,42 @@ _STATE_PRECEDENCE: Final = ("RUNNING", "UNKNOWN", "PAUSED", "FAILED", "CANCELLED
 """The combined action has the first of these states that any portion is in."""
 
 
-def merge_portions(found: Mapping[str, B], fleet: Container[str]) -> B:
+def merge_portions(portions_by_node: Mapping[str, B], fleet: Container[str]) -> B:
     """Combine the portions of the nodes that responded. ``fleet`` has the names of all nodes.
 
     The deliveries of a portion that cannot be read count as remaining.
     """
-    nodes = next((each.nodes for each in found.values() if each.nodes), None)
-    counts = nodes or {name: each.eligible for name, each in found.items()}
+    nodes = next((each.nodes for each in portions_by_node.values() if each.nodes), None)
+    counts = nodes or {name: each.eligible for name, each in portions_by_node.items()}
     # Ignore the portion of a node without a recorded count: it may have been drafted too late.
-    parts = [each for name, each in sorted(found.items()) if counts.get(name) is not None]
-    portions = _portions_with_work(found, counts, fleet)
-    unread = sum(counts[name] or 0 for name, portion in portions.items() if portion is None)
+    parts = [
+        each for name, each in sorted(portions_by_node.items()) if counts.get(name) is not None
+    ]
+    portions = _portions_with_work(portions_by_node, counts, fleet)
+    unread_count = sum(counts[name] or 0 for name, portion in portions.items() if portion is None)
     state = _overall_state(portions.values(), parts)
-    whole = _sum_portions(parts)
+    total = _sum_portions(parts)
     return replace(
-        whole,
+        total,
         state=state,
-        matched=whole.matched + unread,
-        eligible=whole.eligible + unread,
-        finished_at=whole.finished_at if state in {"FAILED", "CANCELLED", "DONE"} else None,
+        matched=total.matched + unread_count,
+        eligible=total.eligible + unread_count,
+        finished_at=total.finished_at if state in {"FAILED", "CANCELLED", "DONE"} else None,
         nodes=nodes,
         portions=portions,
     )
 
 
 def _portions_with_work(
-    found: Mapping[str, B], counts: Mapping[str, int | None], fleet: Container[str]
+    portions_by_node: Mapping[str, B], counts: Mapping[str, int | None], fleet: Container[str]
 ) -> dict[str, B | None]:
     """Return the portion of each node that has deliveries, or None if it did not respond."""
-    busy = [name for name, count in counts.items() if count and (name in found or name in fleet)]
-    return {name: found.get(name) for name in sorted(busy or found)}
+    node_names = [
+        name
+        for name, count in counts.items()
+        if count and (name in portions_by_node or name in fleet)
+    ]
+    return {name: portions_by_node.get(name) for name in sorted(node_names or portions_by_node)}
 
 
 def _overall_state(portions: Iterable[B | None], parts: Sequence[B]) -> str:
@@ -64,19 +70,19 @@ def _sum_portions(parts: Sequence[B]) -> B:
     # the node that logged the start.
     first = min(parts, key=lambda each: (each.started_at is None, each.reason is None))
 
-    def values(name: str) -> list[Any]:
+    def nonempty_field_values(name: str) -> list[Any]:
         return [value for each in parts if (value := getattr(each, name))]
 
     counts = ("matched", "eligible", *_COUNT_FIELDS_BY_KIND[first.thing])
-    sums: dict[str, Any] = {name: sum(values(name)) for name in counts}
+    sums: dict[str, Any] = {name: sum(nonempty_field_values(name)) for name in counts}
     return replace(
         first,
         filter={name: texts for each in parts for name, texts in each.filter.items()},
-        failure=next(iter(values("failure")), None),
-        created_at=min(values("created_at")),
-        expires_at=min(values("expires_at")),
-        started_at=min(values("started_at"), default=None),
-        finished_at=max(values("finished_at"), default=None),
+        failure=next(iter(nonempty_field_values("failure")), None),
+        created_at=min(nonempty_field_values("created_at")),
+        expires_at=min(nonempty_field_values("expires_at")),
+        started_at=min(nonempty_field_values("started_at"), default=None),
+        finished_at=max(nonempty_field_values("finished_at"), default=None),
         **sums,
         **_merge_replay_fields([each for each in parts if isinstance(each, Replay)]),
     )
@@ -94,13 +100,13 @@ def _merge_replay_fields(parts: Sequence[Replay]) -> dict[str, Any]:
 
 
 def merge_subscription_parts(
-    of_nodes: Sequence[Sequence[SubscriptionReplayProgress]], limit: int
+    parts_per_node: Sequence[Sequence[SubscriptionReplayProgress]], limit: int
 ) -> Sequence[SubscriptionReplayProgress]:
     """Sum a replay's progress per subscription over all nodes, and return the ``limit`` largest."""
-    if len(of_nodes) == 1:
-        return of_nodes[0]
+    if len(parts_per_node) == 1:
+        return parts_per_node[0]
     sums: dict[UUID, SubscriptionReplayProgress] = {}
-    for part in (part for parts in of_nodes for part in parts):
+    for part in (part for parts in parts_per_node for part in parts):
         other = sums.get(part.subscription_id)
         sums[part.subscription_id] = part if other is None else _sum_replay_parts(part, other)
     return sorted(sums.values(), key=lambda part: (-part.eligible, part.subscription_id))[:limit]
@@ -118,8 +124,8 @@ def _sum_replay_parts(
 
 
 def node_subscription_shares(
-    own: Mapping[UUID, int], of_nodes: Iterable[Mapping[UUID, int]]
+    node_counts: Mapping[UUID, int], counts_per_node: Iterable[Mapping[UUID, int]]
 ) -> dict[UUID, float]:
     """Return one node's fraction of the deliveries of each subscription that spans nodes."""
-    totals = sum(map(Counter, of_nodes), Counter[UUID]())
-    return {id_: count / totals[id_] for id_, count in own.items() if count < totals[id_]}
+    totals = sum(map(Counter, counts_per_node), Counter[UUID]())
+    return {id_: count / totals[id_] for id_, count in node_counts.items() if count < totals[id_]}

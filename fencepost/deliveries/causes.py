@@ -102,10 +102,12 @@ class SharedCause:
             return "Likely them", f"Only {hosts} so far."
         return "Likely them", "The hosts began to fail at different times."
 
-    def scope(self, chosen: DeliveryFilter) -> DeliveryFilter:
+    def scope(self, list_filter: DeliveryFilter) -> DeliveryFilter:
         """Narrow a list filter to the deliveries with this cause's error class and status."""
         return replace(
-            chosen, err=(ErrorClass(self.error),), code=(StatusCodeRange(self.status, self.status),)
+            list_filter,
+            err=(ErrorClass(self.error),),
+            code=(StatusCodeRange(self.status, self.status),),
         )
 
 
@@ -129,20 +131,20 @@ def causes_from_tallies(
     hosts = {origin: urlsplit(origin).hostname for origin in set(origins.values())}
     causes = []
     for error, status in dead_by_cause | retrying_by_cause:
-        its_dead = dead_by_cause[error, status]
-        its_retrying = retrying_by_cause[error, status]
-        both = its_dead + its_retrying
-        has_endpoint = any(each.subscription_id not in removed for each in its_dead)
+        dead_tallies = dead_by_cause[error, status]
+        retrying_tallies = retrying_by_cause[error, status]
+        all_tallies = dead_tallies + retrying_tallies
+        has_endpoint = any(each.subscription_id not in removed for each in dead_tallies)
         cause = SharedCause(
             error,
             status,
-            dead=sum(each.count for each in its_dead),
-            retrying=sum(each.count for each in its_retrying),
-            subscription_ids=frozenset(each.subscription_id for each in both),
+            dead=sum(each.count for each in dead_tallies),
+            retrying=sum(each.count for each in retrying_tallies),
+            subscription_ids=frozenset(each.subscription_id for each in all_tallies),
             began=_earliest_start_by_host(
-                (hosts[origins[each.subscription_id]], each.first_at) for each in both
+                (hosts[origins[each.subscription_id]], each.first_at) for each in all_tallies
             ),
-            last_at=max(each.last_at for each in both),
+            last_at=max(each.last_at for each in all_tallies),
             is_replayable=has_endpoint and error != ErrorClass.PAYLOAD_ERASED,
         )
         causes.append(cause)
@@ -153,26 +155,26 @@ def _group_tallies_by_cause(
     tallies: Iterable[FailureTally], subscriptions: Container[UUID]
 ) -> defaultdict[tuple[str, int], list[FailureTally]]:
     grouped = defaultdict(list)
-    for each in tallies:
-        if each.error and each.subscription_id in subscriptions:
-            grouped[each.error, each.status].append(each)
+    for tally in tallies:
+        if tally.error and tally.subscription_id in subscriptions:
+            grouped[tally.error, tally.status].append(tally)
     return grouped
 
 
-def merge_causes(of_nodes: Sequence[Causes], maximum: int) -> Causes:
+def merge_causes(causes_per_node: Sequence[Causes], maximum: int) -> Causes:
     """Add up the causes of several nodes, counting each subscription and host only once."""
-    if len(of_nodes) == 1:
-        return of_nodes[0]
+    if len(causes_per_node) == 1:
+        return causes_per_node[0]
     return Causes(
-        _sum_and_rank_causes(row for each in of_nodes for row in each.rows)[:maximum],
-        all(each.is_exact and len(each.rows) < maximum for each in of_nodes),
+        _sum_and_rank_causes(row for each in causes_per_node for row in each.rows)[:maximum],
+        all(each.is_exact and len(each.rows) < maximum for each in causes_per_node),
     )
 
 
 def _sum_and_rank_causes(causes: Iterable[SharedCause]) -> list[SharedCause]:
     by_cause: dict[tuple[str, int], list[SharedCause]] = defaultdict(list)
-    for each in causes:
-        by_cause[each.error, each.status].append(each)
+    for cause in causes:
+        by_cause[cause.error, cause.status].append(cause)
     return _most_widespread_first(map(_combine_causes, by_cause.values()))
 
 
@@ -187,13 +189,13 @@ def _earliest_start_by_host(
     return dict(sorted(starts, key=lambda start: start[1], reverse=True))
 
 
-def _combine_causes(same: Sequence[SharedCause]) -> SharedCause:
+def _combine_causes(causes: Sequence[SharedCause]) -> SharedCause:
     return replace(
-        same[0],
-        dead=sum(each.dead for each in same),
-        retrying=sum(each.retrying for each in same),
-        subscription_ids=frozenset(id_ for each in same for id_ in each.subscription_ids),
-        began=_earliest_start_by_host(start for each in same for start in each.began.items()),
-        last_at=max(each.last_at for each in same),
-        is_replayable=any(each.is_replayable for each in same),
+        causes[0],
+        dead=sum(each.dead for each in causes),
+        retrying=sum(each.retrying for each in causes),
+        subscription_ids=frozenset(id_ for each in causes for id_ in each.subscription_ids),
+        began=_earliest_start_by_host(start for each in causes for start in each.began.items()),
+        last_at=max(each.last_at for each in causes),
+        is_replayable=any(each.is_replayable for each in causes),
     )

@@ -171,18 +171,21 @@ def describe_attempt_outcome(status: int | None, error: str | None) -> str:
 
 
 def suggest_fix(
-    status: int | None, error: str | None, said: str | None = None, location: str | None = None
+    status: int | None,
+    error: str | None,
+    error_message: str | None = None,
+    location: str | None = None,
 ) -> str:
     """Suggest a fix for a failure, given its message and a redirect's target. May be empty."""
     if error == ErrorClass.REDIRECT and location:
         return f"It redirects to {location}, and we follow no redirects. Use the final URL."
-    is_telling = error in {
+    has_useful_message = error in {
         ErrorClass.TLS,
         ErrorClass.TIMEOUT,
         ErrorClass.RESET,
         ErrorClass.BAD_RESPONSE,
     }
-    message = (said or "").replace("self-", "self ") if is_telling else ""
+    message = (error_message or "").replace("self-", "self ") if has_useful_message else ""
     for substring, hint in _MESSAGE_HINTS.items():
         if substring in message:
             return hint
@@ -232,8 +235,10 @@ def describe_trail_row(row: TrailRow) -> str:
         case State.DELIVERED | Fact.FAILED:
             text = _describe_row_outcome(row)
         case State.RETRIED if isinstance(delay := detail.get("delay_ms"), int | float) and delay:
-            asked = ", as your server asked" if detail.get("reason") == "retry_after" else ""
-            text = f"Next attempt after {format_duration(delay)}{asked}"
+            retry_after_note = (
+                ", as your server asked" if detail.get("reason") == "retry_after" else ""
+            )
+            text = f"Next attempt after {format_duration(delay)}{retry_after_note}"
         case State.RETRIED:
             text = "It was queued again"
         case Fact.RELEASED:
@@ -262,8 +267,8 @@ def explain_delivery(
     delivery: Delivery, timeline: Timeline, context: DeliveryContext
 ) -> Explanation:
     """Explain a delivery's state and next step to a customer. ``causes`` holds advice."""
-    told = (row for row in reversed(timeline.rows) if row.state in {*Fact, State.DELIVERED})
-    last = next(told, None)
+    outcome_rows = (row for row in reversed(timeline.rows) if row.state in {*Fact, State.DELIVERED})
+    last = next(outcome_rows, None)
     result = delivery.last_status, delivery.last_error
     if delivery.current_state in HELD:
         state = "It is being sent"
@@ -292,8 +297,8 @@ def _state_and_advice(last: TrailRow) -> tuple[str, str]:
         _, advice = FIXABLE_WAIT_TEXTS.get((last.detail or {}).get("reason"), ("", ""))
     state = describe_trail_row(last)
     # Error messages are safe to quote: a tenant's view shows only those about its own endpoint.
-    explained = {*EXPRESSION_ERRORS, ErrorClass.TOKEN_UNAVAILABLE}
-    if last.error_message and (last.state == Fact.RELEASED or error in explained):
+    quotable_errors = {*EXPRESSION_ERRORS, ErrorClass.TOKEN_UNAVAILABLE}
+    if last.error_message and (last.state == Fact.RELEASED or error in quotable_errors):
         state = f"{state}: {escape_to_one_line(last.error_message)}"
     if error == ErrorClass.TOKEN_UNAVAILABLE:
         state = f"Nothing was sent. {state}"
@@ -305,7 +310,7 @@ def _describe_next_step(
 ) -> tuple[str, datetime | None]:
     state = delivery.current_state
     due = delivery.next_attempt_at
-    certain = (
+    cases = (
         (state in HELD, "We are waiting for your server's response."),
         (context.is_removed, "It cannot be sent again, because the endpoint was removed."),
         (context.is_erased, "It cannot be sent again, because its payload was erased."),
@@ -316,7 +321,7 @@ def _describe_next_step(
         (context.tenant_paused_reason, "We have paused your deliveries. It waits until we resume."),
         (context.is_paused, "The endpoint is paused. It is sent when you resume the endpoint."),
     )
-    for applies, text in certain:
+    for applies, text in cases:
         if applies:
             return text, None
     if due is not None and due > context.now:

@@ -49,12 +49,12 @@ class DeadGroup:
             return "Their payloads were erased: there is nothing to send."
         return None
 
-    def scope(self, chosen: DeliveryFilter) -> DeliveryFilter | None:
+    def scope(self, list_filter: DeliveryFilter) -> DeliveryFilter | None:
         """Narrow a list filter to this group. Return None if the group has no error class."""
         if not self.error:
             return None
         return replace(
-            chosen,
+            list_filter,
             sub=(self.subscription_id,),
             err=(ErrorClass(self.error),),
             code=(StatusCodeRange(self.status, self.status),),
@@ -72,21 +72,21 @@ class DeadGroups:
     tallies: Sequence[FailureTally] = ()
 
 
-def merge_groups(of_nodes: Sequence[DeadGroups], maximum: int) -> DeadGroups:
+def merge_groups(node_groups: Sequence[DeadGroups], maximum: int) -> DeadGroups:
     """Add up several nodes' groups. Counts come from the tallies, since ``rows`` may be cut off."""
-    if len(of_nodes) == 1:
-        return of_nodes[0]
+    if len(node_groups) == 1:
+        return node_groups[0]
     tallies: dict[tuple[UUID, str, int], list[FailureTally]] = defaultdict(list)
-    for tally in (tally for each in of_nodes for tally in each.tallies):
+    for tally in (tally for each in node_groups for tally in each.tallies):
         tallies[_group_key(tally)].append(tally)
-    by_age = sorted((row for each in of_nodes for row in each.rows), key=lambda row: row.last_at)
+    by_age = sorted((row for each in node_groups for row in each.rows), key=lambda row: row.last_at)
     latest = {_group_key(row): row for row in by_age}
     rows = [_with_totals(row, tallies[key]) for key, row in latest.items()]
     return DeadGroups(
         sorted(rows, key=lambda row: (-row.count, _group_key(row)))[:maximum],
-        as_of=min((each.as_of for each in of_nodes if each.as_of), default=None),
-        newest=min((each.newest for each in of_nodes if each.newest), default=None),
-        is_cut=len(rows) > maximum or any(each.is_cut for each in of_nodes),
+        as_of=min((each.as_of for each in node_groups if each.as_of), default=None),
+        newest=min((each.newest for each in node_groups if each.newest), default=None),
+        is_cut=len(rows) > maximum or any(each.is_cut for each in node_groups),
     )
 
 
@@ -99,10 +99,10 @@ def _with_totals(group: DeadGroup, tallies: Sequence[FailureTally]) -> DeadGroup
     )
 
 
-def merge_counts(of_nodes: Sequence[tuple[int, datetime | None]]) -> tuple[int, datetime | None]:
+def merge_counts(node_counts: Sequence[tuple[int, datetime | None]]) -> tuple[int, datetime | None]:
     """Add up dead-letter counts, each paired with when it was taken (None if it is current)."""
-    oldest = min((as_of for _, as_of in of_nodes if as_of), default=None)
-    return sum(count for count, _ in of_nodes), oldest
+    oldest = min((as_of for _, as_of in node_counts if as_of), default=None)
+    return sum(count for count, _ in node_counts), oldest
 
 
 def _group_key(group: FailureTally | DeadGroup) -> tuple[UUID, str, int]:

@@ -147,19 +147,19 @@ def explain_delivery(
     due: datetime | None = None
     match delivery.current_state:
         case State.DELIVERED:
-            state, following = _explain_delivered(delivery, timeline, context)
+            state, next_step = _explain_delivered(delivery, timeline, context)
         case State.DLQ:
-            state, following = _explain_dead_letter(delivery, context)
+            state, next_step = _explain_dead_letter(delivery, context)
         case State.LEASED | State.ATTEMPTED:
-            state, following = _explain_leased(delivery, context)
+            state, next_step = _explain_leased(delivery, context)
         case State.RECEIVED:
             state = "It was received and is not encrypted yet."
-            following = f"Fan-out encrypts it{_no_worker_caveat(context)}."
+            next_step = f"Fan-out encrypts it{_no_worker_caveat(context)}."
         case _:
-            state, following, due = _explain_waiting(delivery, timeline, context)
+            state, next_step, due = _explain_waiting(delivery, timeline, context)
     return Explanation(
         state,
-        following,
+        next_step,
         due,
         (*describe_problems(timeline), *_allow_networks_hint(delivery, context)),
     )
@@ -181,11 +181,13 @@ def _explain_delivered(
     answer = f"answered {delivery.last_status}" if delivery.last_status else "accepted it"
     if (delivery.last_status or 0) >= HTTPStatus.MULTIPLE_CHOICES:
         answer += ", which counts as a success,"
-    took = ""
+    duration_text = ""
     if timeline.origin is not None and timeline.rows[-1].state == State.DELIVERED:
-        after = (timeline.rows[-1].created_at - timeline.origin) / timedelta(milliseconds=1)
-        took = f", {format_duration(after)} after it was received"
-    state = f"{context.subscription.name} {answer} on attempt {delivery.attempt_count}{took}."
+        elapsed_ms = (timeline.rows[-1].created_at - timeline.origin) / timedelta(milliseconds=1)
+        duration_text = f", {format_duration(elapsed_ms)} after it was received"
+    state = (
+        f"{context.subscription.name} {answer} on attempt {delivery.attempt_count}{duration_text}."
+    )
     if timeline.rows and timeline.rows[-1].is_closed_early:
         state += " It hung up without reading the whole request."
     return state, "Nothing more, unless it is replayed."
@@ -202,8 +204,10 @@ def _explain_dead_letter(delivery: Delivery, context: DeliveryContext) -> tuple[
         note = reason.removeprefix("discarded").removeprefix(": ")
         state = f"An operator discarded it: {note}." if note else "An operator discarded it."
         return state, "Nothing more: it is not sent again, and bulk replays skip it."
-    last = delivery.last_status or delivery.last_error
-    outcome = f" (last outcome: {last})" if last and str(last) != reason else ""
+    last_outcome = delivery.last_status or delivery.last_error
+    outcome = (
+        f" (last outcome: {last_outcome})" if last_outcome and str(last_outcome) != reason else ""
+    )
     state = f"{_DLQ_REASONS.get(reason, f'It was dead-lettered: {reason}')}{outcome}."
     if reason == "not_retryable" and delivery.last_status:
         state = f"Not retried: the endpoint returned {delivery.last_status}."
@@ -231,10 +235,10 @@ def _explain_leased(delivery: Delivery, context: DeliveryContext) -> tuple[str, 
     until = format_timestamp(expires)
     if expires > context.now:
         return state, f"Its lease expires at {until}. If the worker dies, another takes over."
-    following = f"Its lease expired at {until}. The next available worker will reclaim it."
+    next_step = f"Its lease expired at {until}. The next available worker will reclaim it."
     if not context.workers:
-        following += f" {_no_worker_text(context)}"
-    return state, following
+        next_step += f" {_no_worker_text(context)}"
+    return state, next_step
 
 
 def _explain_waiting(
@@ -242,8 +246,8 @@ def _explain_waiting(
 ) -> tuple[str, str, datetime | None]:
     state = _why_waiting(timeline)
     if context.tenant_paused_reason is not None:
-        held = f"It is held: its tenant is paused ({context.tenant_paused_reason})."
-        return f"{state} {held}", "Nothing happens until its tenant is resumed.", None
+        pause_text = f"It is held: its tenant is paused ({context.tenant_paused_reason})."
+        return f"{state} {pause_text}", "Nothing happens until its tenant is resumed.", None
     if context.is_removed:
         return state, "A worker makes it a dead letter: its subscription is removed.", None
     if context.is_erased:
@@ -252,8 +256,8 @@ def _explain_waiting(
     if context.is_paused:
         why = context.subscription.paused_reason
         suffix = f" ({why})" if why else ""
-        held = f"It is held: its subscription is paused{suffix}."
-        return f"{state} {held}", f"Attempt {attempt} is made when it is resumed.", None
+        pause_text = f"It is held: its subscription is paused{suffix}."
+        return f"{state} {pause_text}", f"Attempt {attempt} is made when it is resumed.", None
     due = delivery.next_attempt_at
     if due is not None and due > context.now:
         when = f"Attempt {attempt} is due at {format_timestamp(due)}"
@@ -263,35 +267,35 @@ def _explain_waiting(
 
 def _why_waiting(timeline: Timeline) -> str:  # noqa: PLR0911 - one return per fact
     """Explain why a delivery waits, from the trail row before its latest RETRIED row."""
-    before = timeline.rows[-2] if len(timeline.rows) > 1 else None
-    if before is None or before.state not in set(Fact):
+    fact_row = timeline.rows[-2] if len(timeline.rows) > 1 else None
+    if fact_row is None or fact_row.state not in set(Fact):
         return "It is encrypted and waiting for its first attempt."
-    detail = before.detail or {}
-    match before.state:
+    detail = fact_row.detail or {}
+    match fact_row.state:
         case Fact.FAILED if detail.get("class") == ErrorClass.TOKEN_UNAVAILABLE:
             return f"In its last attempt {_NO_OAUTH2_TOKEN_TEXT}. That is retried."
         case Fact.FAILED:
-            outcome = before.http_status_code or detail.get("class") or "an error"
+            outcome = fact_row.http_status_code or detail.get("class") or "an error"
             is_unsent = any(row.state == State.LEASED for row in timeline.rows[-3:-2])
-            what = "No request was sent because of" if is_unsent else "Its last attempt ended with"
-            return f"{what} {outcome}, which is retried."
-        case Fact.LEASE_EXPIRED:
-            return (
-                f"The lease of {before.worker_id} expired without an outcome. That uses no attempt."
+            prefix = (
+                "No request was sent because of" if is_unsent else "Its last attempt ended with"
             )
+            return f"{prefix} {outcome}, which is retried."
+        case Fact.LEASE_EXPIRED:
+            return f"The lease of {fact_row.worker_id} expired without an outcome. That uses no attempt."
         case Fact.RELEASED if detail.get("reason") == ErrorClass.KEY_UNAVAILABLE:
-            return _explain_missing_key(timeline, before)
+            return _explain_missing_key(timeline, fact_row)
         case Fact.RELEASED:
-            return f"{describe_trail_row(before)}."
+            return f"{describe_trail_row(fact_row)}."
         case _:
-            return f"{detail.get('operator') or before.worker_id} replayed it."
+            return f"{detail.get('operator') or fact_row.worker_id} replayed it."
 
 
 def _explain_missing_key(timeline: Timeline, last: TrailRow) -> str:
     """Say which encryption key the delivery waits for, and since when."""
-    again = {State.LEASED, Fact.RELEASED, State.RETRIED}
-    run = takewhile(lambda row: row.state in again, reversed(timeline.rows))
-    since = min(row.created_at for row in run if row.state == Fact.RELEASED)
+    release_cycle_states = {State.LEASED, Fact.RELEASED, State.RETRIED}
+    recent_rows = takewhile(lambda row: row.state in release_cycle_states, reversed(timeline.rows))
+    since = min(row.created_at for row in recent_rows if row.state == Fact.RELEASED)
     return f"It has waited since {format_timestamp(since)} for a key: {last.error_message}."
 
 
@@ -316,9 +320,11 @@ def _why_not_claimed(context: DeliveryContext) -> str:
         ),
         "tenant": _format_limits(context.tenant_rate, context.tenant_max_in_flight),
     }
-    allows = [f"as its {whose}'s limit allows: {text}" for whose, text in limits.items() if text]
-    if allows:
-        return f"A worker claims it {'; and '.join(allows)}."
+    limit_clauses = [
+        f"as its {whose}'s limit allows: {text}" for whose, text in limits.items() if text
+    ]
+    if limit_clauses:
+        return f"A worker claims it {'; and '.join(limit_clauses)}."
     return "The next worker with a free slot claims it."
 
 
@@ -371,20 +377,20 @@ def describe_problems(timeline: Timeline) -> Iterator[str]:
 
 
 def _describe_lease_expiries(timeline: Timeline) -> Iterator[str]:
-    lost = [
+    expiries = [
         (segment, ending)
         for segment in timeline.segments
         if (ending := timeline.row_that_ended(segment)) is not None
         and ending.state == Fact.LEASE_EXPIRED
     ]
-    late = {(write.worker_id, write.fencing_token): write for write in timeline.fenced}
-    for segment, ending in lost[:_MAX_EXPIRIES_SHOWN]:
+    fenced_by_lease = {(write.worker_id, write.fencing_token): write for write in timeline.fenced}
+    for segment, ending in expiries[:_MAX_EXPIRIES_SHOWN]:
         if segment.kind is SegmentKind.IN_FLIGHT:
             when = "while its request was in flight"
         else:
             when = "before its request was sent"
         text = f"The lease of {ending.worker_id} (token {ending.fencing_token}) expired {when}"
-        write = late.get((ending.worker_id or "", ending.fencing_token or 0))
+        write = fenced_by_lease.get((ending.worker_id or "", ending.fencing_token or 0))
         if write is None:
             yield f"{text}; the worker never reported back."
             continue
@@ -393,8 +399,8 @@ def _describe_lease_expiries(timeline: Timeline) -> Iterator[str]:
             yield f"{text}; it noticed {gap} later and dropped its result."
         else:
             yield f"{text}; {gap} later its write of {write.would_write} was refused."
-    if len(lost) > _MAX_EXPIRIES_SHOWN:
-        yield f"{len(lost) - _MAX_EXPIRIES_SHOWN} more leases expired without an outcome."
+    if len(expiries) > _MAX_EXPIRIES_SHOWN:
+        yield f"{len(expiries) - _MAX_EXPIRIES_SHOWN} more leases expired without an outcome."
 
 
 def _describe_failures(timeline: Timeline) -> Iterator[str]:
@@ -414,9 +420,9 @@ def _describe_failures(timeline: Timeline) -> Iterator[str]:
         newest[name] = ending
     for name, numbers in attempts.items():
         is_unsent = name == ErrorClass.TOKEN_UNAVAILABLE
-        without = ", without a request to the endpoint" if is_unsent else ""
+        unsent_note = ", without a request to the endpoint" if is_unsent else ""
         suffix = _error_suffix(newest[name])
-        yield f"{_format_attempt_numbers(numbers)} ended with {name}{without}{suffix}."
+        yield f"{_format_attempt_numbers(numbers)} ended with {name}{unsent_note}{suffix}."
     for name, row in unsent.items():
         why = f": {row.error_message}" if row.error_message else ""
         yield f"No request was sent because of {name}{why}."
@@ -435,27 +441,27 @@ def _format_attempt_numbers(numbers: list[int]) -> str:
         return f"Attempt {numbers[0]}"
     if numbers == list(range(numbers[0], numbers[-1] + 1)) and len(numbers) > 2:  # noqa: PLR2004
         return f"Attempts {numbers[0]} to {numbers[-1]}"
-    named = [str(number) for number in numbers[:_MAX_ITEMS_SHOWN]]
+    shown_numbers = [str(number) for number in numbers[:_MAX_ITEMS_SHOWN]]
     if len(numbers) > _MAX_ITEMS_SHOWN:
-        return f"{len(numbers)} attempts ({', '.join(named)}, …)"
-    return f"Attempts {', '.join(named[:-1])} and {named[-1]}"
+        return f"{len(numbers)} attempts ({', '.join(shown_numbers)}, …)"
+    return f"Attempts {', '.join(shown_numbers[:-1])} and {shown_numbers[-1]}"
 
 
 def unanswered_attempts(timeline: Timeline) -> list[int]:
     """Return the attempts that were repeated although the receiver may have processed them."""
-    flights = [each for each in timeline.segments if each.kind is SegmentKind.IN_FLIGHT]
+    request_segments = [each for each in timeline.segments if each.kind is SegmentKind.IN_FLIGHT]
     return [
         each.attempt or 0
-        for each in flights[:-1]
+        for each in request_segments[:-1]
         if _is_outcome_unknown(timeline.row_that_ended(each))
     ]
 
 
 def _describe_duplicate_risk(timeline: Timeline) -> Iterator[str]:
-    if unknown := unanswered_attempts(timeline):
+    if attempts := unanswered_attempts(timeline):
         yield (
             "The receiver may have seen it more than once:"
-            f" {_format_attempt_numbers(unknown).lower()} had no"
+            f" {_format_attempt_numbers(attempts).lower()} had no"
             " recorded response, so it was sent again. Receivers should deduplicate on webhook-id."
         )
 
@@ -486,13 +492,13 @@ def _describe_long_waits(timeline: Timeline) -> Iterator[str]:
         if _total_duration_ms(segments) < _LONG_WAIT_MS:
             continue
         longest = max(segments, key=lambda segment: segment.duration_ms)
-        times = ""
+        longest_note = ""
         if len(segments) > 1:
-            times = (
+            longest_note = (
                 f" (longest wait: {format_duration(longest.duration_ms)}"
                 f" before attempt {longest.attempt})"
             )
-        yield f"It waited {format_duration(_total_duration_ms(segments))} for {what}{times}."
+        yield f"It waited {format_duration(_total_duration_ms(segments))} for {what}{longest_note}."
 
 
 def _total_duration_ms(segments: Iterable[Segment]) -> int:
@@ -503,13 +509,13 @@ def _describe_releases(rows: Iterable[TrailRow]) -> Iterator[str]:
     released = [row for row in rows if row.state == Fact.RELEASED]
     counts = Counter(describe_trail_row(row).partition(": ")[2] for row in released)
     for reason, count in counts.most_common():
-        often = "once" if count == 1 else f"{count} times"
-        yield f"It was released unsent {often}: {reason}."
+        times = "once" if count == 1 else f"{count} times"
+        yield f"It was released unsent {times}: {reason}."
 
 
 def _describe_operator_actions(rows: Iterable[TrailRow]) -> Iterator[str]:
-    acts = [row for row in rows if row.state in (Fact.REPLAYED, Fact.DISCARDED)]
-    for row in acts[-_MAX_ITEMS_SHOWN:]:
+    action_rows = [row for row in rows if row.state in (Fact.REPLAYED, Fact.DISCARDED)]
+    for row in action_rows[-_MAX_ITEMS_SHOWN:]:
         yield f"{describe_trail_row(row)}."
 
 
@@ -534,14 +540,14 @@ def interleave_fenced_writes(
     rows: Sequence[TrailRow], fenced: Sequence[FencedWrite]
 ) -> Iterator[tuple[TrailRow | FencedWrite, TrailRow | None]]:
     """Yield trail rows and refused writes in time order, each with the preceding row."""
-    late = sorted(fenced, key=lambda write: write.noted_at)
+    pending_writes = sorted(fenced, key=lambda write: write.noted_at)
     before = None
     for row in rows:
-        while late and late[0].noted_at < row.created_at:
-            yield late.pop(0), before
+        while pending_writes and pending_writes[0].noted_at < row.created_at:
+            yield pending_writes.pop(0), before
         yield row, before
         before = row
-    yield from ((write, before) for write in late)
+    yield from ((write, before) for write in pending_writes)
 
 
 def format_trail_row(row: TrailRow, origin: datetime, *, before: TrailRow | None = None) -> str:
@@ -622,8 +628,12 @@ def _describe_received(row: TrailRow, detail: Mapping[str, object]) -> str:
 
 
 def _describe_encrypted(_: TrailRow, detail: Mapping[str, object]) -> str:
-    by = {"producer": "by its producer", "fan-out": "at fan-out", "relay": "by the relay"}
-    how = by.get(str(detail.get("sealed_by")), "")
+    phrase_by_sealer = {
+        "producer": "by its producer",
+        "fan-out": "at fan-out",
+        "relay": "by the relay",
+    }
+    how = phrase_by_sealer.get(str(detail.get("sealed_by")), "")
     return f"Encrypted {how} (key id: {_shorten_key_id(detail.get('key_id'))})".replace("  ", " ")
 
 

@@ -104,14 +104,14 @@ class DeliveryFilter:
         Pages set ``known_only`` to skip unknown names and the empty values that forms send. The API
         rejects both, so that a misspelled filter cannot select everything.
         """
-        given = _select_params(
+        selected_params = _select_params(
             params,
-            known=PARAMETER_NAMES,
+            known_names=PARAMETER_NAMES,
             repeatable=_REPEATABLE_PARAMETERS,
             known_only=known_only,
             also=also,
         )
-        return cls._from_lists(given)
+        return cls._from_lists(selected_params)
 
     @classmethod
     def from_json(cls, data: object) -> DeliveryFilter:
@@ -133,12 +133,12 @@ class DeliveryFilter:
         return replace(cls.from_params(params), ref_hash=hashes, as_sent=as_sent)
 
     @classmethod
-    def _from_lists(cls, given: Mapping[str, list[str]]) -> DeliveryFilter:
+    def _from_lists(cls, params: Mapping[str, list[str]]) -> DeliveryFilter:
         result = cls(
             **{
-                each.filter_field_name: each.read(given[name])
+                each.filter_field_name: each.read(params[name])
                 for name, each in PARAMETERS.items()
-                if name in given
+                if name in params
             }
         )
         if _is_time_range_reversed(result.since, result.until):
@@ -159,8 +159,8 @@ class DeliveryFilter:
         """Return the form that bulk actions store and ``from_json`` parses."""
         hashes = [str(value) for value in self.ref_hash]
         as_sent = ["1"] if self.as_sent else []
-        more = {"ref_hash": hashes, "as_sent": as_sent}
-        return self.to_params() | {name: texts for name, texts in more.items() if texts}
+        internal_fields = {"ref_hash": hashes, "as_sent": as_sent}
+        return self.to_params() | {name: texts for name, texts in internal_fields.items() if texts}
 
     @property
     def stored_error_classes(self) -> tuple[ErrorClass, ...]:
@@ -177,11 +177,11 @@ class DeliveryFilter:
 
         ``token_unavailable`` is stored as ``http_5xx`` without a status.
         """
-        answered = ErrorClass.HTTP_5XX in self.err
-        tokenless = ErrorClass.TOKEN_UNAVAILABLE in self.err
-        if answered == tokenless or (answered and self.code):
+        wants_5xx = ErrorClass.HTTP_5XX in self.err
+        wants_token_error = ErrorClass.TOKEN_UNAVAILABLE in self.err
+        if wants_5xx == wants_token_error or (wants_5xx and self.code):
             return None
-        return answered
+        return wants_5xx
 
     def in_words(self) -> str:
         """Describe the filter in one line, such as ``state dlq, sub 0190… or 0191…``."""
@@ -271,24 +271,24 @@ NO_RESPONSE_RANGE: Final = StatusCodeRange(0, 0)
 def _select_params(
     params: Mapping[str, Sequence[str]],
     *,
-    known: Collection[str],
+    known_names: Collection[str],
     repeatable: Collection[str] = (),
     known_only: bool,
     also: Collection[str],
 ) -> dict[str, list[str]]:
-    given: dict[str, list[str]] = {}
+    selected: dict[str, list[str]] = {}
     for name, values in params.items():
-        if name in also or (known_only and name not in known):
+        if name in also or (known_only and name not in known_names):
             continue
-        if name not in known:
+        if name not in known_names:
             raise InvalidInputError(name, f"there is no filter {name[:40]!r}")
-        kept = [value for value in values if value] if known_only else list(values)
+        kept_values = [value for value in values if value] if known_only else list(values)
         max_values = MAX_VALUES_PER_FILTER if name in repeatable else 1
-        if len(kept) > max_values:
+        if len(kept_values) > max_values:
             raise InvalidInputError(name, f"{name} is given too often")
-        if kept:
-            given[name] = kept
-    return given
+        if kept_values:
+            selected[name] = kept_values
+    return selected
 
 
 def parse_id(text: str) -> UUID | None:
@@ -303,11 +303,11 @@ def parse_ids(name: str, texts: Iterable[str]) -> tuple[UUID, ...]:
 
 def parse_states(name: str, texts: Iterable[str]) -> tuple[State, ...]:
     """Parse state names, in lower case or in the upper case that API responses use."""
-    known = {state.lower(): state for state in State}
-    expected = f"one of {' '.join(known)}"
-    known |= {state.value: state for state in State}
+    state_by_name = {state.lower(): state for state in State}
+    expected = f"one of {' '.join(state_by_name)}"
+    state_by_name |= {state.value: state for state in State}
     return _parse_sorted_unique(
-        texts, lambda text: _require_parsed(name, known.get(text), expected)
+        texts, lambda text: _require_parsed(name, state_by_name.get(text), expected)
     )
 
 
@@ -315,16 +315,16 @@ def parse_phase(name: str, text: str | None) -> Phase | None:
     """Parse the name of a delivery's phase, such as ``waiting``."""
     if text is None:
         return None
-    known = {item.value: item for item in Phase}
-    return _require_parsed(name, known.get(text), f"one of {' '.join(known)}")
+    phase_by_name = {item.value: item for item in Phase}
+    return _require_parsed(name, phase_by_name.get(text), f"one of {' '.join(phase_by_name)}")
 
 
 def parse_error_classes(name: str, texts: Iterable[str]) -> tuple[ErrorClass, ...]:
     """Parse error classes."""
-    known = {item.value: item for item in ErrorClass}
-    expected = f"one of {' '.join(known)}"
+    class_by_name = {item.value: item for item in ErrorClass}
+    expected = f"one of {' '.join(class_by_name)}"
     return _parse_sorted_unique(
-        texts, lambda text: _require_parsed(name, known.get(text), expected)
+        texts, lambda text: _require_parsed(name, class_by_name.get(text), expected)
     )
 
 
@@ -391,7 +391,7 @@ def count(name: str, text: str | None) -> int | None:
 
 def text(name: str, value: str | None) -> str | None:
     """Validate and strip search text."""
-    return None if value is None else check_line(value, field=name, longest=MAX_TEXT_LENGTH)
+    return None if value is None else check_line(value, field=name, max_length=MAX_TEXT_LENGTH)
 
 
 def parse_flag(name: str, text: str | None) -> bool | None:
@@ -655,18 +655,20 @@ class AuditLogFilter:
         also: Collection[str] = (),
     ) -> AuditLogFilter:
         """Parse a query string, like ``DeliveryFilter.from_params``."""
-        values = _select_params(params, known=AUDIT_FILTER_NAMES, known_only=known_only, also=also)
-        given = {name: value for name, (value,) in values.items()}
-        outcome = given.get("outcome")
+        values = _select_params(
+            params, known_names=AUDIT_FILTER_NAMES, known_only=known_only, also=also
+        )
+        value_by_name = {name: value for name, (value,) in values.items()}
+        outcome = value_by_name.get("outcome")
         if outcome is not None and outcome not in AUDIT_OUTCOMES:
             raise InvalidInputError("outcome", f"outcome must be one of {' '.join(AUDIT_OUTCOMES)}")
         return cls(
-            actor=text("actor", given.get("actor")),
-            action=text("action", given.get("action")),
-            target=text("target", given.get("target")),
+            actor=text("actor", value_by_name.get("actor")),
+            action=text("action", value_by_name.get("action")),
+            target=text("target", value_by_name.get("target")),
             outcome=outcome,
-            since=parse_time_bound("from", given.get("from")),
-            until=parse_time_bound("to", given.get("to")),
+            since=parse_time_bound("from", value_by_name.get("from")),
+            until=parse_time_bound("to", value_by_name.get("to")),
         )
 
     def to_params(self) -> dict[str, str]:

@@ -26,9 +26,9 @@ def merge_pages(
     if len(pages) == 1:
         return pages[0]
     if is_backwards:
-        turned = [_reverse_page(page) for page in pages]
+        reversed_pages = [_reverse_page(page) for page in pages]
         return _reverse_page(
-            _merge_forwards(turned, position, limit, is_descending=is_oldest_first)
+            _merge_forwards(reversed_pages, position, limit, is_descending=is_oldest_first)
         )
     return _merge_forwards(pages, position, limit, is_descending=not is_oldest_first)
 
@@ -47,8 +47,10 @@ def _merge_forwards(
     stops = [page.next for page in pages if page.next is not None]
     earliest = max if is_descending else min
     stop = earliest(stops, key=_sort_key, default=None)
-    unique = {position(row).id: row for page in reversed(pages) for row in page.rows}
-    rows = sorted(unique.values(), key=lambda row: _sort_key(position(row)), reverse=is_descending)
+    row_by_id = {position(row).id: row for page in reversed(pages) for row in page.rows}
+    rows = sorted(
+        row_by_id.values(), key=lambda row: _sort_key(position(row)), reverse=is_descending
+    )
     if stop is not None:
         is_before = operator.ge if is_descending else operator.le
         rows = [row for row in rows if is_before(_sort_key(position(row)), _sort_key(stop))]

@@ -167,8 +167,8 @@ def _parse_http_date(text: str, now: datetime) -> datetime | None:
         return None
     year = int(parts["year"])
     if len(parts["year"]) == 2:  # noqa: PLR2004 - RFC 850 has two-digit years
-        latest = now.year + 50
-        year = latest - (latest - year) % 100
+        latest_year = now.year + 50
+        year = latest_year - (latest_year - year) % 100
     month = _MONTHS.index(parts["month"].lower()) + 1
     day, hour, minute, second = map(int, parts.group("day", "hour", "minute", "second"))
     try:
@@ -247,16 +247,16 @@ def classify_reply(
             return Outcome(Verdict.RETRY, kind, message, status, _read_retry_after_header(reply))
         return Outcome(Verdict.DELIVERED, None, reply.message, status)
     error = _error_class_of(status)
-    retried = _is_retried_by_default(status, error, preset) or status in retry_statuses
-    retried = retried and status not in no_retry_statuses
+    is_retried = _is_retried_by_default(status, error, preset) or status in retry_statuses
+    is_retried = is_retried and status not in no_retry_statuses
     return Outcome(
-        verdict=Verdict.RETRY if retried else Verdict.REJECT,
+        verdict=Verdict.RETRY if is_retried else Verdict.REJECT,
         error=error,
         message=_describe_response(reply, status, error),
         status=status,
-        retry_after_raw=_read_retry_after_header(reply) if retried else None,
+        retry_after_raw=_read_retry_after_header(reply) if is_retried else None,
         # 410 Gone pauses the subscription, unless the subscription is set to retry that status.
-        pauses=status == HTTPStatus.GONE and not retried,
+        pauses=status == HTTPStatus.GONE and not is_retried,
     )
 
 

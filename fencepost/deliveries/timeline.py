@@ -190,48 +190,54 @@ def build(
     supplies the due time if the newest row lacks one. With ``excerpt``, only the refused writes of
     leases in ``rows`` are included.
     """
-    late = tuple(sorted(fenced, key=lambda write: write.noted_at))
+    fenced_writes = tuple(sorted(fenced, key=lambda write: write.noted_at))
     if not rows:
-        return Timeline(None, (), (), late, 0)
-    at = excerpt or TrailPagePosition(rows[0].created_at, attempts=0, is_last=True)
-    chain = _SegmentList(at.origin, begins=rows[0].created_at)
-    attempts = at.attempts
+        return Timeline(None, (), (), fenced_writes, 0)
+    page = excerpt or TrailPagePosition(rows[0].created_at, attempts=0, is_last=True)
+    segment_list = _SegmentList(page.origin, begins=rows[0].created_at)
+    attempts = page.attempts
     for row, ending in zip_longest(rows, rows[1:]):
         if row.state == State.ATTEMPTED:
             attempts += 1
         if row.state in _FACT_ROW_STATES:
             continue  # a fact ends a segment; the following row starts the next one
-        if ending is None and (row.state == State.DELIVERED or not at.is_last):
+        if ending is None and (row.state == State.DELIVERED or not page.is_last):
             break  # the last row starts no segment if it is DELIVERED or another page follows
         waited_for = _read_wait_reason(ending, is_paused=is_paused or is_tenant_paused)
         end = now if ending is None else ending.created_at
-        *before, last = split_into_spans(
+        *earlier_spans, last = split_into_spans(
             State(row.state),
             begin=row.created_at,
             end=end,
             due=_due_at(row, delivery),
             waited_for=waited_for,
         )
-        for span in before:
-            chain.add_until(_begin_segment(row, span.kind, attempts), span.end)
+        for span in earlier_spans:
+            segment_list.add_until(_begin_segment(row, span.kind, attempts), span.end)
         segment = _begin_segment(row, last.kind, attempts)
         if ending is None:
-            chain.add_until(_mark_tenant_wait(segment, is_held=is_tenant_paused), now, is_open=True)
+            segment_list.add_until(
+                _mark_tenant_wait(segment, is_held=is_tenant_paused), now, is_open=True
+            )
         else:
-            _add_ended_segment(chain, segment, ending, waited_for)
+            _add_ended_segment(segment_list, segment, ending, waited_for)
     if excerpt is not None:
-        late = _fenced_writes_of_rows(rows, late)
+        fenced_writes = _fenced_writes_of_rows(rows, fenced_writes)
     return Timeline(
-        at.origin, tuple(rows), _insert_fenced_segments(chain, late), late, chain.total_ms
+        page.origin,
+        tuple(rows),
+        _insert_fenced_segments(segment_list, fenced_writes),
+        fenced_writes,
+        segment_list.total_ms,
     )
 
 
 def _add_ended_segment(
-    chain: _SegmentList, segment: Segment, ending: TrailRow, waited_for: str | None
+    segment_list: _SegmentList, segment: Segment, ending: TrailRow, waited_for: str | None
 ) -> None:
     segment = _mark_tenant_wait(segment, is_held="tenant_wait" in (ending.detail or {}))
     reason = waited_for if segment.kind in _WAITING_KINDS else None
-    chain.add_until(segment, ending.created_at, outcome=ending.state, waited_for=reason)
+    segment_list.add_until(segment, ending.created_at, outcome=ending.state, waited_for=reason)
 
 
 def _mark_tenant_wait(segment: Segment, *, is_held: bool) -> Segment:
@@ -242,10 +248,10 @@ def _mark_tenant_wait(segment: Segment, *, is_held: bool) -> Segment:
 
 
 def _fenced_writes_of_rows(
-    rows: Sequence[TrailRow], late: Sequence[FencedWrite]
+    rows: Sequence[TrailRow], fenced_writes: Sequence[FencedWrite]
 ) -> tuple[FencedWrite, ...]:
     leases = {(row.worker_id, row.fencing_token) for row in rows}
-    return tuple(each for each in late if (each.worker_id, each.fencing_token) in leases)
+    return tuple(each for each in fenced_writes if (each.worker_id, each.fencing_token) in leases)
 
 
 class _SegmentList:
@@ -276,13 +282,13 @@ class _SegmentList:
 
 def _begin_segment(row: TrailRow, kind: SegmentKind, attempts: int) -> Segment:
     attempt = attempts if kind is SegmentKind.IN_FLIGHT else attempts + 1
-    is_owned = kind in _KINDS_WITH_WORKER
+    has_worker = kind in _KINDS_WITH_WORKER
     return Segment(
         kind,
         start_ms=0,
         duration_ms=0,
-        worker_id=row.worker_id if is_owned else None,
-        fencing_token=row.fencing_token if is_owned else None,
+        worker_id=row.worker_id if has_worker else None,
+        fencing_token=row.fencing_token if has_worker else None,
         attempt=None if kind in _KINDS_WITHOUT_ATTEMPT else attempt,
         seq=row.seq,
     )
@@ -307,30 +313,30 @@ def _read_wait_reason(ending: TrailRow | None, *, is_paused: bool) -> str | None
 
 
 def _insert_fenced_segments(
-    chain: _SegmentList, late: Sequence[FencedWrite]
+    segment_list: _SegmentList, fenced_writes: Sequence[FencedWrite]
 ) -> tuple[Segment, ...]:
     """Insert each refused write after the segment during which its lease expired."""
-    segments = list(chain.segments)
-    for write in reversed(late):
-        start = chain.milliseconds(write.noted_at)
+    segments = list(segment_list.segments)
+    for write in reversed(fenced_writes):
+        start = segment_list.milliseconds(write.noted_at)
         attempt = None
-        place = len(segments)
+        insert_index = len(segments)
         seq = None
-        for index, held in enumerate(segments):
-            if (held.worker_id, held.fencing_token) == (write.worker_id, write.fencing_token):
-                start = held.start_ms + held.duration_ms
-                attempt = held.attempt
-                place = index + 1
-                seq = None if held.seq is None else held.seq + 1
+        for index, segment in enumerate(segments):
+            if (segment.worker_id, segment.fencing_token) == (write.worker_id, write.fencing_token):
+                start = segment.start_ms + segment.duration_ms
+                attempt = segment.attempt
+                insert_index = index + 1
+                seq = None if segment.seq is None else segment.seq + 1
         fenced = Segment(
             SegmentKind.FENCED,
             start_ms=start,
-            duration_ms=max(0, chain.milliseconds(write.noted_at) - start),
+            duration_ms=max(0, segment_list.milliseconds(write.noted_at) - start),
             worker_id=write.worker_id,
             fencing_token=write.fencing_token,
             attempt=attempt,
             outcome=write.would_write,
             seq=seq,
         )
-        segments.insert(place, fenced)
+        segments.insert(insert_index, fenced)
     return tuple(segments)

@@ -148,43 +148,49 @@ class _HistoryRows:
         self.rows["payloads"].append((id_, key_id, sealed))
         self.rows["references"].append((id_, seal_refs(self._of.keyring, id_, event.refs)))
         created_at = at + _MILLISECOND * random.lognormvariate(2, 0.5)
-        for endpoint, its_rolls in self._endpoints[event.tenant]:
+        for endpoint, rolls in self._endpoints[event.tenant]:
             if endpoint.wants(event.type):
-                life = _SimulatedDelivery(_random_uuid7_at(created_at, random), self.rows["trail"])
-                life.add(State.RECEIVED, at, {"node": FAKE_NODE_AND_WORKER_NAME})
-                life.add(State.ENCRYPTED, created_at, {"key_id": key_id, "sealed_by": "producer"})
-                self._send(life, endpoint, next(its_rolls), random)
+                delivery = _SimulatedDelivery(
+                    _random_uuid7_at(created_at, random), self.rows["trail"]
+                )
+                delivery.add(State.RECEIVED, at, {"node": FAKE_NODE_AND_WORKER_NAME})
+                delivery.add(
+                    State.ENCRYPTED, created_at, {"key_id": key_id, "sealed_by": "producer"}
+                )
+                self._send(delivery, endpoint, next(rolls), random)
                 sub = self._of.subscriptions[endpoint]
                 self.rows["deliveries"].append(
-                    (life.id, id_, sub, event.type, event.tenant, *life.columns(created_at))
+                    (delivery.id, id_, sub, event.type, event.tenant, *delivery.columns(created_at))
                 )
 
     def _send(
-        self, life: _SimulatedDelivery, endpoint: Endpoint, roll: float, random: Random
+        self, delivery: _SimulatedDelivery, endpoint: Endpoint, roll: float, random: Random
     ) -> None:
         """Simulate attempts until the delivery finishes or an attempt would end in the future."""
-        life.due = life.at
-        while life.due:
-            leased_at = life.due + _MILLISECOND * random.lognormvariate(1.2, 0.7)
+        delivery.due = delivery.at
+        while delivery.due:
+            leased_at = delivery.due + _MILLISECOND * random.lognormvariate(1.2, 0.7)
             sent_at = leased_at + _MILLISECOND * random.lognormvariate(1, 0.4)
-            answer = self._outage_response(endpoint, sent_at) or endpoint.answer(
-                roll, life.attempts + 1
+            response = self._outage_response(endpoint, sent_at) or endpoint.answer(
+                roll, delivery.attempts + 1
             )
-            latency = round(1000 * answer.delay * random.uniform(1, 1.15)) + 1
+            latency = round(1000 * response.delay * random.uniform(1, 1.15)) + 1
             ended_at = sent_at + _MILLISECOND * (latency + 2)
             if ended_at > self._now:
                 return
-            life.attempts += 1
-            life.first_attempt_at = life.first_attempt_at or sent_at
-            leased = {"waited_for": "worker", "lease_seconds": self._of.lease_seconds}
-            life.add(State.LEASED, leased_at, leased)
+            delivery.attempts += 1
+            delivery.first_attempt_at = delivery.first_attempt_at or sent_at
+            lease_detail = {"waited_for": "worker", "lease_seconds": self._of.lease_seconds}
+            delivery.add(State.LEASED, leased_at, lease_detail)
             url = self._of.receivers_url + endpoint.path
-            life.add(State.ATTEMPTED, sent_at, {"url": url, "attempt": life.attempts})
-            reply = AttemptResult(answer.status, body=answer.body, latency_ms=latency)
-            life.settle(reply, ended_at, random)
-            if life.error:
-                sealed = seal_response(self._of.endpoint_keyring, life.id, life.attempts, reply)
-                self.rows["responses"].append((life.id, life.attempts, sealed, ended_at))
+            delivery.add(State.ATTEMPTED, sent_at, {"url": url, "attempt": delivery.attempts})
+            reply = AttemptResult(response.status, body=response.body, latency_ms=latency)
+            delivery.settle(reply, ended_at, random)
+            if delivery.error:
+                sealed = seal_response(
+                    self._of.endpoint_keyring, delivery.id, delivery.attempts, reply
+                )
+                self.rows["responses"].append((delivery.id, delivery.attempts, sealed, ended_at))
 
     def _outage_response(self, endpoint: Endpoint, at: datetime) -> SimulatedResponse | None:
         outage = endpoint.outage
@@ -219,7 +225,7 @@ class _SimulatedDelivery:
         state: State | Fact,
         at: datetime,
         detail: Mapping[str, object],
-        answer: tuple[int | None, int | None, str | None] = (None, None, None),
+        response_columns: tuple[int | None, int | None, str | None] = (None, None, None),
     ) -> None:
         self._seq = self._seq + 1
         self.state = state
@@ -233,7 +239,7 @@ class _SimulatedDelivery:
                 FAKE_NODE_AND_WORKER_NAME,
                 self.attempts,
                 _encode_trail_detail(*detail.items()),
-                *answer,
+                *response_columns,
             )
         )
 
@@ -242,12 +248,14 @@ class _SimulatedDelivery:
         self._status = reply.status
         self.error = outcome.error and outcome.error.value
         self.due = None
-        answer = (reply.status, reply.latency_ms, outcome.message)
+        response_columns = (reply.status, reply.latency_ms, outcome.message)
         timing = {"ip": "127.0.0.1", "reused": True, "first_byte_ms": reply.latency_ms}
         if self.error is None:
-            self.add(State.DELIVERED, at, timing, answer)
+            self.add(State.DELIVERED, at, timing, response_columns)
             return
-        self.add(Fact.FAILED, at, timing | {"code": "status", "class": self.error}, answer)
+        self.add(
+            Fact.FAILED, at, timing | {"code": "status", "class": self.error}, response_columns
+        )
         delay = _RETRY_POLICY.next_delay(self.attempts, self.first_attempt_at or at, at, random)
         if delay is None:
             self.add(State.DLQ, at, {"reason": "budget_spent"})
@@ -259,10 +267,10 @@ class _SimulatedDelivery:
 
     def columns(self, created_at: datetime) -> tuple[Any, ...]:
         """Return the delivery's columns from ``current_state`` on. Each lease made one attempt."""
-        dead = ("budget_spent", self.at) if self.state is State.DLQ else (None, None)
+        dlq_columns = ("budget_spent", self.at) if self.state is State.DLQ else (None, None)
         return (
             self.state.value, self._seq, self.attempts, self.attempts, _RETRY_POLICY.max_attempts,
-            self.first_attempt_at, self.due, self._status, self.error, *dead, created_at, self.at,
+            self.first_attempt_at, self.due, self._status, self.error, *dlq_columns, created_at, self.at,
         )  # fmt: skip
 
 

@@ -137,12 +137,14 @@ class _Handler(BaseHTTPRequestHandler):
             self._send(HTTPStatus.SEE_OTHER, b"done\n", {"Location": location})
             return
         # An endpoint that the user added always succeeds.
-        answer = SimulatedResponse(HTTPStatus.OK, b"")
+        response = SimulatedResponse(HTTPStatus.OK, b"")
         if endpoint := _ENDPOINT_BY_PATH.get(self.path):
             attempt = int(self.headers.get("Fencepost-Attempt") or 1)
-            answer = self.server.answer(endpoint, self.headers.get("webhook-id", ""), attempt, body)
-        self.server.stopping.wait(answer.delay)
-        self._send(answer.status, answer.body, {})
+            response = self.server.answer(
+                endpoint, self.headers.get("webhook-id", ""), attempt, body
+            )
+        self.server.stopping.wait(response.delay)
+        self._send(response.status, response.body, {})
 
     def _send(self, status: int, body: bytes, headers: dict[str, str]) -> None:
         with suppress(ConnectionError):  # the worker has already closed the connection

@@ -61,16 +61,26 @@ def subscribe_receivers(
     Raises ConflictError if the database has subscriptions that are not the demo's.
     """
     existing = store.list_subscriptions(conn, limit=200).rows
-    ours = {endpoint: one for one in existing if (endpoint := _endpoint_of(one))}
-    retired = [one for one in existing if one.name in _OLD_SUBSCRIPTION_NAMES]
-    others = [one for one in existing if one not in retired and one not in ours.values()]
-    _refuse_other_subscriptions(others, has_run_before=bool(ours or retired))
-    for one in retired:
-        store.remove_subscription(conn, one.id, actor=actor)
+    demo_subscriptions = {
+        endpoint: subscription
+        for subscription in existing
+        if (endpoint := _endpoint_of(subscription))
+    }
+    retired = [
+        subscription for subscription in existing if subscription.name in _OLD_SUBSCRIPTION_NAMES
+    ]
+    others = [
+        subscription
+        for subscription in existing
+        if subscription not in retired and subscription not in demo_subscriptions.values()
+    ]
+    _refuse_other_subscriptions(others, has_run_before=bool(demo_subscriptions or retired))
+    for subscription in retired:
+        store.remove_subscription(conn, subscription.id, actor=actor)
     ids = {}
     for endpoint, spec in specs.items():
-        if endpoint in ours:
-            current = store.lock_subscription(conn, ours[endpoint].id)
+        if endpoint in demo_subscriptions:
+            current = store.lock_subscription(conn, demo_subscriptions[endpoint].id)
             change = read_change({"url": url + endpoint.path}, current, rules)
             store.update_subscription(conn, keyring, current.id, change, actor=actor)
             ids[endpoint] = current.id
@@ -93,8 +103,8 @@ def _refuse_other_subscriptions(others: Sequence[Subscription], *, has_run_befor
 
 def _endpoint_of(subscription: Subscription) -> Endpoint | None:
     url = urlsplit(subscription.endpoint_masked)
-    place = (url.hostname, url.path, subscription.tenant)
-    return next((one for one in ENDPOINTS if place == ("127.0.0.1", one.path, one.tenant)), None)
+    address = (url.hostname, url.path, subscription.tenant)
+    return next((one for one in ENDPOINTS if address == ("127.0.0.1", one.path, one.tenant)), None)
 
 
 def seed_event_catalogue(conn: Connection[Any], *, actor: str) -> None:

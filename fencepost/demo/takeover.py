@@ -36,25 +36,25 @@ def run_takeover_scenario(
     """
     event_id = publish()
 
-    def wait_for(is_done: Callable[[Delivery], object]) -> Generator[None, None, Delivery]:
+    def wait_for_delivery(is_done: Callable[[Delivery], object]) -> Generator[None, None, Delivery]:
         while True:
             rows = list_of_event(conn(), event_id)
             if rows and is_done(rows[0]):
                 return rows[0]
             yield
 
-    held = yield from wait_for(lambda delivery: delivery.attempt_count)
-    if held.worker_id is None:
+    before_freeze = yield from wait_for_delivery(lambda delivery: delivery.attempt_count)
+    if before_freeze.worker_id is None:
         return None
-    with frozen(pid_of(held.worker_id)):
-        tell(f"Worker {held.worker_id} is frozen in the middle of a request.")
+    with frozen(pid_of(before_freeze.worker_id)):
+        tell(f"Worker {before_freeze.worker_id} is frozen in the middle of a request.")
         until = time.monotonic() + _MAX_FREEZE_SECONDS
-        ended = yield from wait_for(
+        after_freeze = yield from wait_for_delivery(
             lambda one: one.current_state is State.DELIVERED or time.monotonic() > until
         )
-    if ended.fencing_token == held.fencing_token:
+    if after_freeze.fencing_token == before_freeze.fencing_token:
         return None
-    return (yield from wait_for(lambda delivery: read_fenced_writes(conn(), delivery.id)))
+    return (yield from wait_for_delivery(lambda delivery: read_fenced_writes(conn(), delivery.id)))
 
 
 @contextmanager

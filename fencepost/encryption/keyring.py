@@ -89,12 +89,13 @@ class Keyring:
     def key_ids(self) -> tuple[str, ...]:
         """All loaded key ids, sealing key first. A repeated id is listed as "id (another)"."""
         wrapped = () if self.wrapped is None else self.wrapped.ids
-        firsts = dict(reversed(self._keys))
+        first_key_by_id = dict(reversed(self._keys))
         labels = (
-            id_ if firsts[id_] == key else id_ + _DUPLICATE_ID_SUFFIX for id_, key in self._keys
+            id_ if first_key_by_id[id_] == key else id_ + _DUPLICATE_ID_SUFFIX
+            for id_, key in self._keys
         )
-        ours = dict.fromkeys(labels)
-        return (*ours, *wrapped) if self._first else (*wrapped, *ours)
+        local_ids = dict.fromkeys(labels)
+        return (*local_ids, *wrapped) if self._first else (*wrapped, *local_ids)
 
     @property
     def sealing_id(self) -> str:
@@ -114,18 +115,20 @@ class Keyring:
         if self._first is None or not rows or any(checks is None for (checks,) in rows):
             # Nothing to compare: the workers' keys are unknown, or come from the database (KMS).
             return self
-        known = {check for (checks,) in rows for check in checks}
+        worker_checks = {check for (checks,) in rows for check in checks}
         for first in self._keys:
-            if _key_check_string(purpose, *first) in known:
+            if _key_check_string(purpose, *first) in worker_checks:
                 others = [key for key in self._keys if key != first]
                 return type(self)([first, *others], self.wrapped, setting=self._setting)
-        ours = self._first[0]
-        theirs = sorted({check.split(":")[1] for check in known if check.startswith(purpose)})
-        if ours in theirs:
-            problem = f"the workers have another key that is also called {ours}"
+        our_key_id = self._first[0]
+        worker_key_ids = sorted(
+            {check.split(":")[1] for check in worker_checks if check.startswith(purpose)}
+        )
+        if our_key_id in worker_key_ids:
+            problem = f"the workers have another key that is also called {our_key_id}"
         else:
-            worker_ids = ", ".join(theirs) or "none like it"
-            problem = f"the workers do not have key {ours}, but {worker_ids}"
+            worker_ids = ", ".join(worker_key_ids) or "none like it"
+            problem = f"the workers do not have key {our_key_id}, but {worker_ids}"
         fix = "give both sides the same keys, and keep any that may have encrypted something"
         raise KeyUnavailableError(f"{SETTING_NAME_BY_PURPOSE[purpose]}: {problem}: {fix}")
 
@@ -212,9 +215,9 @@ class Keyring:
         """Return whether ``mac`` is a fingerprint of ``parts``. Raises like ``open_payload``."""
         key_id = mac_key_id(mac)
         data = sealing.join_length_prefixed(*parts)
-        given = mac[1 + len(key_id) :]
+        digest = mac[1 + len(key_id) :]
         return any(
-            hmac.compare_digest(given, sealing.hmac_sha256(self._mac_key(key_id, key), data))
+            hmac.compare_digest(digest, sealing.hmac_sha256(self._mac_key(key_id, key), data))
             for key in self._keys_with_id(key_id)
         )
 
@@ -342,17 +345,17 @@ class ParsedKeySetting:
         return cls(keys, tuple(kms_keys), entries[0].startswith(AWS_KMS_PREFIX))
 
 
-def _add_kms_key(kms_key: str, position: int, known: list[str]) -> None:
+def _add_kms_key(kms_key: str, position: int, kms_keys: list[str]) -> None:
     if not _KMS_KEY_PATTERN.fullmatch(kms_key):
         raise ValueError(
             f"entry {position} must name a key in AWS KMS by its id, by its ARN or as alias/NAME"
         )
-    if kms_key in known:
+    if kms_key in kms_keys:
         raise ValueError(f"entry {position} names a key in AWS KMS that is already listed")
-    known.append(kms_key)
+    kms_keys.append(kms_key)
 
 
-def _add_key(entry: str, position: int, known: list[tuple[str, bytes]]) -> None:
+def _add_key(entry: str, position: int, keys: list[tuple[str, bytes]]) -> None:
     key_id, colon, encoded = entry.partition(":")
     if not colon or not sealing.KEY_ID_PATTERN.fullmatch(key_id):
         raise ValueError(
@@ -367,11 +370,11 @@ def _add_key(entry: str, position: int, known: list[tuple[str, bytes]]) -> None:
         problem = f"must be base64 of exactly {sealing.KEY_BYTES} bytes"
     elif len(set(key)) < _MIN_DISTINCT_BYTES:
         problem = "is not random: make one with `openssl rand -base64 32`"
-    elif (key_id, key) in known:
+    elif (key_id, key) in keys:
         problem = "is given twice"
-    elif any(key == other for _, other in known):
+    elif any(key == other for _, other in keys):
         problem = "has the key of another id: each needs its own"
     else:
-        known.append((key_id, key))
+        keys.append((key_id, key))
         return
     raise ValueError(f"key {key_id} {problem}")

@@ -281,23 +281,25 @@ class WrappedKeys:
         self._is_prefetched = True
         # Keys wrapped by a retired KMS key fail forever, so retry a failed key only if a caller
         # has actually tried to use it.
-        needless = set(self._failures) - self._missed - {None}
-        due = [each for each in wanted if each not in needless and self._should_refresh(each)]
+        unneeded_ids = set(self._failures) - self._missed - {None}
+        due_ids = [
+            each for each in wanted if each not in unneeded_ids and self._should_refresh(each)
+        ]
         store = self._store
-        if store is None or not due:
+        if store is None or not due_ids:
             return
 
-        def fetch() -> None:
-            for each in due:
+        def refresh_due_keys() -> None:
+            for each in due_ids:
                 self._refresh(store.read, each)
 
-        is_retry = all(map(self._has_load_failed, due))
-        running = self._prefetching
-        if running is None or running.done():
-            running = self._prefetching = _run_in_daemon_thread(fetch)
+        is_retry = all(map(self._has_load_failed, due_ids))
+        future = self._prefetching
+        if future is None or future.done():
+            future = self._prefetching = _run_in_daemon_thread(refresh_due_keys)
         timeout = _RETRY_WAIT_SECONDS if is_retry else None
-        if wait([running], timeout).done:
-            running.result()
+        if wait([future], timeout).done:
+            future.result()
 
     def sealing_id(self) -> str:
         """Return the newest key id under the first KMS key, or raise KeyUnavailableError."""
@@ -372,10 +374,14 @@ class WrappedKeys:
 
         Otherwise other processes could never decrypt the data that it sealed since.
         """
-        ours = self._newest
-        if self._store is None or ours is None or any(entry.id == ours.id for entry in stored):
+        sealing_key = self._newest
+        if (
+            self._store is None
+            or sealing_key is None
+            or any(entry.id == sealing_key.id for entry in stored)
+        ):
             return stored
-        self._store.add(self._purpose, replace(ours, number=_next_key_number(stored)))
+        self._store.add(self._purpose, replace(sealing_key, number=_next_key_number(stored)))
         return self._store.read(self._purpose)
 
     def _unwrap(self, stored: Sequence[WrappedKey], missing: str | None) -> None:
@@ -399,10 +405,12 @@ class WrappedKeys:
 
         If KMS refuses ``missing``, the error is raised instead.
         """
-        known = 0 if self._newest is None else self._newest.number
+        newest_number = 0 if self._newest is None else self._newest.number
         refused: dict[str, KmsRefusedError] = {}
         for entry in stored:
-            if entry.id not in self._opened and (entry.number > known or entry.id == missing):
+            if entry.id not in self._opened and (
+                entry.number > newest_number or entry.id == missing
+            ):
                 try:
                     self._open(entry)
                 except KmsRefusedError as error:

@@ -64,11 +64,11 @@ class WrongKeyError(KeyUnavailableError):
 
 def join_length_prefixed(*parts: str | bytes) -> bytes:
     """Concatenate parts unambiguously by prefixing each with its length."""
-    bound = b""
+    joined = b""
     for part in parts:
         raw = part.encode() if isinstance(part, str) else part
-        bound += len(raw).to_bytes(4) + raw
-    return bound
+        joined += len(raw).to_bytes(4) + raw
+    return joined
 
 
 def hmac_sha256(key: bytes, data: bytes) -> bytes:
@@ -166,18 +166,18 @@ def _wrap_data_key(data_key: bytes, *, key: bytes, key_id: str, place: bytes) ->
 
 def _unwrap_data_key(blob: bytes, key: bytes, key_id: str, place: bytes) -> bytes:
     start = 6 + len(key_id)
-    middle = start + _NONCE_BYTES
+    nonce_end = start + _NONCE_BYTES
     end = start + _NONCE_BYTES + _WRAPPED_KEY_BYTES
     if len(blob) < end:
         raise UndecryptableError(_DAMAGED_MESSAGE)
     aad = join_length_prefixed("fencepost.data-key.v1", place, key_id)
     try:
-        return AESGCM(derive_key(key, aad)).decrypt(blob[start:middle], blob[middle:end], aad)
+        return AESGCM(derive_key(key, aad)).decrypt(blob[start:nonce_end], blob[nonce_end:end], aad)
     except InvalidTag:
         # A few flipped bits in the check value mean corruption, not a different key.
-        ours = int.from_bytes(key_check_value(key)[:_KEY_CHECK_BYTES], "big")
-        theirs = int.from_bytes(blob[start : start + _KEY_CHECK_BYTES], "big")
-        if (ours ^ theirs).bit_count() <= _MAX_FLIPPED_BITS:
+        key_check = int.from_bytes(key_check_value(key)[:_KEY_CHECK_BYTES], "big")
+        blob_check = int.from_bytes(blob[start : start + _KEY_CHECK_BYTES], "big")
+        if (key_check ^ blob_check).bit_count() <= _MAX_FLIPPED_BITS:
             raise UndecryptableError(_DAMAGED_MESSAGE) from None
         raise WrongKeyError(f"another key that is also called {key_id} sealed this") from None
 

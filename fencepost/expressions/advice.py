@@ -56,43 +56,43 @@ _ARGUMENT_ADVICE: Final = {
 
 def syntax_error(text: str, error: ValueError) -> ExpressionError:
     """Convert the CEL library's syntax error, adding advice if it is another language's syntax."""
-    found = _SYNTAX_ERROR_PATTERN.search(str(error))
+    match = _SYNTAX_ERROR_PATTERN.search(str(error))
     message = "it cannot be read"
-    if found:
-        message = f"line {found[1]}, column {found[2]}: {_reword_parser_error(found[3])}"
+    if match:
+        message = f"line {match[1]}, column {match[2]}: {_reword_parser_error(match[3])}"
     words = ["", *(token[0].lower() for token in tokenize(text))]
-    habits = [
+    foreign_tokens = [
         word
         for n, word in enumerate(words)
         if word in _OTHER_LANGUAGES_SYNTAX and words[n - 1] != "."
     ]
-    if habits:
-        message += f"; {_OTHER_LANGUAGES_SYNTAX[habits[0]]}"
+    if foreign_tokens:
+        message += f"; {_OTHER_LANGUAGES_SYNTAX[foreign_tokens[0]]}"
     return ExpressionError(message)
 
 
 def _reword_parser_error(complaint: str) -> str:
     """Reword a message of the CEL parser in plain English."""
-    found = _PARSER_ERROR_PATTERN.fullmatch(complaint)
-    if found is None:
+    match = _PARSER_ERROR_PATTERN.fullmatch(complaint)
+    if match is None:
         return "this cannot be read"
-    if found["missing"]:
-        return f"{found['missing']} is missing"
-    quoted = found["text"]
+    if match["missing"]:
+        return f"{match['missing']} is missing"
+    quoted = match["text"]
     if quoted.endswith("<EOF>"):
         return "the expression ends too early"
-    if found["unknown"] and quoted[:1] in {"'", '"'}:
+    if match["unknown"] and quoted[:1] in {"'", '"'}:
         return "this text has no closing quote"
     return f"'{quoted.strip()}' does not belong here"
 
 
 def unknown_name_error(node: Node, what: str, known: Collection[str]) -> ExpressionError:
     """Return the error for a name that does not exist."""
-    close = difflib.get_close_matches(node.name, known, n=1)
-    closest = close[0] if close else None
-    meant = _SUGGESTED_NAMES.get(node.name.lower()) or closest
-    if meant:
-        fix = f"did you mean {meant}?"
+    close_matches = difflib.get_close_matches(node.name, known, n=1)
+    closest = close_matches[0] if close_matches else None
+    suggestion = _SUGGESTED_NAMES.get(node.name.lower()) or closest
+    if suggestion:
+        fix = f"did you mean {suggestion}?"
     elif what == "variable":
         fix = f"a field of the payload is payload.{node.name}, and text needs quotes"
     else:
@@ -122,26 +122,28 @@ def operand_type_error(node: Node, types: Sequence[Types]) -> ExpressionError:
 
 
 def _operand_type_message(node: Node, types: Sequence[Types]) -> str:  # noqa: PLR0911 - a return per mistake
-    for part, one in zip(node.parts, types, strict=False):
-        if one == {"null"} and part.kind != "literal":
+    for part, part_types in zip(node.parts, types, strict=False):
+        if part_types == {"null"} and part.kind != "literal":
             return f"{part.quote} is null; test {part.quote} != null first"
-        if one == {"large"}:
+        if part_types == {"large"}:
             return f"{part.quote} has more than 64 bits; use string(), or double() to round it"
     if node.kind in {"field", "has"}:
         fix = "; use size()" if node.name in {"length", "size", "count"} else ""
         return f"{node.parts[0].quote} is {_types_with_article(types[0])}, which has no fields{fix}"
     if node.kind == "loop":
-        found = _types_with_article(types[0])
-        return f"{node.name}() needs a list or map, and {node.parts[0].quote} is {found}"
-    given = [describe_types(one) for one in types]
+        type_text = _types_with_article(types[0])
+        return f"{node.name}() needs a list or map, and {node.parts[0].quote} is {type_text}"
+    type_texts = [describe_types(part_types) for part_types in types]
     if node.kind == "call":
         forms = " or ".join(f"({form.partition(':')[0]})" for form in SIGNATURES[node.name])
-        return f"{node.name}() takes {forms}, not ({', '.join(given)})"
+        return f"{node.name}() takes {forms}, not ({', '.join(type_texts)})"
     if node.name == "[]":
-        found = _types_with_article(types[0])
-        return f"{node.parts[0].quote} is {found}, which has no index of type {given[1]}"
-    what = f" {node.name} ".join(given) if len(given) > 1 else f"{node.name}{given[0]}"
-    return f"{what} is not defined; {_conversion_advice(node, types)}"
+        type_text = _types_with_article(types[0])
+        return f"{node.parts[0].quote} is {type_text}, which has no index of type {type_texts[1]}"
+    operation = (
+        f" {node.name} ".join(type_texts) if len(type_texts) > 1 else f"{node.name}{type_texts[0]}"
+    )
+    return f"{operation} is not defined; {_conversion_advice(node, types)}"
 
 
 def _conversion_advice(node: Node, types: Sequence[Types]) -> str:

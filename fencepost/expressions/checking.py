@@ -74,8 +74,8 @@ def _infer_types(node: Node, variables: Mapping[str, Types]) -> Types:
             usage = "has(payload.a), or payload.lines.exists(line, line.total > 1)"
             raise ExpressionError(f"{node.name}() is used as in {usage}", node.at)
         raise advice.unknown_name_error(node, "function", _FUNCTION_NAMES)
-    deciding = {"&&": "false", "||": "true"}.get(node.name)
-    if any(part.text == deciding for part in node.parts) and _is_constant(node):
+    short_circuit_text = {"&&": "false", "||": "true"}.get(node.name)
+    if any(part.text == short_circuit_text for part in node.parts) and _is_constant(node):
         return _BOOL_TYPE  # a constant && or || short-circuits, so skip its other operands
     keys = uint_keys(node)
     types = tuple(Types({"int"}) if p in keys else _infer_types(p, variables) for p in node.parts)
@@ -106,50 +106,50 @@ def _infer_from_parts(  # noqa: PLR0911 - a return per kind of node
             return _infer_call_types(node, types)
 
 
-def _infer_field_types(node: Node, whole: Types) -> Types:
-    if "map" not in whole:
-        raise advice.operand_type_error(node, [whole])
-    if whole is _EVENT_VARIABLE_TYPE and node.name not in _EVENT_FIELD_TYPES:
+def _infer_field_types(node: Node, container_types: Types) -> Types:
+    if "map" not in container_types:
+        raise advice.operand_type_error(node, [container_types])
+    if container_types is _EVENT_VARIABLE_TYPE and node.name not in _EVENT_FIELD_TYPES:
         raise advice.unknown_name_error(node, "field of event named", _EVENT_FIELD_TYPES)
     if node.kind == "has":
         return _BOOL_TYPE
-    if whole is _EVENT_VARIABLE_TYPE:
+    if container_types is _EVENT_VARIABLE_TYPE:
         return _EVENT_FIELD_TYPES[node.name]
-    return _infer_item_types(whole)
+    return _infer_item_types(container_types)
 
 
-def _infer_item_types(whole: Types) -> Types:
+def _infer_item_types(container_types: Types) -> Types:
     """Return the possible types of a list's or map's items: JSON in the payload, otherwise any."""
-    return JSON_TYPES if whole in (JSON_TYPES, _VARIABLE_TYPES["payload"]) else ALL_TYPES
+    return JSON_TYPES if container_types in (JSON_TYPES, _VARIABLE_TYPES["payload"]) else ALL_TYPES
 
 
 def _infer_loop_types(node: Node, variables: Mapping[str, Types]) -> Types:
-    whole, variable, *bodies = node.parts
-    types = _infer_types(whole, variables)
+    collection, variable, *bodies = node.parts
+    types = _infer_types(collection, variables)
     if not types & {"list", "map"}:
         raise advice.operand_type_error(node, [types])
     max_bodies = 2 if node.name == "map" else 1
     if len(bodies) > max_bodies:
         raise ExpressionError(f"{node.name}() takes one variable and one expression", node.at)
-    inside = {**variables, variable.name: _infer_item_types(types)}
+    loop_variables = {**variables, variable.name: _infer_item_types(types)}
     if node.name == "map":
-        _infer_types(bodies.pop(), inside)
+        _infer_types(bodies.pop(), loop_variables)
     for body in bodies:
-        _require_condition(body, _infer_types(body, inside))
+        _require_condition(body, _infer_types(body, loop_variables))
     return Types({"list"}) if node.name in {"map", "filter"} else _BOOL_TYPE
 
 
 def _infer_map_types(node: Node, types: tuple[Types, ...]) -> Types:
-    seen = set()
-    for key, one in zip(node.parts[::2], types[::2], strict=True):
+    literal_keys = set()
+    for key, key_types in zip(node.parts[::2], types[::2], strict=True):
         # Refuse uint keys in a map, because the CEL library treats 1u and 1 as different keys.
-        if not one & {"string", "int", "bool"}:
+        if not key_types & {"string", "int", "bool"}:
             raise advice.operand_value_error(node._replace(at=key.start))
         if key.kind == "literal":
             value = repr(evaluate(key, {}))
-            if value in seen:
+            if value in literal_keys:
                 raise ExpressionError(f"the key {key.quote} is repeated", key.start)
-            seen.add(value)
+            literal_keys.add(value)
     return Types({"map"})
 
 
@@ -171,8 +171,8 @@ def _infer_logical_op_types(node: Node, types: tuple[Types, ...]) -> Types:
     if node.name == "?":
         _require_condition(node.parts[0], types[0])
         return types[1] | types[2]
-    for part, one in zip(node.parts, types, strict=True):
-        _require_condition(part, one)
+    for part, part_types in zip(node.parts, types, strict=True):
+        _require_condition(part, part_types)
     return _BOOL_TYPE
 
 
@@ -189,9 +189,9 @@ def _refuse_pitfalls(node: Node, types: tuple[Types, ...], result: Types) -> Non
         raise advice.operand_value_error(node)
 
 
-def _may_be_equal(one: Types, other: Types) -> bool:
+def _may_be_equal(left: Types, right: Types) -> bool:
     return bool(
-        one & other or (one & NUMBER_TYPES and other & NUMBER_TYPES) or {"null"} in (one, other)
+        left & right or (left & NUMBER_TYPES and right & NUMBER_TYPES) or {"null"} in (left, right)
     )
 
 
@@ -234,9 +234,11 @@ def _evaluate_constant_parts(node: Node) -> None:
 
 def _is_constant(node: Node, bound: frozenset[str] = frozenset()) -> bool:
     if node.kind == "loop":
-        whole, variable, *bodies = node.parts
-        inside = bound | {variable.name}
-        return _is_constant(whole, bound) and all(_is_constant(body, inside) for body in bodies)
+        collection, variable, *bodies = node.parts
+        inner_bound = bound | {variable.name}
+        return _is_constant(collection, bound) and all(
+            _is_constant(body, inner_bound) for body in bodies
+        )
     if node.kind == "name":
         # A type name such as `int` is not constant either: an outer loop's variable may shadow it.
         return node.name in bound

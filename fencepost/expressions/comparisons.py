@@ -54,10 +54,10 @@ def evaluate_simple_filter(job: Job) -> Matched | Rejected | None:
     comparisons = _parse_comparisons(job.text)
     if not comparisons:
         return None
-    source = find_fields_used(job.text)
-    variables: dict[str, object] = {"event": build_event_variable(job.subject, source)}
-    if source.reads_payload:
-        variables["payload"] = decode_payload(job.subject.payload, source.payload_fields)
+    fields_used = find_fields_used(job.text)
+    variables: dict[str, object] = {"event": build_event_variable(job.subject, fields_used)}
+    if fields_used.reads_payload:
+        variables["payload"] = decode_payload(job.subject.payload, fields_used.payload_fields)
     for path, test, constant, if_false in comparisons:
         value: object = variables
         for name in path:

@@ -80,15 +80,15 @@ class Evaluator:
         the cause of a failure.
         """
         purpose, text, fields, event, content_type = job
-        seconds, spare = limits
+        seconds, overhead_seconds = limits
         began = time.thread_time()
         try:
-            compile_limit = spare if purpose == "schema" else _MAX_COMPILE_SECONDS
+            compile_limit = overhead_seconds if purpose == "schema" else _MAX_COMPILE_SECONDS
             _set_cpu_time_limit(compile_limit)
-            work = self._compile(purpose, text, content_type, spare)
+            work = self._compile(purpose, text, content_type, overhead_seconds)
             began = min(began + _UNCOUNTED_COMPILE_SECONDS, time.thread_time())
             is_large = len(payload) > _LARGE_PAYLOAD_BYTES
-            load_limit = spare if is_large else seconds
+            load_limit = overhead_seconds if is_large else seconds
             _set_cpu_time_limit(load_limit)
             if purpose in {"filter", "transform"}:
                 self._load_variables(event, payload, fields)
@@ -115,7 +115,7 @@ class Evaluator:
         return kind, value, time.thread_time() - began
 
     def _compile(
-        self, purpose: str, text: str, content_type: str | None, spare: float
+        self, purpose: str, text: str, content_type: str | None, overhead_seconds: float
     ) -> Callable[[bytes], object]:
         if purpose == "schema":
             from fencepost.catalogue.json_schemas import compile_stored_schema, find_mismatch  # noqa: PLC0415 - large
@@ -127,8 +127,8 @@ class Evaluator:
             return lambda _: check_statically(purpose.removeprefix("check "), text)
         _compile_programs(purpose, text, has_large=False)
         if purpose == "filter":
-            return lambda _: self._evaluate_filter(text, spare)
-        return lambda _: self._evaluate_transform(text, content_type, spare)
+            return lambda _: self._evaluate_filter(text, overhead_seconds)
+        return lambda _: self._evaluate_transform(text, content_type, overhead_seconds)
 
     def _load_variables(
         self, event: dict[str, Any], payload: bytes, fields: list[str] | None
@@ -150,39 +150,41 @@ class Evaluator:
         self._context.add_variable(name, value)
         self._variables[name] = value
 
-    def _evaluate_filter(self, text: str, spare: float) -> str | None:
+    def _evaluate_filter(self, text: str, overhead_seconds: float) -> str | None:
         """Return the first false condition, or None. As in CEL, false wins over errors."""
-        failed = None
+        failed_node = None
         is_boolean = True
         for node, condition in _compile_programs("filter", text, has_large=self._has_large):
             try:
                 value = condition.execute(self._context)
             except Exception:  # noqa: BLE001 - _cause finds the reason below
-                failed = failed or node
+                failed_node = failed_node or node
                 continue
             if value is False:
                 return node.text
             is_boolean &= value is True
-        if failed:
-            raise self._find_failure_cause(failed, spare)
+        if failed_node:
+            raise self._find_failure_cause(failed_node, overhead_seconds)
         if not is_boolean:
             raise ExpressionError(advice.NOT_A_CONDITION_MESSAGE)
         return None
 
-    def _evaluate_transform(self, text: str, named: str | None, spare: float) -> tuple[str, bytes]:
+    def _evaluate_transform(
+        self, text: str, configured_type: str | None, overhead_seconds: float
+    ) -> tuple[str, bytes]:
         """Run a transformation, and return the content type and body of the request."""
         ((node, transformation),) = _compile_programs("transform", text, has_large=self._has_large)
         try:
             value = transformation.execute(self._context)
         except Exception:  # noqa: BLE001 - the library raises many kinds
-            raise self._find_failure_cause(node, spare) from None
-        content_type, body = to_body(value, named)
+            raise self._find_failure_cause(node, overhead_seconds) from None
+        content_type, body = to_body(value, configured_type)
         if len(body) > self._result_bytes:
             raise ExpressionError(f"the result is larger than {self._result_bytes:,} bytes")
         return content_type, body
 
-    def _find_failure_cause(self, node: Node, spare: float) -> ExpressionError:
-        _set_cpu_time_limit(spare)
+    def _find_failure_cause(self, node: Node, overhead_seconds: float) -> ExpressionError:
+        _set_cpu_time_limit(overhead_seconds)
         return FailureFinder(self._variables, has_large=self._has_large).cause(node)
 
 
@@ -191,25 +193,30 @@ def _send_result(parent: socket.socket, kind: str, value: object, seconds: float
     parent.sendall(len(data).to_bytes(4) + data)
 
 
-def _serve(parent: socket.socket, evaluator: Evaluator, is_busy: mmap.mmap, memory: int) -> int:
+def _serve(
+    parent: socket.socket, evaluator: Evaluator, is_busy: mmap.mmap, max_memory_bytes: int
+) -> int:
     """Run each batch's jobs until its time budget is spent, and return the exit status."""
     with parent.makefile("rb") as stream:
         while size := int.from_bytes(stream.read(4)):
             budget, limits, payloads, jobs = msgspec.msgpack.decode(stream.read(size))
             until = time.thread_time() + budget
-            for n, (*job, place) in enumerate(jobs):
+            for n, (*job, payload_index) in enumerate(jobs):
                 if n and time.thread_time() > until:
                     _send_result(parent, "late", None, 0)
                     break
                 is_busy[0] = True
-                kind, value, seconds = evaluator.run(job, payloads[place], limits)
+                kind, value, seconds = evaluator.run(job, payloads[payload_index], limits)
                 is_busy[0] = False
                 _send_result(parent, kind, value, seconds)
                 if kind == "memory":
                     return _RESTART_EXIT_STATUS
             # Restart once half of the memory limit is used, so that caches filled by earlier jobs
             # do not count against a later expression.
-            if resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * _RSS_UNIT_BYTES > memory // 2:
+            if (
+                resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * _RSS_UNIT_BYTES
+                > max_memory_bytes // 2
+            ):
                 return _RESTART_EXIT_STATUS
     return 0
 

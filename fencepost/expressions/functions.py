@@ -67,9 +67,9 @@ def _timestamp_text(value: object, text: str) -> str:
     fraction = ""
     if type(value) is int:
         at = _EPOCH + timedelta(seconds=value)
-    elif found := _TIMESTAMP_PATTERN.fullmatch(text.upper()):
-        at = datetime.fromisoformat(found[1] + found[3])
-        fraction = found[2] or ""
+    elif match := _TIMESTAMP_PATTERN.fullmatch(text.upper()):
+        at = datetime.fromisoformat(match[1] + match[3])
+        fraction = match[2] or ""
     else:
         raise ValueError
     return f"{at.astimezone(UTC).replace(tzinfo=None).isoformat()}{fraction}Z"
@@ -112,9 +112,9 @@ def _fix_string_conversion(value: object, text: str) -> str:
 
 def _get_date_part_in_zone(read: Callable[[datetime], int], at: datetime, name: str) -> int:
     zone: tzinfo
-    if found := _UTC_OFFSET_PATTERN.fullmatch(name):
-        offset = timedelta(hours=int(found[2]), minutes=int(found[3]))
-        if found[1] == "-":
+    if match := _UTC_OFFSET_PATTERN.fullmatch(name):
+        offset = timedelta(hours=int(match[2]), minutes=int(match[3]))
+        if match[1] == "-":
             offset = -offset
         zone = timezone(offset)
     else:
@@ -122,10 +122,10 @@ def _get_date_part_in_zone(read: Callable[[datetime], int], at: datetime, name: 
     return read(at.astimezone(zone))
 
 
-def _contains(whole: Any, item: object) -> bool:  # noqa: ANN401 - any value of an expression
-    if isinstance(item, str) or isinstance(whole, bytes):
-        return item in whole
-    return any(are_equal(item, one) for one in whole)
+def _contains(container: Any, item: object) -> bool:  # noqa: ANN401 - any value of an expression
+    if isinstance(item, str) or isinstance(container, bytes):
+        return item in container
+    return any(are_equal(item, one) for one in container)
 
 
 def _contains_all(items: list[object], others: list[object]) -> bool:
@@ -133,11 +133,11 @@ def _contains_all(items: list[object], others: list[object]) -> bool:
 
 
 def _distinct(items: list[object]) -> list[object]:
-    kept: list[object] = []
+    unique_items: list[object] = []
     for item in items:
-        if not _contains(kept, item):
-            kept.append(item)
-    return kept
+        if not _contains(unique_items, item):
+            unique_items.append(item)
+    return unique_items
 
 
 def _call_if_comparable(function: Callable[[list[Any]], object], *arguments: Any) -> object:  # noqa: ANN401
@@ -169,14 +169,14 @@ def _truncate(text: str, max_length: int) -> str:
 def _with_type_checks(name: str, function: Callable[..., object]) -> Callable[..., object]:
     """Wrap a function to check its argument types, and that an integer result fits in 64 bits."""
 
-    def call(*arguments: object) -> object:
+    def checked_call(*arguments: object) -> object:
         _fail_unless(result_types_of(name, tuple(Types({type_name(one)}) for one in arguments)))
         result = function(*arguments)
         if isinstance(result, int) and result not in _INT64_RANGE:
             _fail_unless(result in EXACT_INTEGER_RANGE and name not in {"math.abs", "sum"})
         return result
 
-    return call
+    return checked_call
 
 
 _PUBLIC_FUNCTIONS: Final[dict[str, Callable[..., Any]]] = {

@@ -65,13 +65,15 @@ class CostEstimator:
 
     def of(self, job: Job) -> float:
         """Return the seconds that a job will probably take."""
-        known = self._known.get((job.owner, job.purpose, hash(job.text)))
-        return self._known.get(job.owner, _MIN_JOB_COST_SECONDS) if known is None else known
+        estimate = self._known.get((job.owner, job.purpose, hash(job.text)))
+        return self._known.get(job.owner, _MIN_JOB_COST_SECONDS) if estimate is None else estimate
 
     def note(self, job: Job, seconds: float) -> None:
         """Update the estimate with the processor time that a job took."""
-        own = job.owner, job.purpose, hash(job.text)
-        keys: tuple[object, ...] = (own,) if own in self._known else (own, job.owner)
+        expression_key = job.owner, job.purpose, hash(job.text)
+        keys: tuple[object, ...] = (
+            (expression_key,) if expression_key in self._known else (expression_key, job.owner)
+        )
         for key in keys:
             expected = max(
                 seconds, _MIN_JOB_COST_SECONDS, _COST_DECAY_FACTOR * self._known.get(key, 0)
@@ -168,27 +170,30 @@ class Lanes:
                 if not tasks:
                     return []
             lane.is_busy = True
-        done: Sequence[tuple[Result | None, float]] = ()
+        results: Sequence[tuple[Result | None, float]] = ()
         try:
-            done = self._run_time_slice([task.job for task in tasks], is_slow=is_slow)
+            results = self._run_time_slice([task.job for task in tasks], is_slow=is_slow)
         finally:
             with self._changed:
-                self._requeue_unfinished_tasks(lane, tasks, done)
+                self._requeue_unfinished_tasks(lane, tasks, results)
                 lane.is_busy = False
                 self._changed.notify_all()
         return [task for task in tasks if task.result is not None]
 
     def _requeue_unfinished_tasks(
-        self, lane: _Lane, tasks: Sequence[QueuedJob], done: Sequence[tuple[Result | None, float]]
+        self,
+        lane: _Lane,
+        tasks: Sequence[QueuedJob],
+        results: Sequence[tuple[Result | None, float]],
     ) -> None:
         """Move tasks that ran out of time to the slow lane, and requeue those not reached."""
-        for task, (result, seconds) in zip(tasks, done, strict=False):
+        for task, (result, seconds) in zip(tasks, results, strict=False):
             lane.used[task.job.owner] += seconds
             task.result = result
             if result is None:
                 task.is_slow = True
                 self.submit([task])
-        for task in reversed(tasks[len(done) :]):
+        for task in reversed(tasks[len(results) :]):
             lane.queue(task.job.owner).appendleft(task)
 
     def run(self, jobs: Sequence[Job]) -> list[Result]:
@@ -208,29 +213,33 @@ class Lanes:
     def evaluate_quick_jobs(self, jobs: Sequence[Job]) -> list[Result | None]:
         """Return the results of the jobs that are quick, and None for the rest."""
         results: list[Result | None] = [evaluate_simple_filter(job) for job in jobs]
-        order = deque(n for n, result in enumerate(results) if result is None)
-        put_off = set()
-        left = INLINE_BUDGET_SECONDS
-        while order and left > 0:
-            turn = []
+        pending = deque(n for n, result in enumerate(results) if result is None)
+        deferred = set()
+        seconds_left = INLINE_BUDGET_SECONDS
+        while pending and seconds_left > 0:
+            slice_indexes = []
             total = 0.0
             with self._changed:
-                while order and total < TIME_SLICE_SECONDS:
-                    n = order.popleft()
+                while pending and total < TIME_SLICE_SECONDS:
+                    n = pending.popleft()
                     cost = self._cost_if_quick(jobs[n])
-                    if cost > INLINE_FREE_JOB_SECONDS and n not in put_off:
-                        put_off.add(n)
-                        order.append(n)
+                    if cost > INLINE_FREE_JOB_SECONDS and n not in deferred:
+                        deferred.add(n)
+                        pending.append(n)
                     elif cost:
-                        turn.append(n)
+                        slice_indexes.append(n)
                         total += cost
-            done = self._run_time_slice([jobs[n] for n in turn], is_slow=False) if turn else []
-            for n, (result, seconds) in zip(turn, done, strict=False):
+            slice_results = (
+                self._run_time_slice([jobs[n] for n in slice_indexes], is_slow=False)
+                if slice_indexes
+                else []
+            )
+            for n, (result, seconds) in zip(slice_indexes, slice_results, strict=False):
                 if result is EVALUATOR_DOWN_RESULT:
                     return results
                 results[n] = result
-                left -= max(0, seconds - INLINE_FREE_JOB_SECONDS)
-            order.extendleft(reversed(turn[len(done) :]))
+                seconds_left -= max(0, seconds - INLINE_FREE_JOB_SECONDS)
+            pending.extendleft(reversed(slice_indexes[len(slice_results) :]))
         return results
 
     def _cost_if_quick(self, job: Job) -> float:
@@ -243,20 +252,20 @@ class Lanes:
     ) -> list[tuple[Result | None, float]]:
         """Run jobs for one turn, and return results and costs. None means "needs the slow lane"."""
         limits = {} if is_slow else {"limit": QUICK_JOB_MAX_SECONDS, "spare": QUICK_JOB_MAX_SECONDS}
-        answers = self._lanes[is_slow].sandbox.run_some(jobs, budget=TIME_SLICE_SECONDS, **limits)
-        done: list[tuple[Result | None, float]] = []
+        responses = self._lanes[is_slow].sandbox.run_some(jobs, budget=TIME_SLICE_SECONDS, **limits)
+        results: list[tuple[Result | None, float]] = []
         with self._changed:
-            for job, (result, seconds) in zip(jobs, answers, strict=False):
+            for job, (result, seconds) in zip(jobs, responses, strict=False):
                 size = len(result.data) if isinstance(result, TransformedBody) else 0
                 cost = seconds + size / _PAYLOAD_BYTES_PER_SECOND
                 is_stopped = not is_slow and result in (TOO_SLOW_RESULT, OUT_OF_MEMORY_RESULT)
                 if is_stopped:
                     self._costs.note(job, 2 * cost)
-                    done.append((None, cost))
+                    results.append((None, cost))
                 else:
                     self._costs.note(job, cost)
-                    done.append((result, cost))
-        return done
+                    results.append((result, cost))
+        return results
 
 
 shared: Final = Lanes()

@@ -42,11 +42,11 @@ def compile_program(node: Node, *, has_large: bool = False) -> cel.Program:
 
 def evaluate(node: Node, variables: Mapping[str, object]) -> Any:  # noqa: ANN401 - any value
     """Return the value of a part of an expression, or raise ExpressionError."""
-    search = FailureFinder(variables)
+    finder = FailureFinder(variables)
     try:
-        return search.value(node)
+        return finder.value(node)
     except Exception:  # noqa: BLE001 - the library raises many kinds
-        raise search.cause(node) from None
+        raise finder.cause(node) from None
 
 
 class FailureFinder:
@@ -85,8 +85,8 @@ class FailureFinder:
         return _error_for_operands(node, [self._evaluate_operand(part) for part in node.parts])
 
     def _find_error_in_loop(self, node: Node) -> ExpressionError:
-        whole, variable, *bodies = node.parts
-        items = self._evaluate_operand(whole)
+        collection, variable, *bodies = node.parts
+        items = self._evaluate_operand(collection)
         if not isinstance(items, list | dict):
             return advice.operand_type_error(node, [_types_of_value(items)])
         result = bodies.pop() if node.name == "map" else None
@@ -126,12 +126,12 @@ def _error_for_operands(node: Node, values: list[Any]) -> ExpressionError:
     return advice.operand_value_error(node)
 
 
-def _missing_item_error(node: Node, whole: object) -> ExpressionError:
-    if isinstance(whole, list):
+def _missing_item_error(node: Node, container: object) -> ExpressionError:
+    if isinstance(container, list):
         return ExpressionError("a list is too short for its index; test size() first", node.at)
     key = strip_parentheses(node.parts[1])
-    which = key.quote if key.kind == "literal" else "that is looked up"
-    return ExpressionError(f"a map lacks the key {which}; test for it with 'in'", node.at)
+    key_text = key.quote if key.kind == "literal" else "that is looked up"
+    return ExpressionError(f"a map lacks the key {key_text}; test for it with 'in'", node.at)
 
 
 def _unknown_cause_error(node: Node) -> ExpressionError:

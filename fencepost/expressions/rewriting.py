@@ -28,32 +28,32 @@ def rewrite(node: Node, *, has_large: bool = False) -> str:
             for part in node.parts
         }
     texts = list(parts.values())
-    better = _rewrite_for_cel_bugs(node, texts)
-    if not better and has_large:
-        better = _rewrite_for_large_ints(node, texts)
-    return better or rewrite_child_nodes(node, lambda part: parts[part.start])
+    workaround = _rewrite_for_cel_bugs(node, texts)
+    if not workaround and has_large:
+        workaround = _rewrite_for_large_ints(node, texts)
+    return workaround or rewrite_child_nodes(node, lambda part: parts[part.start])
 
 
 def _rewrite_for_cel_bugs(node: Node, texts: list[str]) -> str | None:  # noqa: C901, PLR0911 - case per bug
-    def let(write: Callable[[str], str]) -> str:
+    def bind_first_operand(write: Callable[[str], str]) -> str:
         return _write_let_binding(node.parts[0], texts[0], write)
 
     match node.kind, node.name, texts:
         # The CEL library's size() counts a string's bytes, not its characters.
         case "call", "size", [_]:
-            return let(lambda v: f"type({v}) == type('') ? _size({v}) : size({v})")
+            return bind_first_operand(lambda v: f"type({v}) == type('') ? _size({v}) : size({v})")
         case "call", "string", [_]:
-            return let(lambda v: f"_string({v}, string({v}))")
+            return bind_first_operand(lambda v: f"_string({v}, string({v}))")
         case "call", "timestamp", [_]:
-            return let(lambda v: f"timestamp(_timestamp({v}, string({v})))")
+            return bind_first_operand(lambda v: f"timestamp(_timestamp({v}, string({v})))")
         case "call", "duration", [_]:
-            return let(lambda v: f"_is_duration_text({v}) ? duration({v}) : {v}")
+            return bind_first_operand(lambda v: f"_is_duration_text({v}) ? duration({v}) : {v}")
         # The CEL library has matches() only as a method, so turn matches(a, b) into a.matches(b).
         case "call", "matches", [text, pattern] if node.at == node.start:
             return f"({text}).matches({pattern})"
         # The CEL library accepts -true, and overflows when it negates the lowest int.
         case "operator", "-", [_]:
-            return let(lambda v: f"_can_negate({v}) ? -{v} : {v}")
+            return bind_first_operand(lambda v: f"_can_negate({v}) ? -{v} : {v}")
         # The CEL library simplifies !!x to x without checking that x is a bool.
         case "operator", "!", [operand]:
             return f"!({operand})"

@@ -123,13 +123,13 @@ EVALUATOR_DOWN_RESULT: Final = Postponed(
 MATCHED_RESULT: Final = Matched()
 
 
-def build_event_variable(subject: InputEvent, source: FieldsUsed) -> dict[str, object]:
+def build_event_variable(subject: InputEvent, fields_used: FieldsUsed) -> dict[str, object]:
     """Return the variable ``event``, with the fields that an expression reads."""
-    names = _EVENT_FIELD_GETTERS if source.event_fields is None else source.event_fields
+    names = _EVENT_FIELD_GETTERS if fields_used.event_fields is None else fields_used.event_fields
     event = {
         name: _EVENT_FIELD_GETTERS[name](subject) for name in names if name in _EVENT_FIELD_GETTERS
     }
-    if source.reads_refs:
+    if fields_used.reads_refs:
         event["refs"] = dict(subject.refs)
     return event
 
@@ -138,17 +138,19 @@ class _EvaluatorProcess:
     """The evaluator's process. It exits when its socket is closed, also if we are killed."""
 
     def __init__(self, niceness: int) -> None:
-        self._socket, theirs = socket.socketpair()
+        self._socket, child_socket = socket.socketpair()
         self._socket.settimeout(_REPLY_TIMEOUT_SECONDS)
         self._stream = self._socket.makefile("rb")
         arguments = map(str, (MAX_MEMORY_BYTES, MAX_RESULT_BYTES, niceness))
         # Pass on only environment variables with these prefixes: others may hold encryption keys.
-        kept = ("PYTHON", "LD_", "DYLD_", "HOME")
-        environ = {name: value for name, value in os.environ.items() if name.startswith(kept)}
-        with theirs:
+        allowed_prefixes = ("PYTHON", "LD_", "DYLD_", "HOME")
+        environ = {
+            name: value for name, value in os.environ.items() if name.startswith(allowed_prefixes)
+        }
+        with child_socket:
             self._process = subprocess.Popen(  # noqa: S603 - our own program
                 [sys.executable, "-P", "-m", "fencepost.expressions.evaluator", *arguments],
-                stdin=theirs.fileno(),
+                stdin=child_socket.fileno(),
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,  # a Rust panic in the CEL library could quote a payload
                 env=environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
@@ -169,10 +171,12 @@ class _EvaluatorProcess:
                     break
                 payloads[id(subject.payload)] = len(payloads), subject.payload
             expression = "" if purpose == "schema" else text
-            source = find_fields_used(expression)
-            place, _ = payloads[id(subject.payload)]
-            event = build_event_variable(subject, source)
-            encoded.append((purpose, text, source.payload_fields, event, content_type, place))
+            fields_used = find_fields_used(expression)
+            payload_index, _ = payloads[id(subject.payload)]
+            event = build_event_variable(subject, fields_used)
+            encoded.append(
+                (purpose, text, fields_used.payload_fields, event, content_type, payload_index)
+            )
         batch = budget, limits, [data for _, data in payloads.values()], encoded
         data = msgspec.msgpack.encode(batch)
         self._socket.sendall(len(data).to_bytes(4) + data)
@@ -180,10 +184,10 @@ class _EvaluatorProcess:
             size = int.from_bytes(self._stream.read(4))
             if not size:
                 raise ConnectionResetError
-            answer = self._stream.read(size)
-            if len(answer) < size:
+            response = self._stream.read(size)
+            if len(response) < size:
                 raise ConnectionResetError
-            kind, value, seconds = msgspec.msgpack.decode(answer)
+            kind, value, seconds = msgspec.msgpack.decode(response)
             if kind != "late":
                 yield kind, value, seconds
             if kind not in {"ok", "error"}:
@@ -241,7 +245,7 @@ class Sandbox:
 
         No job begins after ``budget`` seconds of that time, or takes more than ``limit``.
         """
-        done: list[tuple[Result, float]] = []
+        results: list[tuple[Result, float]] = []
         with self._lock:
             if self._running and not self._running[0].is_running:
                 _close_child_processes(self._running)
@@ -252,16 +256,16 @@ class Sandbox:
                     result = _result_from_reply(kind, value)
                     hit_limit = result in (TOO_SLOW_RESULT, OUT_OF_MEMORY_RESULT)
                     charged_seconds = limit if hit_limit else seconds
-                    done.append((result, charged_seconds))
+                    results.append((result, charged_seconds))
             except OSError as error:
                 status = self._running.pop().close() if self._running else None
                 log.error("evaluator.failed status=%s error=%r", status, error)  # noqa: TRY400
-                done += [(EVALUATOR_DOWN_RESULT, 0.0)] * (len(jobs) - len(done))
+                results += [(EVALUATOR_DOWN_RESULT, 0.0)] * (len(jobs) - len(results))
             except BaseException:
                 # End the child process, or the next batch would read this batch's responses.
                 _close_child_processes(self._running)
                 raise
-        return done
+        return results
 
 
 def _close_child_processes(running: list[_EvaluatorProcess]) -> None:

@@ -88,13 +88,13 @@ def result_types_of(name: str, arguments: tuple[Types, ...]) -> Types:
     """Return a function's possible result types, which are empty if no overload matches."""
     result = Types()
     for form in SIGNATURES[name]:
-        takes, gives = form.split(": ")
-        if takes.endswith("..."):
-            wanted = [takes.removesuffix("...")] * max(1, len(arguments))
+        parameters, returns = form.split(": ")
+        if parameters.endswith("..."):
+            wanted = [parameters.removesuffix("...")] * max(1, len(arguments))
         else:
-            wanted = takes.split()
+            wanted = parameters.split()
         if _arguments_match(arguments, wanted):
-            result |= _parse_type_names(gives)
+            result |= _parse_type_names(returns)
     return result
 
 
@@ -104,6 +104,6 @@ def _arguments_match(arguments: Sequence[Types], wanted: Sequence[str]) -> bool:
     )
 
 
-def _parse_type_names(words: str) -> Types:
+def _parse_type_names(names: str) -> Types:
     groups = {"any": ALL_TYPES, "number": NUMBER_TYPES}
-    return Types(type_ for word in words.split("|") for type_ in groups.get(word, [word]))
+    return Types(type_ for word in names.split("|") for type_ in groups.get(word, [word]))

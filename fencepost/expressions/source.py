@@ -32,11 +32,11 @@ class FieldsUsed:
 @lru_cache(maxsize=4096)
 def find_fields_used(text: str) -> FieldsUsed:
     """Find the fields that an expression reads. Syntax errors are left to the evaluator."""
-    words = ["", *(token[0] for token in tokenize(text)), "", "", ""]
-    has_refs = ("event", ".", "refs") in zip(words, words[1:], words[2:], strict=False)
+    tokens = ["", *(token[0] for token in tokenize(text)), "", "", ""]
+    has_refs = ("event", ".", "refs") in zip(tokens, tokens[1:], tokens[2:], strict=False)
     return FieldsUsed(
-        _fields_used_of_variable(words, "payload"),
-        _fields_used_of_variable(words, "event"),
+        _fields_used_of_variable(tokens, "payload"),
+        _fields_used_of_variable(tokens, "event"),
         has_refs,
     )
 
@@ -46,11 +46,11 @@ def reads_refs(*texts: str | None) -> bool:
     return any(text and find_fields_used(text).reads_refs for text in texts)
 
 
-def _fields_used_of_variable(words: Sequence[str], variable: str) -> tuple[str, ...] | None:
+def _fields_used_of_variable(tokens: Sequence[str], variable: str) -> tuple[str, ...] | None:
     fields = set()
-    for n, word in enumerate(words):
-        if word == variable and words[n - 1] != ".":
-            if words[n + 1] != "." or not words[n + 2].isidentifier() or words[n + 3] == "(":
+    for n, word in enumerate(tokens):
+        if word == variable and tokens[n - 1] != ".":
+            if tokens[n + 1] != "." or not tokens[n + 2].isidentifier() or tokens[n + 3] == "(":
                 return None
-            fields.add(words[n + 2])
+            fields.add(tokens[n + 2])
     return tuple(sorted(fields))

@@ -111,9 +111,9 @@ class _Parser:
         if self._peek_text != "?":
             return condition
         _, at = self._consume_token()
-        chosen = self._parse_binary(0)
+        if_true = self._parse_binary(0)
         self.expect(":")
-        return self._node("operator", "?", [condition, chosen, self.expression()], at)
+        return self._node("operator", "?", [condition, if_true, self.expression()], at)
 
     def expect(self, word: str) -> None:
         if self._peek_text != word:
@@ -243,8 +243,8 @@ def uint_keys(node: Node) -> list[Node]:
 def rewrite_child_nodes(node: Node, write: Callable[[Node], str]) -> str:
     """Return a node's text, with each of its parts replaced by ``write(part)``."""
     pieces = []
-    done = node.start
+    copied_to = node.start
     for part in node.parts:
-        pieces += [node.source[done : part.start], write(part)]
-        done = part.end
-    return "".join([*pieces, node.source[done : node.end]])
+        pieces += [node.source[copied_to : part.start], write(part)]
+        copied_to = part.end
+    return "".join([*pieces, node.source[copied_to : node.end]])

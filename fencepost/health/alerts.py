@@ -156,17 +156,19 @@ class Measurement:
     since: datetime | None = None
 
 
-def measure_blocking_reasons(survey: UnhealthySubscriptions) -> Sequence[Measurement]:
+def measure_blocking_reasons(unhealthy: UnhealthySubscriptions) -> Sequence[Measurement]:
     """For each reason that blocks deliveries, measure how many subscriptions it affects."""
-    readings = []
-    for reason, hit in survey.problems_by_reason().items():
+    measurements = []
+    for reason, affected in unhealthy.problems_by_reason().items():
         if reason.alert == AlertKind.DELIVERIES_BLOCKED:
-            example, problem = hit[0]
-            others = f" and {len(hit) - 1:,} more" if hit[1:] else ""
+            example, problem = affected[0]
+            others = f" and {len(affected) - 1:,} more" if affected[1:] else ""
             note = f"{example.full_name}{others} are blocked, because {problem.detail}"
             key = uuid5(UUID(int=0), reason.code)
-            readings.append(Measurement(AlertKind.DELIVERIES_BLOCKED, key, float(len(hit)), note))
-    return readings
+            measurements.append(
+                Measurement(AlertKind.DELIVERIES_BLOCKED, key, float(len(affected)), note)
+            )
+    return measurements
 
 
 def measure_source_problems(source: Source) -> Iterator[Measurement]:
@@ -221,5 +223,5 @@ class Alert:
             text += f" on node {self.node}"
         if self.closed_at is None or self.closed_at == self.opened_at:
             return f"Not seen lately: {text}" if self.is_quiet else text
-        lasted = (self.closed_at - self.since).total_seconds()
-        return f"Resolved after {format_duration(lasted * 1000)}: {text}"
+        duration_seconds = (self.closed_at - self.since).total_seconds()
+        return f"Resolved after {format_duration(duration_seconds * 1000)}: {text}"

@@ -146,36 +146,36 @@ def name_with_tenant(tenant: str | None, name: str) -> str:
     return name if tenant in {None, EVERY_TENANT} else f"{tenant}/{name}"
 
 
-def diagnose(signs: SubscriptionFacts) -> Diagnosis:
+def diagnose(facts: SubscriptionFacts) -> Diagnosis:
     """Return a subscription's health: the worst of its pause, its incident and its waits."""
-    trouble = signs.trouble
-    incident_id = trouble.incident_id if trouble else None
-    if signs.pause:
-        problems = (signs.pause,)
-        return Diagnosis(Health.PAUSED, problems, signs.name, signs.tenant, incident_id=incident_id)
-    waits = [wait for wait in signs.waits if _is_wait_a_problem(wait, signs.now)]
-    health = _health_of_waits(waits, signs)
-    if trouble is None or trouble.health == Health.HEALTHY:
-        return Diagnosis(health, _rank_problems(waits), signs.name, signs.tenant)
-    worst_health = min(health, Health(trouble.health), key=_RANK_BY_HEALTH.__getitem__)
-    all_problems = _rank_problems([*waits, trouble.problem]) if waits else (trouble.problem,)
+    incident = facts.trouble
+    incident_id = incident.incident_id if incident else None
+    if facts.pause:
+        problems = (facts.pause,)
+        return Diagnosis(Health.PAUSED, problems, facts.name, facts.tenant, incident_id=incident_id)
+    waits = [wait for wait in facts.waits if _is_wait_a_problem(wait, facts.now)]
+    health = _health_of_waits(waits, facts)
+    if incident is None or incident.health == Health.HEALTHY:
+        return Diagnosis(health, _rank_problems(waits), facts.name, facts.tenant)
+    worst_health = min(health, Health(incident.health), key=_RANK_BY_HEALTH.__getitem__)
+    all_problems = _rank_problems([*waits, incident.problem]) if waits else (incident.problem,)
     return Diagnosis(
         worst_health,
         all_problems,
-        signs.name,
-        signs.tenant,
-        trouble.failed,
-        trouble.delivered,
-        trouble.dead,
+        facts.name,
+        facts.tenant,
+        incident.failed,
+        incident.delivered,
+        incident.dead,
         incident_id,
     )
 
 
-def _health_of_waits(waits: Sequence[Problem], signs: SubscriptionFacts) -> Health:
+def _health_of_waits(waits: Sequence[Problem], facts: SubscriptionFacts) -> Health:
     if not waits:
         return Health.HEALTHY
-    is_stopped = any(_blocks_deliveries(wait, signs.now) for wait in waits)
-    return Health.FAILING if is_stopped and not signs.has_delivered else Health.DEGRADED
+    is_stopped = any(_blocks_deliveries(wait, facts.now) for wait in waits)
+    return Health.FAILING if is_stopped and not facts.has_delivered else Health.DEGRADED
 
 
 def _blocks_deliveries(wait: Problem, now: datetime) -> bool:
@@ -200,20 +200,22 @@ def _rank_problems(problems: Sequence[Problem]) -> Sequence[Problem]:
 
 
 def _unique_by_reason(problems: Iterable[Problem]) -> Sequence[Problem]:
-    first: dict[str, Problem] = {}
-    for each in problems:
-        first.setdefault(each.reason.code, each)
-    return tuple(first.values())
+    first_by_code: dict[str, Problem] = {}
+    for problem in problems:
+        first_by_code.setdefault(problem.reason.code, problem)
+    return tuple(first_by_code.values())
 
 
 def diagnose_tenants(
     tenants: Iterable[Tenant], subscriptions: Iterable[Diagnosis]
 ) -> dict[str, Diagnosis]:
     """Return the health of each tenant that was not removed: the worst of its subscriptions'."""
-    owned: defaultdict[str | None, list[Diagnosis]] = defaultdict(list)
-    for each in subscriptions:
-        owned[each.tenant].append(each)
-    return {one.id: _diagnose_tenant(one, owned[one.id]) for one in tenants if not one.removed_at}
+    by_tenant: defaultdict[str | None, list[Diagnosis]] = defaultdict(list)
+    for diagnosis in subscriptions:
+        by_tenant[diagnosis.tenant].append(diagnosis)
+    return {
+        one.id: _diagnose_tenant(one, by_tenant[one.id]) for one in tenants if not one.removed_at
+    }
 
 
 def _diagnose_tenant(tenant: Tenant, parts: Sequence[Diagnosis]) -> Diagnosis:
@@ -261,9 +263,9 @@ class UnhealthySubscriptions:
     def problems_by_reason(self) -> Mapping[Reason, Sequence[tuple[Diagnosis, Problem]]]:
         """Group the problems by reason."""
         groups: dict[Reason, list[tuple[Diagnosis, Problem]]] = {}
-        for each in self.found.values():
-            for problem in each.problems:
-                groups.setdefault(problem.reason, []).append((each, problem))
+        for diagnosis in self.found.values():
+            for problem in diagnosis.problems:
+                groups.setdefault(problem.reason, []).append((diagnosis, problem))
         return groups
 
 

@@ -433,14 +433,16 @@ class Incident:
 
     @property
     def _health(self) -> Health:
-        is_broken = self.cause in EXPRESSION_ERRORS and not self.settled_at
-        if self._is_recovering and not is_broken:
+        has_expression_error = self.cause in EXPRESSION_ERRORS and not self.settled_at
+        if self._is_recovering and not has_expression_error:
             return Health.RECOVERING
         if self.is_open:
-            is_stopped = self._is_down or self._mostly_fails or (is_broken and self.streak > 0)
+            is_stopped = (
+                self._is_down or self._mostly_fails or (has_expression_error and self.streak > 0)
+            )
             return Health.FAILING if is_stopped else Health.DEGRADED
         # After an expression fails, stay degraded until the dead letters are replayed or discarded.
-        if is_broken and self.opened_at:
+        if has_expression_error and self.opened_at:
             return Health.DEGRADED
         return self._health_while_not_open()
 
@@ -449,8 +451,8 @@ class Incident:
             return Health.HEALTHY
         if self.recovered_at:
             return Health.RECOVERING
-        is_unproven = self.streak > 0 and not self.delivered
-        return Health.DEGRADED if self._often_fails or is_unproven else Health.HEALTHY
+        has_only_failures = self.streak > 0 and not self.delivered
+        return Health.DEGRADED if self._often_fails or has_only_failures else Health.HEALTHY
 
     @property
     def _is_recovering(self) -> bool:
@@ -493,18 +495,18 @@ def apply_attempt_outcomes(
         current.abandon(now)
     elif current:
         current.record_resume(endpoint)
-    for _, same in groupby(outcomes, key=lambda outcome: outcome.at.replace(microsecond=0)):
-        second = list(same)
-        if record := _latest_unclosed_incident(records, second[0].at):
+    for _, group in groupby(outcomes, key=lambda outcome: outcome.at.replace(microsecond=0)):
+        outcomes_of_second = list(group)
+        if record := _latest_unclosed_incident(records, outcomes_of_second[0].at):
             earlier = ()
-        for outcome in second:
+        for outcome in outcomes_of_second:
             if outcome.cause and (record is None or record.is_unrelated_to_failure(outcome)):
                 record = _begin_incident(new_id(outcome.at), endpoint, outcome, record, earlier)
                 records.append(record)
             if record:
                 record.add(outcome)
         if record:
-            record.judge(second[-1].at)
+            record.judge(outcomes_of_second[-1].at)
     _apply_endpoint_state(records, endpoint, now)
     return records
 
@@ -531,8 +533,8 @@ def _begin_incident(
     id_: UUID,
     endpoint: Endpoint,
     failure: AttemptOutcome,
-    noise: Incident | None,
-    earlier: Sequence[MinuteCounts],
+    unrelated_record: Incident | None,
+    earlier_minutes: Sequence[MinuteCounts],
 ) -> Incident:
     """Start a record at a failure. Close any earlier, unrelated record and inherit its counts."""
     delivery_id = cast("UUID", failure.delivery_id)
@@ -551,9 +553,9 @@ def _begin_incident(
         last_failure_at=failure.at,
         oldest_delivery_id=delivery_id,
     )
-    if noise:
-        record.set_minute_counts(noise.minutes)
-        noise.closed_at = failure.at
+    if unrelated_record:
+        record.set_minute_counts(unrelated_record.minutes)
+        unrelated_record.closed_at = failure.at
     else:
-        record.set_minute_counts(earlier)
+        record.set_minute_counts(earlier_minutes)
     return record

@@ -110,18 +110,18 @@ def notice_topic(subscription_id: UUID, kind: str) -> str:
 
 def describe_notice(notice: Notice, cause: str = "", *, for_operator: bool = False) -> MailItem:
     """Return the e-mail item for a notice. ``cause`` describes the last failure in sentences."""
-    happened, text = _NOTICE_WORDING[notice.kind, notice.reason]
+    title_template, text = _NOTICE_WORDING[notice.kind, notice.reason]
     values = {
         "since": _format_utc_minute(notice.since),
         "due": _format_utc_minute(notice.due_at or notice.since),
         "cause": cause,
         "missing": "an event" if notice.missing == 1 else f"{notice.missing:,} events",
     }
-    who = f"Your webhook endpoint {notice.name}"
+    endpoint_label = f"Your webhook endpoint {notice.name}"
     if for_operator:
-        who = name_with_tenant(notice.tenant, notice.name)
+        endpoint_label = name_with_tenant(notice.tenant, notice.name)
     item: MailItem = {
-        "title": f"{who} {happened.format(**values)}",
+        "title": f"{endpoint_label} {title_template.format(**values)}",
         "about": notice.origin,
         "text": text.format(**values).strip(),
         "is_good": (notice.kind, notice.reason) in _GOOD_NEWS_NOTICES,
@@ -151,11 +151,11 @@ def _with_incident_id(item: MailItem, incident_id: UUID | None) -> MailItem:
     return item
 
 
-def merge_mail_items(waiting: Sequence[MailItem], news: Sequence[MailItem]) -> list[MailItem]:
+def merge_mail_items(waiting: Sequence[MailItem], new_items: Sequence[MailItem]) -> list[MailItem]:
     """Merge new items into an unsent e-mail, dropping problems that ended before being reported."""
-    items = {item.get("topic", place): item for place, item in enumerate(waiting)}
-    for place, item in enumerate(news, len(waiting)):
-        topic = item.get("topic", place)
+    items = {item.get("topic", index): item for index, item in enumerate(waiting)}
+    for index, item in enumerate(new_items, len(waiting)):
+        topic = item.get("topic", index)
         earlier = items.pop(topic, None)
         if earlier is None:
             items[topic] = item

@@ -160,65 +160,67 @@ class TimelineEntry:
     is_bad: bool = False
 
 
-def headline(story: IncidentReport, *, for_customer: bool) -> str:
+def headline(report: IncidentReport, *, for_customer: bool) -> str:
     """Say in one line where the incident stands."""
-    incident = story.incident
-    account = story.account
-    name = story.subscription.name
+    incident = report.incident
+    counts = report.account
+    name = report.subscription.name
     if not for_customer:
         name = name_with_tenant(incident.tenant, name)
-    if incident.is_open and story.is_paused:
+    if incident.is_open and report.is_paused:
         return f"{name} is paused"
-    if story.is_endpoint_answering:
-        suffix = "" if account.missing else ", and nothing is missing"
+    if report.is_endpoint_answering:
+        suffix = "" if counts.missing else ", and nothing is missing"
         return f"{name} is answering again{suffix}"
     if incident.is_open:
         return f"{name} is failing"
     if not incident.recovered_at:
         return f"{name} was removed, turned off or handed over while it failed"
-    if not account.missing:
+    if not counts.missing:
         return "Nothing is missing"
-    return f"{name} works again, but has missed {format_missing_count(account)}"
+    return f"{name} works again, but has missed {format_missing_count(counts)}"
 
 
-def format_missing_count(account: AffectedDeliveryCounts) -> str:
+def format_missing_count(counts: AffectedDeliveryCounts) -> str:
     """Return the number of missing events with its noun."""
-    if max(account.waiting, account.dead) > MAX_DELIVERIES_COUNTED:
+    if max(counts.waiting, counts.dead) > MAX_DELIVERIES_COUNTED:
         return f"over {MAX_DELIVERIES_COUNTED:,} events"
-    return _plural(account.missing, "event")
+    return _plural(counts.missing, "event")
 
 
-def timeline(story: IncidentReport, *, for_customer: bool) -> list[TimelineEntry]:
+def timeline(report: IncidentReport, *, for_customer: bool) -> list[TimelineEntry]:
     """Return the entries of an incident's timeline, oldest first."""
-    teller = _TimelineBuilder(story, for_customer=for_customer)
-    entries = [*teller.edits(), *teller.failures(), *teller.steps()]
-    entries += [*teller.mail(), *teller.replays(), *teller.end()]
+    builder = _TimelineBuilder(report, for_customer=for_customer)
+    entries = [*builder.edits(), *builder.failures(), *builder.steps()]
+    entries += [*builder.mail(), *builder.replays(), *builder.end()]
     return sorted(entries, key=lambda entry: entry.at)
 
 
 class _TimelineBuilder:
     """Builds an incident's timeline entries, worded for the operator or for the customer."""
 
-    def __init__(self, story: IncidentReport, *, for_customer: bool) -> None:
-        self._story = story
-        self._incident = story.incident
+    def __init__(self, report: IncidentReport, *, for_customer: bool) -> None:
+        self._story = report
+        self._incident = report.incident
         self._for_customer = for_customer
 
     def edits(self) -> Iterator[TimelineEntry]:
         for action in self._story.actions:
-            what = _EDIT_DESCRIPTIONS.get(action.action)
-            if what is None:
+            description = _EDIT_DESCRIPTIONS.get(action.action)
+            if description is None:
                 continue
             if action.action == "subscription.add" and action.created_at > self._incident.began_at:
                 continue
             if action.action == "subscription.update":
                 if not action.params:
                     continue
-                what += " " + ", ".join(name.replace("_", " ") for name in sorted(action.params))
+                description += " " + ", ".join(
+                    name.replace("_", " ") for name in sorted(action.params)
+                )
             yield TimelineEntry(
                 action.created_at,
                 TimelineEntryKind.EDITED,
-                f"{self._describe_actor(action.actor)} {what}",
+                f"{self._describe_actor(action.actor)} {description}",
             )
 
     def _describe_actor(self, actor: str) -> str:
@@ -242,11 +244,11 @@ class _TimelineBuilder:
 
     def _failure(self, failure: Failure, kind: TimelineEntryKind, label: str) -> TimelineEntry:
         if self._for_customer:
-            what = customer_wording.describe_attempt_outcome(failure.status, failure.error)
-            what = what[:1].lower() + what[1:]
+            description = customer_wording.describe_attempt_outcome(failure.status, failure.error)
+            description = description[:1].lower() + description[1:]
         else:
-            what = failure.message or reason_for_code(failure.error or "failed").detail
-        return TimelineEntry(failure.at, kind, f"{label}: {what}", failure=failure)
+            description = failure.message or reason_for_code(failure.error or "failed").detail
+        return TimelineEntry(failure.at, kind, f"{label}: {description}", failure=failure)
 
     def steps(self) -> Iterator[TimelineEntry]:
         for step in self._story.steps:
@@ -322,12 +324,12 @@ class _TimelineBuilder:
 
     def mail(self) -> Iterator[TimelineEntry]:
         """Yield one entry for each group of e-mails with the same minute, content and status."""
-        alike: defaultdict[tuple[object, ...], list[MailStatus]] = defaultdict(list)
+        groups: defaultdict[tuple[object, ...], list[MailStatus]] = defaultdict(list)
         for message in self._story.mail:
             minute = message.created_at.replace(second=0, microsecond=0)
             key = (minute, self._quote_mail_titles(message), message.state, message.last_error)
-            alike[key].append(message)
-        for messages in alike.values():
+            groups[key].append(message)
+        for messages in groups.values():
             first = messages[0]
             summary = _MAIL_STATE_TEMPLATES[first.state].format(
                 to=", ".join(one.recipient for one in messages)
@@ -342,16 +344,18 @@ class _TimelineBuilder:
             )
 
     def _quote_mail_titles(self, message: MailStatus) -> str:
-        own = (item for item in message.items if item.get("incident_id") == str(self._incident.id))
-        return " ".join(f"“{item['title']}.”" for item in own)
+        incident_items = (
+            item for item in message.items if item.get("incident_id") == str(self._incident.id)
+        )
+        return " ".join(f"“{item['title']}.”" for item in incident_items)
 
     def replays(self) -> Iterator[TimelineEntry]:
         for replay in self._story.replays:
-            who = self._describe_actor(replay.started_by or replay.created_by)
+            actor = self._describe_actor(replay.started_by or replay.created_by)
             yield TimelineEntry(
                 replay.started_at or replay.created_at,
                 TimelineEntryKind.REPLAY,
-                f"{who} started a replay of {_plural(replay.eligible, 'event')}",
+                f"{actor} started a replay of {_plural(replay.eligible, 'event')}",
                 _describe_replay_problem(replay),
                 replay_id=replay.id,
                 is_bad=_describe_replay_problem(replay) is not None,
@@ -360,8 +364,8 @@ class _TimelineBuilder:
     def end(self) -> Iterator[TimelineEntry]:
         incident = self._incident
         if incident.settled_at and incident.recovered_at and not self._story.account.missing:
-            lasted = (incident.settled_at - incident.began_at) / timedelta(milliseconds=1)
-            summary = f"Nothing was missing any more, {format_duration(lasted)} after it began"
+            duration_ms = (incident.settled_at - incident.began_at) / timedelta(milliseconds=1)
+            summary = f"Nothing was missing any more, {format_duration(duration_ms)} after it began"
             yield TimelineEntry(incident.settled_at, TimelineEntryKind.SETTLED, summary)
 
 

@@ -29,17 +29,17 @@ class PortFile:
 
     def bind(self, listen: Callable[[int], T], *preferred: int) -> T:
         """Call ``listen`` with each port until it succeeds. Save the port; return the result."""
-        former: list[int] = []
+        saved_ports: list[int] = []
         with suppress(OSError, ValueError):
-            former.append(int(self.path.read_text("ascii")))
-        for port in filter(None, (*former, *preferred, *_CANDIDATE_PORTS)):
+            saved_ports.append(int(self.path.read_text("ascii")))
+        for port in filter(None, (*saved_ports, *preferred, *_CANDIDATE_PORTS)):
             try:
-                listening = listen(port)
+                listener = listen(port)
             except (OSError, OverflowError):
                 continue
             self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             self.path.write_text(f"{port}\n", "ascii")
-            return listening
+            return listener
         raise DatabaseUnavailableError(
             f"no port from {_CANDIDATE_PORTS[0]} to {_CANDIDATE_PORTS[-1]} is free"
         )

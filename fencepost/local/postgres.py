@@ -148,7 +148,7 @@ class EmbeddedServer:
         os.close(self._in_use)
         self._in_use = None
         cluster = self._cluster
-        done = b""
+        watcher_message = b""
         try:
             if cluster is not None and watch.stop_unless_used(
                 self._home,
@@ -158,14 +158,14 @@ class EmbeddedServer:
                 say=_log.warning,
             ):
                 cluster.socket.remove()
-            done = watch.CLEAN_STOP_MESSAGE
+            watcher_message = watch.CLEAN_STOP_MESSAGE
         except OSError as error:
             raise DatabaseUnavailableError(
                 f"the embedded PostgreSQL could not be stopped: {error.filename}: {error.strerror}"
             ) from error
         finally:
             if self._watch is not None:
-                self._watch.communicate(done)
+                self._watch.communicate(watcher_message)
                 self._watch = None
 
     def url(self) -> str:
@@ -273,18 +273,18 @@ def _make_database(url: str) -> None:
     """Create the login and the database, each if it is missing: a start may have been cut short."""
     with psycopg.connect(url, autocommit=True, connect_timeout=30, client_encoding="utf8") as conn:
         query = "SELECT rolcreatedb FROM pg_roles WHERE rolname = %s"
-        known = conn.execute(query, [OWNER_ROLE_NAME]).fetchone()
-        if known is None:
+        row = conn.execute(query, [OWNER_ROLE_NAME]).fetchone()
+        if row is None:
             conn.execute(f"CREATE ROLE {OWNER_ROLE_NAME} LOGIN CREATEROLE CREATEDB NOSUPERUSER")
-        elif known == (False,):  # an earlier release created the role without CREATEDB
+        elif row == (False,):  # an earlier release created the role without CREATEDB
             conn.execute(f"ALTER ROLE {OWNER_ROLE_NAME} CREATEDB")
         # ADMIN OPTION lets a migration grant pg_read_all_stats to other roles: see
         # fencepost/store/installation/rights.py.
         conn.execute(f"GRANT pg_read_all_stats TO {OWNER_ROLE_NAME} WITH ADMIN OPTION")
-        known = conn.execute(
+        row = conn.execute(
             "SELECT 1 FROM pg_database WHERE datname = %s", [DATABASE_NAME]
         ).fetchone()
-        if known is None:
+        if row is None:
             conn.execute(f"CREATE DATABASE {DATABASE_NAME} OWNER {OWNER_ROLE_NAME}")
 
 
@@ -345,10 +345,10 @@ class Cluster:
         if not program.is_file():
             raise SettingsError(f"there is no PostgreSQL at {program}")
         make_parents_traversable(program, self.user)
-        printed = self._run("run", [str(program), "--version"])
-        match = re.search(r"PostgreSQL\) (\d+)", printed)
+        output = self._run("run", [str(program), "--version"])
+        match = re.search(r"PostgreSQL\) (\d+)", output)
         if match is None:
-            raise SettingsError(f"{program} is not PostgreSQL: {printed.strip()}")
+            raise SettingsError(f"{program} is not PostgreSQL: {output.strip()}")
         return int(match[1])
 
     def prepare(self, major: int) -> None:
@@ -375,16 +375,16 @@ class Cluster:
         deadline = time.monotonic() + _ORPHAN_EXIT_WAIT_SECONDS
         while (failure := self._try_to_start()) is not None:
             is_port_taken = self.port and _PORT_TAKEN_LOG_TEXT in failure
-            is_passing = _ORPHANS_LOG_TEXT in failure or is_port_taken
-            if not is_passing or time.monotonic() > deadline:
+            is_transient = _ORPHANS_LOG_TEXT in failure or is_port_taken
+            if not is_transient or time.monotonic() > deadline:
                 raise DatabaseUnavailableError(f"the embedded PostgreSQL did not start: {failure}")
             threading.Event().wait(_POLL_SECONDS)
         return False
 
     def _try_to_start(self) -> str | None:
         """Start the server. Return None on success, or the end of its log."""
-        first = self.data / "server.log"
-        first.unlink(missing_ok=True)
+        startup_log = self.data / "server.log"
+        startup_log.unlink(missing_ok=True)
         port = self.port.choose() if self.port else None
         self._write_configuration(port)
         self.socket.clear()
@@ -398,18 +398,18 @@ class Cluster:
             "-t",
             str(_START_STOP_WAIT_SECONDS),
             "-l",
-            str(first),
+            str(startup_log),
         ]
-        done = run_as_user(command, self.user.uid, self.user.gid)
-        if done.returncode == 0:
+        result = run_as_user(command, self.user.uid, self.user.gid)
+        if result.returncode == 0:
             return None
         texts = [
             path.read_bytes()[sizes.get(path, 0) :]
-            for path in (first, *self._log_files())
+            for path in (startup_log, *self._log_files())
             if path.exists()
         ]
         failure = _last_lines(b"\n".join(texts).decode("utf-8", "replace"))
-        return failure or _last_lines(done.stdout)
+        return failure or _last_lines(result.stdout)
 
     def _log_files(self) -> list[Path]:
         return sorted((self.data / "log").glob("*.log"))
@@ -419,27 +419,38 @@ class Cluster:
 
     def _initialise(self, major: int) -> None:
         """Run initdb in a temporary folder and rename it, so a cluster is never half created."""
-        draft = self.data.with_name(self.data.name + ".new")
-        shutil.rmtree(draft, ignore_errors=True)
-        draft.mkdir(mode=0o700)
-        os.chown(draft, self.user.uid, self.user.gid)
+        temp_folder = self.data.with_name(self.data.name + ".new")
+        shutil.rmtree(temp_folder, ignore_errors=True)
+        temp_folder.mkdir(mode=0o700)
+        os.chown(temp_folder, self.user.uid, self.user.gid)
         locale = ["--locale=C"]  # the only locale that every system has
         if major >= _BUILTIN_LOCALE_MIN_VERSION:
             locale += ["--locale-provider=builtin", "--builtin-locale=C.UTF-8"]
         sync = ["--no-sync"] if self.configuration.get("fsync") == "off" else []
-        program = [str(self.bin_dir / "initdb"), "-D", str(draft), "-U", "postgres", "--auth=trust"]
+        program = [
+            str(self.bin_dir / "initdb"),
+            "-D",
+            str(temp_folder),
+            "-U",
+            "postgres",
+            "--auth=trust",
+        ]
         self._run("create its files", [*program, "--encoding=UTF8", *locale, *sync])
-        with (draft / "postgresql.conf").open("a", encoding="utf-8") as file:
+        with (temp_folder / "postgresql.conf").open("a", encoding="utf-8") as file:
             file.write(f"\ninclude_if_exists '{_CONFIG_FILE}'\n")
-        draft.rename(self.data)
+        temp_folder.rename(self.data)
 
     def _write_configuration(self, port: int | None) -> None:
-        places = {"unix_socket_directories": str(self.socket.path)}
+        address_settings = {"unix_socket_directories": str(self.socket.path)}
         if port:
             rules = self._write(_HBA_FILE, _HBA_RULES)
-            places |= {"listen_addresses": LOOPBACK_HOST, "port": str(port), "hba_file": str(rules)}
+            address_settings |= {
+                "listen_addresses": LOOPBACK_HOST,
+                "port": str(port),
+                "hba_file": str(rules),
+            }
         lines = ["# Written at each start by Fencepost; edits are lost.\n"]
-        for name, text in {**_SERVER_SETTINGS, **places, **self.configuration}.items():
+        for name, text in {**_SERVER_SETTINGS, **address_settings, **self.configuration}.items():
             quoted = text.replace("'", "''")
             lines.append(f"{name} = '{quoted}'\n")
         self._write(_CONFIG_FILE, "".join(lines))
@@ -488,19 +499,19 @@ class Cluster:
             f"the embedded PostgreSQL in {self.data} runs but does not answer; see its log folder"
         )
 
-    def _run(self, what: str, command: list[str]) -> str:
+    def _run(self, action: str, command: list[str]) -> str:
         """Run a PostgreSQL program as the server's user and return its output."""
         try:
-            done = run_as_user(command, self.user.uid, self.user.gid)
+            result = run_as_user(command, self.user.uid, self.user.gid)
         except OSError as error:
             raise SettingsError(
                 f"PostgreSQL cannot be run as {self.user.name}: {command[0]}: {error.strerror}"
             ) from error
-        if done.returncode:
+        if result.returncode:
             raise DatabaseUnavailableError(
-                f"the embedded PostgreSQL did not {what}: {_last_lines(done.stdout)}"
+                f"the embedded PostgreSQL did not {action}: {_last_lines(result.stdout)}"
             )
-        return done.stdout
+        return result.stdout
 
 
 def _last_lines(text: str) -> str:
@@ -549,8 +560,8 @@ class SocketFolder:
 
     def _is_private(self) -> bool:
         status = self.path.lstat()
-        ours = stat.S_ISDIR(status.st_mode) and status.st_uid == self.user.uid
-        return ours and not status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
+        is_own_folder = stat.S_ISDIR(status.st_mode) and status.st_uid == self.user.uid
+        return is_own_folder and not status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
 
 
 @dataclass(frozen=True, slots=True)

@@ -68,12 +68,12 @@ def stop_unless_used(
 
 def _run_and_get_error(command: Sequence[str], uid: int, gid: int) -> str | None:
     try:
-        done = run_as_user(command, uid, gid)
+        result = run_as_user(command, uid, gid)
     except OSError as error:
         return f"{command[0]}: {error.strerror}"
-    if done.returncode == 0:
+    if result.returncode == 0:
         return None
-    return " / ".join(done.stdout.split("\n")).strip(" /") or "?"
+    return " / ".join(result.stdout.split("\n")).strip(" /") or "?"
 
 
 def _stop_server_by_signal(data: Path, failure: str, say: Callable[[str], object]) -> None:
@@ -104,7 +104,7 @@ def server_pid(data: Path) -> int | None:
 def run_as_user(command: Sequence[str], uid: int, gid: int) -> subprocess.CompletedProcess[str]:
     """Run a program as the server's user, without our terminal, locale or ``PG*`` variables."""
     environ = {name: text for name, text in os.environ.items() if not name.startswith("PG")}
-    foreign = uid != os.geteuid()
+    is_other_user = uid != os.geteuid()
     return subprocess.run(  # noqa: S603  # PostgreSQL's programs, no shell
         command,
         check=False,
@@ -116,9 +116,9 @@ def run_as_user(command: Sequence[str], uid: int, gid: int) -> subprocess.Comple
         cwd="/",
         env={**environ, "LC_ALL": "C"},
         start_new_session=True,
-        user=uid if foreign else None,
-        group=gid if foreign else None,
-        extra_groups=[] if foreign else None,
+        user=uid if is_other_user else None,
+        group=gid if is_other_user else None,
+        extra_groups=[] if is_other_user else None,
     )
 
 

@@ -97,15 +97,17 @@ class _RequestHandler(BaseHTTPRequestHandler):
 
     def do_PUT(self) -> None:
         self._skip_body()
-        wanted = {f"{_STATUS_CONTROL_PATH}/{status}": status for status in OUTCOME_BY_HTTP_STATUS}
-        self.server.status = wanted.get(self.path, self.server.status)
+        status_by_path = {
+            f"{_STATUS_CONTROL_PATH}/{status}": status for status in OUTCOME_BY_HTTP_STATUS
+        }
+        self.server.status = status_by_path.get(self.path, self.server.status)
         self.do_GET()
 
     def _skip_body(self) -> None:
         length = self.headers.get("Content-Length", "")
-        left = int(length) if length.isdecimal() else 0
-        while left and (chunk := self.rfile.read(min(left, _READ_CHUNK_BYTES))):
-            left -= len(chunk)
+        bytes_left = int(length) if length.isdecimal() else 0
+        while bytes_left and (chunk := self.rfile.read(min(bytes_left, _READ_CHUNK_BYTES))):
+            bytes_left -= len(chunk)
 
     def _send(self, status: int, text: str) -> None:
         with suppress(ConnectionError):  # the worker has already closed the connection

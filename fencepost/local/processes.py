@@ -149,8 +149,8 @@ class Supervisor:
     @property
     def dead(self) -> list[tuple[str, int]]:
         """The name and exit status of each program that has exited since its last start."""
-        ended = ((running.program.name, running.exit_status()) for running in self._running)
-        return [(name, status) for name, status in ended if status is not None]
+        statuses = ((running.program.name, running.exit_status()) for running in self._running)
+        return [(name, status) for name, status in statuses if status is not None]
 
     def restart_exited(self) -> None:
         """Restart exited programs with exponential backoff. Call this periodically."""
@@ -158,13 +158,13 @@ class Supervisor:
         for running in self._running:
             status = running.exit_status()
             if status is not None:
-                steady = now - running.started_at >= _STABLE_UPTIME_SECONDS
-                running.crashes = 1 if steady else running.crashes + 1
-                pause = min(MAX_RESTART_DELAY_SECONDS, 2.0 ** (running.crashes - 1))
+                was_stable = now - running.started_at >= _STABLE_UPTIME_SECONDS
+                running.crashes = 1 if was_stable else running.crashes + 1
+                delay = min(MAX_RESTART_DELAY_SECONDS, 2.0 ** (running.crashes - 1))
                 running.process = None
-                running.due_at = now + pause
+                running.due_at = now + delay
                 how = describe_exit(status)
-                self._say(f"{running.program.name} {how}; starting it again in {pause:g} s")
+                self._say(f"{running.program.name} {how}; starting it again in {delay:g} s")
             if running.process is None and now >= running.due_at:
                 self._launch(running)
 

@@ -16,14 +16,14 @@ def interrupt_on_signals() -> None:
     """
     is_first = True
 
-    def interrupt(*_signal: object) -> None:
+    def raise_keyboard_interrupt(*_signal: object) -> None:
         nonlocal is_first
         if is_first:
             is_first = False
             raise KeyboardInterrupt
 
-    signal.signal(signal.SIGTERM, interrupt)
-    on_hang_up(interrupt)
+    signal.signal(signal.SIGTERM, raise_keyboard_interrupt)
+    on_hang_up(raise_keyboard_interrupt)
 
 
 def on_hang_up(stop: Callable[[], object]) -> ExitStack:
@@ -34,7 +34,7 @@ def on_hang_up(stop: Callable[[], object]) -> ExitStack:
     """
     terminals = [descriptor for descriptor in (1, 2) if os.isatty(descriptor)]
 
-    def hang_up(_number: int, _frame: FrameType | None) -> None:
+    def handle_sighup(_number: int, _frame: FrameType | None) -> None:
         for descriptor in terminals:
             if not os.isatty(descriptor):
                 with open(os.devnull, "wb") as nowhere:  # noqa: PTH123 - not a path of ours
@@ -43,5 +43,5 @@ def on_hang_up(stop: Callable[[], object]) -> ExitStack:
 
     undo = ExitStack()
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
-        undo.callback(signal.signal, signal.SIGHUP, signal.signal(signal.SIGHUP, hang_up))
+        undo.callback(signal.signal, signal.SIGHUP, signal.signal(signal.SIGHUP, handle_sighup))
     return undo

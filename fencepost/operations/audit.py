@@ -53,14 +53,16 @@ def list_audit_entries(
         return Page([_entry_for_caller(ctx, row) for row in page.rows], page.next, page.prev)
     cuts = _parse_cursor(cursor)
 
-    def read(conn: Connection[Any]) -> tuple[Node, Page[AuditEntry]]:
+    def read_node_page(conn: Connection[Any]) -> tuple[Node, Page[AuditEntry]]:
         node = ctx.node or nodes[0]
         cut = cuts.get(_short_node_id(node), _MAX_ID)
-        side = {"before": KeysetPosition(cut - 1)} if before else {"after": KeysetPosition(cut)}
-        return node, list_actions(conn, scope, limit=limit, **side)
+        cursor_argument = (
+            {"before": KeysetPosition(cut - 1)} if before else {"after": KeysetPosition(cut)}
+        )
+        return node, list_actions(conn, scope, limit=limit, **cursor_argument)
 
     return _merge_node_pages(
-        ctx, dict(ctx.each(read, nodes)), cursor, limit=limit, is_backwards=bool(before)
+        ctx, dict(ctx.each(read_node_page, nodes)), cursor, limit=limit, is_backwards=bool(before)
     )
 
 
@@ -88,25 +90,25 @@ def _merge_node_pages(
     merged = heapq.merge(
         *streams, key=lambda each: (each[0].created_at, each[1].name), reverse=not is_backwards
     )
-    taken = list(islice(merged, limit))
+    entries = list(islice(merged, limit))
     cuts = _parse_cursor(cursor)
     if cursor is None:
         # Start just above each node's newest entry, so that entries logged later stay off the
         # following pages.
         for node, page in pages.items():
             cuts[_short_node_id(node)] = page.rows[0].id + 1 if page.rows else 0
-    for row, node in taken:
+    for row, node in entries:
         cuts[_short_node_id(node)] = row.id + 1 if is_backwards else row.id
     node_cursors = (page.prev if is_backwards else page.next for page in pages.values())
     has_more = sum(map(len, streams)) > limit or any(node_cursors)
-    onwards = None
+    onward_cursor = None
     if has_more:
-        onwards = KeysetPosition(" ".join(f"{tag}:{cut}" for tag, cut in cuts.items()))
-    rows = [_entry_for_caller(ctx, row, node.name) for row, node in taken]
-    return_cursor = cursor if taken else None
+        onward_cursor = KeysetPosition(" ".join(f"{tag}:{cut}" for tag, cut in cuts.items()))
+    rows = [_entry_for_caller(ctx, row, node.name) for row, node in entries]
+    return_cursor = cursor if entries else None
     if is_backwards:
-        return Page(rows[::-1], next=return_cursor, prev=onwards)
-    return Page(rows, next=onwards, prev=return_cursor)
+        return Page(rows[::-1], next=return_cursor, prev=onward_cursor)
+    return Page(rows, next=onward_cursor, prev=return_cursor)
 
 
 def _parse_cursor(cursor: KeysetPosition | None) -> dict[str, int]:

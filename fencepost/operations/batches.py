@@ -79,10 +79,10 @@ def _event_from_line(ctx: Context, entry: EventLine, batch: EventEnvelope) -> Ne
         raise LineError(entry.line, "tenant", "this is not the tenant of the batch.")
     if batch.subscription not in {None, subscription}:
         raise LineError(entry.line, "subscription", "this is not the subscription of the batch.")
-    address = EventEnvelope(tenant, {**(batch.refs or {}), **(line.refs or {})}, subscription)
+    envelope = EventEnvelope(tenant, {**(batch.refs or {}), **(line.refs or {})}, subscription)
     try:
         return NewEvent(
-            entry.event_type, entry.payload, entry.content_type, entry.idempotency_key, *address
+            entry.event_type, entry.payload, entry.content_type, entry.idempotency_key, *envelope
         )
     except InvalidInputError as error:
         raise LineError(entry.line, error.field, str(error)) from None
@@ -104,23 +104,25 @@ def _publish_across_nodes(
     """Publish in nested transactions, one per node, so that all nodes write before any commits."""
     committed: dict[int, Published] = {}
 
-    def write(nodes: Sequence[Node | None]) -> None:
-        places = [at for at, event in enumerate(events) if homes[event.tenant] == nodes[0]]
+    def publish_on_nodes(nodes: Sequence[Node | None]) -> None:
+        indexes = [at for at, event in enumerate(events) if homes[event.tenant] == nodes[0]]
         try:
             with ctx.on(nodes[0]), ctx.transaction(timeout=STATEMENT_TIMEOUT) as conn:
-                part = [events[at] for at in places]
+                part = [events[at] for at in indexes]
                 producer = ctx.producer()
-                done = publish_sealed_many(conn, part, traceparent=traceparent, producer=producer)
+                published = publish_sealed_many(
+                    conn, part, traceparent=traceparent, producer=producer
+                )
                 if nodes[1:]:
-                    write(nodes[1:])
+                    publish_on_nodes(nodes[1:])
         except (InvalidInputError, IdempotencyConflictError) as error:
-            raise RefusedLineError([entries[at] for at in places], error) from None
-        committed.update(zip(places, done, strict=True))
+            raise RefusedLineError([entries[at] for at in indexes], error) from None
+        committed.update(zip(indexes, published, strict=True))
 
     try:
         # Take connections in the same order as dashboard pages do, because a deadlock between
         # connection pools would go undetected.
-        write(sorted(set(homes.values()), key=_owner_first_sort_key))
+        publish_on_nodes(sorted(set(homes.values()), key=_owner_first_sort_key))
     except Exception as error:
         if not committed:
             raise

@@ -96,43 +96,45 @@ def list_started_actions(
 
 def list_running_actions(ctx: Context, kind: type[B], maximum: int) -> Sequence[B]:
     """List the bulk actions that are running or have paused themselves, the oldest first."""
-    found = ctx.each(lambda conn: bulk.list_running(conn, kind, maximum))
-    unique = {row.id: row for rows in found for row in rows}
-    return _merge_with_other_portions(ctx, kind, [unique[id_] for id_ in sorted(unique)[:maximum]])
+    node_rows = ctx.each(lambda conn: bulk.list_running(conn, kind, maximum))
+    action_by_id = {row.id: row for rows in node_rows for row in rows}
+    return _merge_with_other_portions(
+        ctx, kind, [action_by_id[id_] for id_ in sorted(action_by_id)[:maximum]]
+    )
 
 
 def list_replay_parts(
     ctx: Context, replay: Replay, *, limit: int = bulk.MAX_REPLAY_PARTS_LISTED
 ) -> Sequence[SubscriptionReplayProgress]:
     """List a replay's parts, largest first."""
-    found = run_on_action_nodes(
+    node_parts = run_on_action_nodes(
         ctx, replay, lambda conn: bulk.list_replay_parts(conn, replay.id, limit=limit)
     )
-    return merge_subscription_parts(found, limit)
+    return merge_subscription_parts(node_parts, limit)
 
 
 def measure_replay_parts(ctx: Context, replay: Replay) -> bulk.ReplayPartsSummary:
     """Return the number and size of a replay's parts."""
-    found = run_on_action_nodes(
+    summaries = run_on_action_nodes(
         ctx, replay, lambda conn: bulk.summarize_replay_parts(conn, replay.id)
     )
     return bulk.ReplayPartsSummary(
-        sum(each.count for each in found),
-        max(each.largest for each in found),
-        max(each.longest for each in found),
+        sum(each.count for each in summaries),
+        max(each.largest for each in summaries),
+        max(each.longest for each in summaries),
     )
 
 
 def awaits_worker(ctx: Context, replay: Replay) -> bool:
     """Return whether every unfinished portion of a replay is waiting for a worker to start it."""
 
-    def is_served(conn: Connection[Any]) -> bool | None:
+    def has_begun_or_has_worker(conn: Connection[Any]) -> bool | None:
         portion = bulk.get_action(conn, Replay, replay.id)
         if portion.state not in {"RUNNING", "PAUSED"}:
             return None
         return bool(portion.requeued) or is_worker_alive(conn)
 
-    served_of_unfinished = set(run_on_action_nodes(ctx, replay, is_served)) - {None}
+    served_of_unfinished = set(run_on_action_nodes(ctx, replay, has_begun_or_has_worker)) - {None}
     return served_of_unfinished == {False}
 
 
@@ -150,20 +152,20 @@ def _merge_with_other_portions(ctx: Context, kind: type[B], rows: Sequence[B]) -
 
 
 def _read_merged_actions(ctx: Context, kind: type[B], ids: Sequence[UUID]) -> list[B]:
-    found: dict[UUID, dict[str, B]] = {id_: {} for id_ in ids}
+    portions_by_id: dict[UUID, dict[str, B]] = {id_: {} for id_ in ids}
     portions_by_node = _collect_by_node(ctx, lambda conn: bulk.get_actions(conn, kind, ids))
     for name, portions in portions_by_node.items():
         for portion in portions:
-            found[portion.id][name] = portion
+            portions_by_id[portion.id][name] = portion
     names = {node.name for node in ctx.fleet}
-    return [merge_portions(portions, names) for portions in found.values() if portions]
+    return [merge_portions(portions, names) for portions in portions_by_id.values() if portions]
 
 
 def _collect_by_node(
     ctx: Context, work: Callable[[Connection[Any]], T], among: Sequence[Node] | None = None
 ) -> dict[str, T]:
-    found = ctx.each(lambda conn: (ctx.node, work(conn)), among)
-    return {node.name: result for node, result in found if node}
+    results = ctx.each(lambda conn: (ctx.node, work(conn)), among)
+    return {node.name: result for node, result in results if node}
 
 
 def _nodes_named(ctx: Context, names: Collection[str]) -> list[Node]:
@@ -244,22 +246,22 @@ def _draft_action(
     if not ctx.nodes():
         with ctx.transaction(timeout=timeout) as conn:
             return make(conn, scope, actor=ctx.caller.name)
-    count = partial(
+    draft_on_node = partial(
         _draft_on_this_node,
         ctx,
         lambda conn, **more: make(conn, scope, **more),
         _new_id(ctx),
         timeout=timeout,
     )
-    counted = _collect_by_node(ctx, count)
-    absent = [node.name for node in ctx.nodes() if node.name not in counted]
-    matched = sum(portion.matched for portion, _ in filter(None, counted.values()))
+    node_drafts = _collect_by_node(ctx, draft_on_node)
+    absent = [node.name for node in ctx.nodes() if node.name not in node_drafts]
+    matched = sum(portion.matched for portion, _ in filter(None, node_drafts.values()))
     has_all_named_ids = 0 < len(set(scope.id)) == matched
     is_complete = not absent or has_all_named_ids
     left_out = [] if is_complete else sorted(_node_names_for_scope(ctx, scope).intersection(absent))
     if left_out and (ctx.caller.tenant is not None or not may_leave_out):
         raise ctx.node_away(*left_out)
-    return _link_node_drafts(ctx, counted, count, left_out)
+    return _link_node_drafts(ctx, node_drafts, draft_on_node, left_out)
 
 
 def draft_rest_of_replay(
@@ -279,32 +281,32 @@ def _draft_rest_on_nodes(
     if not ctx.nodes():
         with ctx.transaction(timeout=COUNT_TIMEOUT) as conn:
             return make(conn, actor=ctx.caller.name)
-    was = find_action(ctx, Replay, id_)
-    if was.unread:
-        raise ctx.node_away(*was.unread)
-    bulk.check_can_redraft(was)
-    if bulk.MISSED_SINCE_KEY in was.filter:
+    original = find_action(ctx, Replay, id_)
+    if original.unread:
+        raise ctx.node_away(*original.unread)
+    bulk.check_can_redraft(original)
+    if bulk.MISSED_SINCE_KEY in original.filter:
         return _draft_action(
             ctx,
-            lambda conn, _, **more: bulk.redraft_backfill(conn, was, **more),
-            DeliveryFilter(sub=(UUID(was.filter["sub"][0]),)),
+            lambda conn, _, **more: bulk.redraft_backfill(conn, original, **more),
+            DeliveryFilter(sub=(UUID(original.filter["sub"][0]),)),
             timeout=COUNT_TIMEOUT,
             may_leave_out=may_leave_out,
         )
     unfinished = [
-        name for name, portion in was.portions.items() if portion and portion.state != "DONE"
+        name for name, portion in original.portions.items() if portion and portion.state != "DONE"
     ]
-    count = partial(
+    draft_on_node = partial(
         _draft_on_this_node,
         ctx,
         make,
         _new_id(ctx),
         timeout=COUNT_TIMEOUT,
     )
-    counted = _collect_by_node(ctx, count, _nodes_named(ctx, unfinished))
-    if absent := [name for name in unfinished if name not in counted]:
+    node_drafts = _collect_by_node(ctx, draft_on_node, _nodes_named(ctx, unfinished))
+    if absent := [name for name in unfinished if name not in node_drafts]:
         raise ctx.node_away(*absent)
-    return _link_node_drafts(ctx, counted, count, was.left_out)
+    return _link_node_drafts(ctx, node_drafts, draft_on_node, original.left_out)
 
 
 def _new_id(ctx: Context) -> UUID:
@@ -343,32 +345,36 @@ def _node_names_for_scope(ctx: Context, scope: DeliveryFilter) -> set[str]:
 
 def _link_node_drafts(
     ctx: Context,
-    counted: Mapping[str, tuple[B, Mapping[UUID, int]] | None],
-    count: Callable[..., Any],
+    node_drafts: Mapping[str, tuple[B, Mapping[UUID, int]] | None],
+    draft_on_node: Callable[..., Any],
     left_out: Iterable[str],
 ) -> B:
     """Link the nodes' portions into one draft, and write its audit entry.
 
     A portion counts as expired until it is linked, so an incomplete draft cannot be started.
     """
-    kept = {name: result for name, result in counted.items() if result}
-    if not kept:
-        kept = _collect_by_node(
-            ctx, partial(count, keeps_empty=True), _nodes_named(ctx, counted)[:1]
+    kept_drafts = {name: result for name, result in node_drafts.items() if result}
+    if not kept_drafts:
+        kept_drafts = _collect_by_node(
+            ctx, partial(draft_on_node, keeps_empty=True), _nodes_named(ctx, node_drafts)[:1]
         )
     nodes = dict.fromkeys(left_out) | {
-        name: portion.eligible for name, (portion, _) in kept.items()
+        name: portion.eligible for name, (portion, _) in kept_drafts.items()
     }
-    joined: dict[str, B] = {}
-    for name, (portion, parts) in kept.items():
+    linked_portions: dict[str, B] = {}
+    for name, (portion, parts) in kept_drafts.items():
         with _switch_to_node(ctx, name), ctx.transaction() as conn:
-            shared = node_subscription_shares(parts, (each for _, each in kept.values()))
-            joined[name] = bulk.record_node_counts(conn, portion, nodes, shared)
-            if len(joined) == len(kept):
+            shared = node_subscription_shares(parts, (each for _, each in kept_drafts.values()))
+            linked_portions[name] = bulk.record_node_counts(conn, portion, nodes, shared)
+            if len(linked_portions) == len(kept_drafts):
                 bulk.audit_action(
-                    conn, merge_portions(joined, nodes), "draft", actor=ctx.caller.name, affected=0
+                    conn,
+                    merge_portions(linked_portions, nodes),
+                    "draft",
+                    actor=ctx.caller.name,
+                    affected=0,
                 )
-    return merge_portions(joined, nodes)
+    return merge_portions(linked_portions, nodes)
 
 
 # Starting and stopping
@@ -388,7 +394,7 @@ def start(
     The first node's transaction checks the total count and the tenant's replay limit, and writes
     the audit entry.
     """
-    act = partial(ctx.acting, f"{kind.thing}.start", id_, asked=asked, timeout=timeout)
+    act = partial(ctx.acting, f"{kind.thing}.start", id_, request_params=asked, timeout=timeout)
     if not ctx.nodes():
         with act() as (conn, actor):
             return begin(conn, actor=actor)
@@ -421,7 +427,7 @@ def change_action_state(
     asked: Mapping[str, object] | None = None,
 ) -> B:
     """Pause, resume or cancel a bulk action. Resuming also starts its unstarted portions."""
-    act = partial(ctx.acting, f"{kind.thing}.{verb}", id_, asked=asked)
+    act = partial(ctx.acting, f"{kind.thing}.{verb}", id_, request_params=asked)
     if not ctx.nodes():
         with act() as (conn, actor):
             return bulk.pause_resume_or_cancel(conn, kind, id_, verb, actor=actor)
@@ -439,11 +445,11 @@ def change_action_state(
         if not (names or action.unread or action.state == values["state"]):
             raise bulk.wrong_state_error(action)
 
-    def change(conn: Connection[Any]) -> bool:
+    def change_portion_state(conn: Connection[Any]) -> bool:
         is_started = is_restart and bulk.start_on_this_node(conn, action)
         return is_started or bulk.change_state_on_node(conn, kind, id_, verb)
 
-    return _change_action_on_nodes(ctx, action, verb, names, change, logged_as=verb)
+    return _change_action_on_nodes(ctx, action, verb, names, change_portion_state, logged_as=verb)
 
 
 def _nodes_with_action_state(action: BulkAction, states: Collection[str]) -> list[str]:
@@ -455,8 +461,8 @@ def _nodes_with_action_state(action: BulkAction, states: Collection[str]) -> lis
 def _check_not_cancelled(action: BulkAction) -> None:
     if "CANCELLED" in action.states:
         is_fully_cancelled = action.state == "CANCELLED"
-        rest = "draft a new one" if is_fully_cancelled else "cancel it again to finish that"
-        raise ConflictError(f"This {action.thing} was cancelled; {rest}.")
+        advice = "draft a new one" if is_fully_cancelled else "cancel it again to finish that"
+        raise ConflictError(f"This {action.thing} was cancelled; {advice}.")
 
 
 def _change_action_on_nodes(
@@ -469,14 +475,14 @@ def _change_action_on_nodes(
     logged_as: str | None,
 ) -> B:
     """Change the portions on these nodes, with one audit entry. Raise if a node is unreachable."""
-    missed = list(action.unread)
+    unreachable = list(action.unread)
     actor = ctx.caller.name
-    for place, name in enumerate(names):
+    for index, name in enumerate(names):
         try:
             with _switch_to_node(ctx, name), ctx.transaction() as conn:
                 is_changed = change(conn)
                 if is_changed and logged_as:
-                    rest = names[place:]
+                    rest = names[index:]
                     affected = sum(
                         each.remaining for each in map(action.portions.get, rest) if each
                     )
@@ -486,18 +492,18 @@ def _change_action_on_nodes(
             if is_changed:
                 logged_as = None
         except DatabaseUnavailableError:
-            missed.append(name)
-    if not missed:
+            unreachable.append(name)
+    if not unreachable:
         return find_action(ctx, type(action), action.id)
-    done = _PAST_TENSE_BY_VERB[verb]
-    message = f"Part of this {action.thing} could not be {done}. Try again in a moment."
+    past_tense = _PAST_TENSE_BY_VERB[verb]
+    message = f"Part of this {action.thing} could not be {past_tense}. Try again in a moment."
     if ctx.caller.tenant is None:
         message = (
             f"This {action.thing} was not {_PAST_TENSE_BY_VERB[verb]} on node"
-            f" {' and '.join(sorted(missed))},"
+            f" {' and '.join(sorted(unreachable))},"
             f" which did not answer. To finish, {verb} it again when the node is back."
         )
-    for name in [name for name in action.portions if name not in missed][:1]:
+    for name in [name for name in action.portions if name not in unreachable][:1]:
         with suppress(DatabaseUnavailableError), _switch_to_node(ctx, name):
             ctx.log_refusal(f"{action.thing}.{verb}", action.id, message)
     raise PartlyChangedError(message)
@@ -506,11 +512,11 @@ def _change_action_on_nodes(
 def run_discard_batch(ctx: Context, discard: Discard) -> Discard:
     """Run one batch of a discard on each of its nodes, and return the updated discard."""
 
-    def run(_: Connection[Any]) -> None:
+    def run_batch_on_node(_: Connection[Any]) -> None:
         with ctx.transaction() as conn:
             portion = bulk.lock_action(conn, Discard, discard.id)
             if portion.state == "RUNNING":
                 bulk.discard_batch(conn, portion)
 
-    run_on_action_nodes(ctx, discard, run)
+    run_on_action_nodes(ctx, discard, run_batch_on_node)
     return find_action(ctx, Discard, discard.id)

@@ -65,13 +65,13 @@ class Caller:
     is_customer: bool = False
     scopes: Sequence[str] | None = None
 
-    def resolve_tenant(self, asked: str | None) -> str | None:
+    def resolve_tenant(self, requested_tenant: str | None) -> str | None:
         """Return the tenant to act for. A tenant-bound caller may only ask for its own tenant."""
-        if self.tenant is not None and asked not in (None, self.tenant):
-            if asked != EVERY_TENANT:
-                check_tenant(asked)
+        if self.tenant is not None and requested_tenant not in (None, self.tenant):
+            if requested_tenant != EVERY_TENANT:
+                check_tenant(requested_tenant)
             raise ForbiddenError(WRONG_TENANT_MESSAGE)
-        return self.tenant or asked
+        return self.tenant or requested_tenant
 
 
 class Context(ABC):
@@ -194,26 +194,26 @@ class Context(ABC):
     def note_homes(self, homes: Mapping[str | None, Node | None]) -> None:  # noqa: B027 - optional
         """Cache which node accepted each tenant's events. None clears a tenant's entry."""
 
-    def locate(self, has_it: Callable[[Connection[Any]], object]) -> Node | None:
+    def locate(self, lookup: Callable[[Connection[Any]], object]) -> Node | None:
         """Return the first node where the lookup finds something and raises no NotFoundError.
 
         Without a match, return None, or raise NodeAwayError if a node was unreachable.
         """
 
-        def look(conn: Connection[Any]) -> Node | None:
+        def node_if_found(conn: Connection[Any]) -> Node | None:
             with suppress(NotFoundError):
-                return self.node if has_it(conn) else None
+                return self.node if lookup(conn) else None
             return None
 
         if not self.nodes():
             return None
-        before = set(self.missing)
-        found = next(filter(None, self.each(look)), None)
-        if found is not None:
-            self.missing.intersection_update(before)
+        unreachable_before = set(self.missing)
+        node = next(filter(None, self.each(node_if_found)), None)
+        if node is not None:
+            self.missing.intersection_update(unreachable_before)
         elif self.missing:
             raise self.node_away(*sorted(self.missing))
-        return found
+        return node
 
     # Audited actions and configuration edits
 
@@ -223,7 +223,7 @@ class Context(ABC):
         action: str,
         target: UUID | str | None = None,
         *,
-        asked: Mapping[str, object] | None = None,
+        request_params: Mapping[str, object] | None = None,
         timeout: str | None = None,
     ) -> Iterator[tuple[Connection[Any], str]]:
         """Open the transaction of an audited action. Yield its connection and the caller's name.
@@ -235,8 +235,8 @@ class Context(ABC):
         other nodes.
         """
         caller = self.caller
-        is_copied = is_configuration_change(action) and bool(self.fleet)
-        if is_copied:
+        is_fleet_edit = is_configuration_change(action) and bool(self.fleet)
+        if is_fleet_edit:
             self.use_owner()
         try:
             with self.transaction(timeout=timeout) as conn:
@@ -249,14 +249,14 @@ class Context(ABC):
                     _check_hourly_replay_limit(
                         conn, caller.tenant, self.settings.tenant_replays_per_hour
                     )
-                subjects = edits.list_edited_subjects(conn) if is_copied else []
+                subjects = edits.list_edited_subjects(conn) if is_fleet_edit else []
         except WrongNodeError:
             raise  # the caller retries on the right node
         except ConflictError as error:
-            self.log_refusal(action, target, str(error), asked)
+            self.log_refusal(action, target, str(error), request_params)
             raise
         # Propagate even an edit that changed nothing: it may repeat one that a node still lacks.
-        if is_copied:
+        if is_fleet_edit:
             self.report_lag(self.put_in_force(subjects or [str(target)]))
 
     def log_refusal(
@@ -264,17 +264,19 @@ class Context(ABC):
         action: str,
         target: UUID | str | None,
         why: str,
-        asked: Mapping[str, object] | None = None,
+        request_params: Mapping[str, object] | None = None,
     ) -> None:
         """Record in the audit log that an action was refused."""
-        given = {name: value for name, value in (asked or {}).items() if value is not None}
+        logged_params = {
+            name: value for name, value in (request_params or {}).items() if value is not None
+        }
         with self.transaction() as conn:
             log_action(
                 conn,
                 actor=self.caller.name,
                 action=action,
                 target="-" if target is None else str(target),
-                params={**given, "refused": why},
+                params={**logged_params, "refused": why},
                 affected=0,
                 outcome="refused",
             )
@@ -285,8 +287,8 @@ class Context(ABC):
         The result covers the edits of the objects in ``subjects``, or all edits if that is empty.
         """
         fleet = self.fleet
-        others = [node.name for node in fleet.nodes[1:]]
-        if not others:
+        other_node_names = [node.name for node in fleet.nodes[1:]]
+        if not other_node_names:
             return edits.PropagationResult()
         lend = self.lender()
         try:
@@ -295,7 +297,7 @@ class Context(ABC):
                 owner.commit()
         except Exception as error:  # noqa: BLE001 - the edit is committed, so do not fail now
             log.warning("copies.not_marked error=%r", " ".join(str(error).split()))
-            return edits.PropagationResult(others, others)
+            return edits.PropagationResult(other_node_names, other_node_names)
         return edits.enforce_edits_on_nodes(
             fleet, lend, mark=mark, subjects=subjects, seconds=REPLICATION_WAIT_SECONDS
         )

@@ -40,24 +40,24 @@ def read_groups(
     timeout: str | None = None,
 ) -> DeadGroups:
     """Return up to ``maximum`` groups of the matching dead letters."""
-    among = nodes_for_list_filter(ctx, scope)
-    tallies = MAX_DLQ_GROUPS_MERGED if len(among) > 1 else 0
+    nodes = nodes_for_list_filter(ctx, scope)
+    tallies = MAX_DLQ_GROUPS_MERGED if len(nodes) > 1 else 0
 
-    def read(conn: Connection[Any]) -> DeadGroups:
+    def read_node_groups(conn: Connection[Any]) -> DeadGroups:
         if timeout is None:
             return backlog.read_dead_letter_groups(conn, scope, maximum=maximum, tallies=tallies)
         with ctx.transaction(timeout=timeout):
             return backlog.read_dead_letter_groups(conn, scope, maximum=maximum, tallies=tallies)
 
-    return merge_groups(ctx.each(read, among), maximum)
+    return merge_groups(ctx.each(read_node_groups, nodes), maximum)
 
 
 def read_groups_and_causes(ctx: Context, scope: DeliveryFilter) -> tuple[DeadGroups, Causes]:
     """Return the matching dead letters by subscription, and all matching failures by cause."""
 
-    def read(conn: Connection[Any]) -> tuple[DeadGroups, Causes]:
+    def read_on_node(conn: Connection[Any]) -> tuple[DeadGroups, Causes]:
         grouped = backlog.read_dead_letter_groups(conn, scope, tallies=MAX_DLQ_GROUPS_MERGED)
         return grouped, backlog.read_failure_causes(conn, scope, grouped)
 
-    groups, causes = zip(*ctx.each(read, nodes_for_list_filter(ctx, scope)), strict=True)
+    groups, causes = zip(*ctx.each(read_on_node, nodes_for_list_filter(ctx, scope)), strict=True)
     return merge_groups(groups, MAX_DLQ_GROUPS), merge_causes(causes, MAX_DLQ_GROUPS)

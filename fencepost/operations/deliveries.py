@@ -55,7 +55,7 @@ def switch_to_event_node(ctx: Context, id_: UUID) -> UUID:
 def replay(ctx: Context, id_: UUID, *, reason: str | None = None) -> Delivery:
     """Send a waiting delivery now, or a finished one again with a new set of attempts."""
     switch_to_delivery_node(ctx, id_)
-    with ctx.acting("delivery.replay", id_, asked={"reason": reason}) as (conn, actor):
+    with ctx.acting("delivery.replay", id_, request_params={"reason": reason}) as (conn, actor):
         if ctx.caller.is_customer and deliveries.get_delivery(conn, id_).discarded_at:
             raise ConflictError(f"Delivery {id_} was discarded, so it cannot be sent again.")
         return deliveries.replay_delivery(conn, id_, actor=actor, reason=reason)
@@ -64,7 +64,7 @@ def replay(ctx: Context, id_: UUID, *, reason: str | None = None) -> Delivery:
 def discard(ctx: Context, id_: UUID, *, reason: str | None = None) -> Delivery:
     """Stop trying to send a delivery. Bulk replays skip it from then on."""
     switch_to_delivery_node(ctx, id_)
-    with ctx.acting("delivery.discard", id_, asked={"reason": reason}) as (conn, actor):
+    with ctx.acting("delivery.discard", id_, request_params={"reason": reason}) as (conn, actor):
         return deliveries.discard_delivery(conn, id_, actor=actor, reason=reason)
 
 
@@ -125,18 +125,18 @@ def reload_deliveries(
     ctx: Context, scope: DeliveryFilter, ids: Sequence[UUID]
 ) -> list[tuple[Delivery, bool]]:
     """Reload deliveries in the order of ``ids``, each with whether it still matches ``scope``."""
-    found = ctx.each(
+    rows_by_node = ctx.each(
         lambda conn: deliveries.refresh_deliveries(conn, scope, ids),
         nodes_for_list_filter(ctx, scope),
     )
-    oldest_first = sorted(chain(*found), key=lambda pair: pair[0].seq)
+    oldest_first = sorted(chain(*rows_by_node), key=lambda pair: pair[0].seq)
     latest = {pair[0].id: pair for pair in oldest_first}
     return [latest[id_] for id_ in ids if id_ in latest]
 
 
 def search(ctx: Context, text: str, *, tenant: str | None = None) -> deliveries.SearchResults:
     """Search all nodes by reference, id, idempotency key, tenant or name, also by prefix."""
-    text = check_line(text, field="q", longest=MAX_TEXT_LENGTH)
+    text = check_line(text, field="q", max_length=MAX_TEXT_LENGTH)
     tenant = None if tenant is None else check_tenant(tenant)
     results = ctx.each(
         lambda conn: deliveries.search_exact_or_prefix(
@@ -152,9 +152,9 @@ def read_references(
 ) -> list[tuple[str, ...]]:
     """Return the event references of each delivery. They are empty if no keyring is configured."""
     ids = {row.event_id for row in rows}
-    labels = dict[UUID, ProducerIdentifiers]()
+    identifiers = dict[UUID, ProducerIdentifiers]()
     with suppress(SettingsError):
         read = partial(read_producer_identifiers, keyring=ctx.keyring, event_ids=ids)
-        for found in ctx.each(read, nodes_for_list_filter(ctx, scope)):
-            labels |= found
-    return [labels.get(row.event_id, ProducerIdentifiers()).refs for row in rows]
+        for node_identifiers in ctx.each(read, nodes_for_list_filter(ctx, scope)):
+            identifiers |= node_identifiers
+    return [identifiers.get(row.event_id, ProducerIdentifiers()).refs for row in rows]

@@ -27,15 +27,19 @@ def read_subscription_health(
     """Return the health of subscriptions. With ``tenant``, query only that tenant's nodes."""
     if not ids:
         return {}
-    found = dict(QueryBatch(ctx, tenant).add(diagnoses.read_diagnoses, ids, may_wait=may_wait)())
-    missing = [id_ for id_ in ids if id_ not in found]
+    diagnosis_by_id = dict(
+        QueryBatch(ctx, tenant).add(diagnoses.read_diagnoses, ids, may_wait=may_wait)()
+    )
+    missing = [id_ for id_ in ids if id_ not in diagnosis_by_id]
     if missing and ctx.fleet:  # new subscriptions may not have replicated to their node yet
-        found |= diagnoses.read_diagnoses(ctx.conn, missing)
-    away = _find_unreachable_tenants(ctx, {each.tenant for each in found.values()})
+        diagnosis_by_id |= diagnoses.read_diagnoses(ctx.conn, missing)
+    unreachable_tenants = _find_unreachable_tenants(
+        ctx, {diagnosis.tenant for diagnosis in diagnosis_by_id.values()}
+    )
     return {
-        id_: each
-        for id_, each in found.items()
-        if each.tenant not in away or each.health is Health.PAUSED
+        id_: diagnosis
+        for id_, diagnosis in diagnosis_by_id.items()
+        if diagnosis.tenant not in unreachable_tenants or diagnosis.health is Health.PAUSED
     }
 
 
@@ -54,10 +58,14 @@ def of_tenants(ctx: Context, tenants: Collection[Tenant]) -> Mapping[str, Diagno
     """Return each tenant's health, leaving out the tenants whose health cannot be read."""
     ids = [each.id for each in tenants]
     with suppress(DatabaseUnavailableError, OperationalError):
-        found = QueryBatch(ctx, _sole_tenant(ids)).add(diagnoses.read_diagnoses_of_tenants, ids)()
-        away = _find_unreachable_tenants(ctx, ids)
-        known = [each for each in tenants if each.id not in away or each.paused_reason]
-        return diagnose_tenants(known, found.values())
+        diagnosis_by_id = QueryBatch(ctx, _sole_tenant(ids)).add(
+            diagnoses.read_diagnoses_of_tenants, ids
+        )()
+        unreachable_tenants = _find_unreachable_tenants(ctx, ids)
+        readable_tenants = [
+            each for each in tenants if each.id not in unreachable_tenants or each.paused_reason
+        ]
+        return diagnose_tenants(readable_tenants, diagnosis_by_id.values())
     return {}
 
 

@@ -83,14 +83,14 @@ def read_incident_report(ctx: Context, id_: UUID) -> IncidentReport:
 
 def _read_audit_entries(ctx: Context, incident: Incident) -> Sequence[AuditEntry]:
     """Return the subscription's latest audit entries from before and during the incident."""
-    done = AuditLogFilter(target=str(incident.subscription_id), outcome="done")
-    before = replace(done, since=incident.began_at - EDIT_LOOKBACK, until=incident.began_at)
-    since = replace(done, since=incident.began_at, until=incident.recovered_at)
-    found = [
+    base_filter = AuditLogFilter(target=str(incident.subscription_id), outcome="done")
+    before = replace(base_filter, since=incident.began_at - EDIT_LOOKBACK, until=incident.began_at)
+    during = replace(base_filter, since=incident.began_at, until=incident.recovered_at)
+    entries = [
         *list_audit_entries(ctx, before, limit=_MAX_AUDIT_ENTRIES_BEFORE).rows,
-        *list_audit_entries(ctx, since, limit=_MAX_AUDIT_ENTRIES_DURING).rows,
+        *list_audit_entries(ctx, during, limit=_MAX_AUDIT_ENTRIES_DURING).rows,
     ]
-    return [each.row for each in found]
+    return [each.row for each in entries]
 
 
 def send_missing_events(ctx: Context, id_: UUID) -> SendMissingResult:
@@ -101,17 +101,17 @@ def send_missing_events(ctx: Context, id_: UUID) -> SendMissingResult:
     Raises:
         ConflictError: the subscription was removed, or none of the missing events can be sent.
     """
-    story = read_incident_report(ctx, id_)
-    needed_scopes = ["replays", "subscriptions"] if story.is_paused else ["replays"]
+    report = read_incident_report(ctx, id_)
+    needed_scopes = ["replays", "subscriptions"] if report.is_paused else ["replays"]
     _check_token_scopes(ctx, needed_scopes)
-    sub = story.subscription
+    sub = report.subscription
     if sub.removed_at:
         raise ConflictError("The endpoint was removed, so there is nowhere to send its events.")
-    if story.is_paused:
+    if report.is_paused:
         with ctx.acting("subscription.resume", sub.id) as (conn, actor):
             resume_subscription(conn, sub.id, actor=actor)
-    replay = _replay_missing_events(ctx, story) if story.account.missing else None
-    return SendMissingResult(replay, was_resumed=story.is_paused)
+    replay = _replay_missing_events(ctx, report) if report.account.missing else None
+    return SendMissingResult(replay, was_resumed=report.is_paused)
 
 
 def _check_token_scopes(ctx: Context, needed: Sequence[str]) -> None:
@@ -122,10 +122,10 @@ def _check_token_scopes(ctx: Context, needed: Sequence[str]) -> None:
         raise ForbiddenError(f"For this, the token needs the scope {' and '.join(lacking)} too.")
 
 
-def _replay_missing_events(ctx: Context, story: IncidentReport) -> Replay | None:
-    incident = story.incident
+def _replay_missing_events(ctx: Context, report: IncidentReport) -> Replay | None:
+    incident = report.incident
     reason = f"missing from incident {incident.id}"
-    for earlier in story.replays:
+    for earlier in report.replays:
         if earlier.reason == reason and earlier.state == "RUNNING":
             return bulk.find_action(ctx, Replay, earlier.id)
         if earlier.reason == reason and earlier.state == "PAUSED":
@@ -140,7 +140,7 @@ def _replay_missing_events(ctx: Context, story: IncidentReport) -> Replay | None
     unsendable = {
         why: count for why, count in draft.not_eligible.items() if why in _UNSENDABLE_REASONS
     }
-    if unsendable and not story.account.waiting:
+    if unsendable and not report.account.waiting:
         raise ConflictError(
             f"Nothing can be sent again: {explanation.summarize_skip_reasons(unsendable)}."
         )

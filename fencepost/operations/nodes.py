@@ -43,17 +43,17 @@ ADVICE_BY_PROBLEM: Final = {
 
 def read_health(ctx: Context) -> list[NodeHealth]:
     """Return each node's state, with the owner first. A single database has no nodes."""
-    known = ctx.fleet
+    fleet = ctx.fleet
     statuses: dict[Node | None, Status] = {}
     slots: dict[str, ReplicationSlot] = {}
 
-    def read(conn: Connection[Any]) -> None:
+    def read_node_status(conn: Connection[Any]) -> None:
         node = ctx.node
         statuses[node] = read_status(conn)
-        if node == known.owner:
-            slots.update(read_replication_slots(conn, known))
+        if node == fleet.owner:
+            slots.update(read_replication_slots(conn, fleet))
 
-    if known:
+    if fleet:
         with suppress(NodeAwayError):
-            ctx.each(read)
-    return [NodeHealth(node, statuses.get(node), slots.get(node.name)) for node in known]
+            ctx.each(read_node_status)
+    return [NodeHealth(node, statuses.get(node), slots.get(node.name)) for node in fleet]

@@ -68,9 +68,10 @@ def count_waiting_deliveries(ctx: Context, scope: DeliveryFilter) -> WaitingDeli
     count = partial(
         deliveries.count_and_oldest_time, scope=scope, maximum=MAX_DELIVERIES_COUNTED + 1
     )
-    found = ctx.each(count, nodes_for_list_filter(ctx, scope))
+    counts_by_node = ctx.each(count, nodes_for_list_filter(ctx, scope))
     return WaitingDeliveries(
-        sum(number for number, _ in found), earliest(oldest for _, oldest in found)
+        sum(number for number, _ in counts_by_node),
+        earliest(oldest for _, oldest in counts_by_node),
     )
 
 
@@ -98,9 +99,9 @@ def resume_tenant(
         return tenants.resume_tenant(conn, tenant, actor=actor)
 
 
-def _discard_backlog(ctx: Context, scope: DeliveryFilter, patience: float) -> None:
+def _discard_backlog(ctx: Context, scope: DeliveryFilter, max_wait_seconds: float) -> None:
     """Discard the deliveries that are waiting now. Raise ConflictError if that takes too long."""
-    deadline = time.monotonic() + patience
+    deadline = time.monotonic() + max_wait_seconds
     action = bulk.draft_discard(ctx, scope, reason=_DISCARD_REASON)
     if not action.eligible:
         return

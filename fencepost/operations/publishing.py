@@ -41,22 +41,22 @@ def publish_on_tenant_nodes(
     ctx: Context, tenants: Collection[str | None], publish: Callable[[Homes], T]
 ) -> T:
     """Call ``publish`` with the tenants' nodes, and again while it raises WrongNodeError."""
-    until = time.monotonic() + TENANT_MOVE_WAIT_SECONDS
+    deadline = time.monotonic() + TENANT_MOVE_WAIT_SECONDS
     homes = _find_tenant_nodes(ctx, tenants)
     while True:
         try:
             result = publish(homes)
         except WrongNodeError as error:
             ctx.note_homes(dict.fromkeys(tenants))
-            named = _find_node(ctx, error.node)
-            if named is None or time.monotonic() > until:
+            right_node = _find_node(ctx, error.node)
+            if right_node is None or time.monotonic() > deadline:
                 raise _unavailable_error(ctx, error) from error
             ctx.release()  # do not hold a connection while waiting
             threading.Event().wait(_POLL_SECONDS)
             # The error names the right node but not the tenant, so with several tenants look their
             # nodes up again.
             if len(tenants) == 1:
-                homes = dict.fromkeys(tenants, named)
+                homes = dict.fromkeys(tenants, right_node)
             else:
                 homes = _find_tenant_nodes(ctx, tenants)
         except Exception as error:
@@ -110,8 +110,8 @@ def _find_tenant_nodes(ctx: Context, tenants: Collection[str | None]) -> Homes:
     if ctx.caller.tenant is not None:  # a tenant-bound connection cannot read tenants' nodes
         return dict.fromkeys(tenants, ctx.nodes()[0])
     homes: dict[str | None, Node | None] = dict.fromkeys(tenants, ctx.fleet.owner)
-    if named := list(filter(None, tenants)):
-        node_names = ctx.read_copied(lambda conn: read_tenant_home_nodes(conn, named))
+    if tenant_ids := list(filter(None, tenants)):
+        node_names = ctx.read_copied(lambda conn: read_tenant_home_nodes(conn, tenant_ids))
         for tenant, name in node_names.items():
             homes[tenant] = _find_node(ctx, name)
             if homes[tenant] is None:
@@ -122,5 +122,5 @@ def _find_tenant_nodes(ctx: Context, tenants: Collection[str | None]) -> Homes:
 
 
 def _find_node(ctx: Context, name: str) -> Node | None:
-    known = ctx.fleet if any(node.name == name for node in ctx.fleet) else ctx.refresh_fleet()
-    return next((node for node in known if node.name == name), None)
+    fleet = ctx.fleet if any(node.name == name for node in ctx.fleet) else ctx.refresh_fleet()
+    return next((node for node in fleet if node.name == name), None)

@@ -121,21 +121,21 @@ def explain_missing_event(ctx: Context, text: str) -> str | None:
     return None
 
 
-def select_refused_rows(ids: Sequence[UUID], code: str | None, *, is_all: bool) -> RowSelection:
+def select_refused_rows(ids: Sequence[UUID], code: str | None, *, select_all: bool) -> RowSelection:
     """Select refused rows by ids, by code, or all. No choice is an error, rather than all rows."""
-    if bool(ids) + bool(code) + is_all != 1:
+    if bool(ids) + bool(code) + select_all != 1:
         raise InvalidInputError("ids", "Choose the rows by either their ids, or a code, or all.")
     return RowSelection(ids=list(ids) or None, code=code)
 
 
 def retry_or_discard_rows(
-    ctx: Context, name: str, verb: Literal["retry", "discard"], choice: RowSelection
+    ctx: Context, name: str, verb: Literal["retry", "discard"], selection: RowSelection
 ) -> int:
     """Retry or discard refused rows, and return their number."""
     source = get(ctx, name)
     act = refusals.retry if verb == "retry" else refusals.discard_rows
     with ctx.acting(f"source.{verb}", name) as (conn, actor):
-        return act(conn, source, choice, actor=actor)
+        return act(conn, source, selection, actor=actor)
 
 
 def reveal_refused_row(ctx: Context, name: str, id_: UUID) -> Row:

@@ -47,16 +47,16 @@ def make_node_query_runner(
     ``timeout`` is the statement timeout.
     """
 
-    def run(query: Callable[[Connection[Any]], T], conn: Connection[Any]) -> T:
+    def run_with_timeout(query: Callable[[Connection[Any]], T], conn: Connection[Any]) -> T:
         if timeout is None:
             return query(conn)
         with ctx.transaction(timeout=timeout):
             return query(conn)
 
-    def each(query: Callable[[Connection[Any]], T], /) -> Sequence[T]:
-        return ctx.each(partial(run, query), ctx.nodes(tenant))
+    def run_on_each_node(query: Callable[[Connection[Any]], T], /) -> Sequence[T]:
+        return ctx.each(partial(run_with_timeout, query), ctx.nodes(tenant))
 
-    return each
+    return run_on_each_node
 
 
 class QueryBatch:
@@ -68,32 +68,32 @@ class QueryBatch:
         self._answers: list[Sequence[object]] = []  # for each query, the result from each node
 
     def add(
-        self, query: Callable[Concatenate[Connection[Any], P], T], *args: P.args, **more: P.kwargs
+        self, query: Callable[Concatenate[Connection[Any], P], T], *args: P.args, **kwargs: P.kwargs
     ) -> Callable[[], T]:
         """Add a store query to the batch. Return a function that gets its merged result."""
-        place = len(self._queries)
+        index = len(self._queries)
         merge = _MERGE_FUNCTION_BY_QUERY[query]
-        self._queries.append(lambda conn: query(conn, *args, **more))
+        self._queries.append(lambda conn: query(conn, *args, **kwargs))
 
-        def result() -> T:
-            if due := self._queries[len(self._answers) :]:
-                by_node = self._each(lambda conn: [each(conn) for each in due])
+        def merged_result() -> T:
+            if pending_queries := self._queries[len(self._answers) :]:
+                by_node = self._each(lambda conn: [each(conn) for each in pending_queries])
                 self._answers += zip(*by_node, strict=True)
-            parts = self._answers[place]
+            parts = self._answers[index]
             merged = merge(parts) if len(parts) > 1 else parts[0]
             return cast("T", merged)
 
-        return result
+        return merged_result
 
 
 def run_merged_query(
     ctx: Context,
     query: Callable[Concatenate[Connection[Any], P], T],
     *args: P.args,
-    **more: P.kwargs,
+    **kwargs: P.kwargs,
 ) -> T:
     """Run a store query on every node, and return the merged result."""
-    return QueryBatch(ctx).add(query, *args, **more)()
+    return QueryBatch(ctx).add(query, *args, **kwargs)()
 
 
 # Merge functions for result types without a merge method. Each gets two or more nodes' results.
@@ -111,9 +111,9 @@ def _merge_tenant_activity(parts: Sequence[TenantActivity]) -> TenantActivity:
     )
 
 
-def _merge_slowdown(same: Sequence[EndpointSlowdown]) -> EndpointSlowdown:
-    first = min(same, key=attrgetter("since"))
-    return replace(first, share=min(each.share for each in same))
+def _merge_slowdown(slowdowns: Sequence[EndpointSlowdown]) -> EndpointSlowdown:
+    first = min(slowdowns, key=attrgetter("since"))
+    return replace(first, share=min(each.share for each in slowdowns))
 
 
 def _sum_rows_by_reason(
@@ -121,21 +121,21 @@ def _sum_rows_by_reason(
 ) -> Sequence[DeliveriesMissingKey | RefusedGroup]:
     """Add up the rows that have the same reason, most frequent first."""
 
-    def add(
-        same: Sequence[DeliveriesMissingKey | RefusedGroup],
+    def sum_rows(
+        node_rows: Sequence[DeliveriesMissingKey | RefusedGroup],
     ) -> DeliveriesMissingKey | RefusedGroup:
-        first = min(same, key=attrgetter("since"))
-        return replace(first, count=sum(each.count for each in same))
+        first = min(node_rows, key=attrgetter("since"))
+        return replace(first, count=sum(each.count for each in node_rows))
 
-    rows = merge_by_key(add, ({key(row): row for row in part} for part in parts))
+    rows = merge_by_key(sum_rows, ({key(row): row for row in part} for part in parts))
     return sorted(rows.values(), key=lambda row: (-row.count, key(row)))
 
 
 def _merge_listed_alerts(parts: Sequence[Sequence[Alert]]) -> Sequence[Alert]:
-    def place(row: Alert) -> tuple[bool, datetime, datetime]:
+    def sort_key(row: Alert) -> tuple[bool, datetime, datetime]:
         return not row.closed_at, row.closed_at or row.opened_at, row.opened_at
 
-    return sorted(chain(*parts), key=place, reverse=True)
+    return sorted(chain(*parts), key=sort_key, reverse=True)
 
 
 _MERGE_FUNCTION_BY_QUERY: Final[Mapping[Callable[..., Any], Callable[[Any], Any]]] = {

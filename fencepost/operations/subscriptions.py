@@ -84,13 +84,13 @@ def add(
     tenant = ctx.caller.resolve_tenant(fields.get("tenant"))
     spec = read_spec({**fields, "tenant": tenant}, endpoint_rules(ctx), ctx.settings.conventions)
     with ctx.acting("subscription.add") as (conn, _):
-        found = None
+        duplicate = None
         if if_exists != "add" or ctx.caller.is_customer:
-            found = subscriptions.find_duplicate(conn, ctx.endpoint_keyring, spec)
-        if found:
+            duplicate = subscriptions.find_duplicate(conn, ctx.endpoint_keyring, spec)
+        if duplicate:
             if if_exists == "keep":
-                return AddedSubscription(found, None)
-            raise DuplicateError(found)
+                return AddedSubscription(duplicate, None)
+            raise DuplicateError(duplicate)
         if review:
             review(spec.terms, None)
         return insert_validated(ctx, spec)
@@ -107,12 +107,12 @@ def update(
     """Validate and save changed fields. ``merge`` can fill them in from the stored subscription."""
     _check_customer_fields(ctx, fields)
     ctx.release()  # free the connection, because checking an expression can take seconds
-    checked = check_expressions(fields)
+    checked_fields = check_expressions(fields)
     with ctx.acting("subscription.update", id_) as (conn, _):
         old = subscriptions.lock_subscription(conn, id_)
         _check_customer_scheme(ctx, fields, old)
-        given = merge(checked, old) if merge else checked
-        change = read_change(given, old, endpoint_rules(ctx), ctx.settings.conventions)
+        merged_fields = merge(checked_fields, old) if merge else checked_fields
+        change = read_change(merged_fields, old, endpoint_rules(ctx), ctx.settings.conventions)
         if review:
             review(change.terms, old)
         return save_change(ctx, old, change)
@@ -168,15 +168,17 @@ def host_of(url: str) -> str:
     return host[1] if host else "endpoint"
 
 
-def default_name(ctx: Context, url: str, *, of: UUID | None = None) -> str:
+def default_name(ctx: Context, url: str, *, own_id: UUID | None = None) -> str:
     """Name an endpoint after its host, adding a number if another endpoint has that name."""
     name = host_of(url)
     numbers = itertools.count(2)
     while True:
-        others = set(subscriptions.list_ids_by_name(ctx.conn, name, ctx.caller.tenant)) - {of}
-        urls = subscriptions.unseal_urls(ctx.conn, ctx.endpoint_keyring, others).values()
+        namesake_ids = set(subscriptions.list_ids_by_name(ctx.conn, name, ctx.caller.tenant)) - {
+            own_id
+        }
+        urls = subscriptions.unseal_urls(ctx.conn, ctx.endpoint_keyring, namesake_ids).values()
         # Keep a taken name if the URL matches too, so that the endpoint is refused as a duplicate.
-        if not others or (of is None and url in urls):
+        if not namesake_ids or (own_id is None and url in urls):
             return name
         name = f"{host_of(url)} ({next(numbers)})"
 
@@ -198,12 +200,12 @@ def _check_customer_fields(ctx: Context, fields: Mapping[str, Any]) -> None:
 def customer_signature_schemes(ctx: Context, current: Subscription | None = None) -> list[str]:
     """Return the signature schemes open to a customer, including the endpoint's past ones."""
     conventions = ctx.settings.conventions
-    chosen = {*signing.STANDARD_SCHEMES, conventions.scheme}
+    allowed_schemes = {*signing.STANDARD_SCHEMES, conventions.scheme}
     if current:
-        chosen |= {current.signature_scheme, *(current.former_signatures or ())}
+        allowed_schemes |= {current.signature_scheme, *(current.former_signatures or ())}
     if templates.needs_secret((current or conventions).header_templates):
-        chosen.discard("ed25519")
-    return [each for each in signing.SCHEMES if each in chosen]
+        allowed_schemes.discard("ed25519")
+    return [each for each in signing.SCHEMES if each in allowed_schemes]
 
 
 def _check_customer_scheme(
@@ -246,7 +248,7 @@ def rotate_secret(
 def send_test_event(ctx: Context, id_: UUID, event_type: str | None = None) -> UUID:
     """Publish a test event, and return its id. Tenants are rate limited, on their home node."""
 
-    def send(homes: Homes) -> UUID:
+    def publish_on_home_node(homes: Homes) -> UUID:
         with ctx.on(homes[tenant]), ctx.acting("subscription.test", id_) as (conn, actor):
             if ctx.caller.tenant is not None:
                 subscriptions.lock_tenant_quota(conn, ctx.caller.tenant)
@@ -265,7 +267,7 @@ def send_test_event(ctx: Context, id_: UUID, event_type: str | None = None) -> U
             )
 
     tenant = subscriptions.get_subscription(ctx.conn, id_).tenant if ctx.fleet else None
-    return publish_on_tenant_nodes(ctx, [tenant], send)
+    return publish_on_tenant_nodes(ctx, [tenant], publish_on_home_node)
 
 
 def try_expressions(ctx: Context, fields: Mapping[str, Any]) -> list[bodies.ExpressionTrial]:
@@ -310,7 +312,7 @@ def try_on_recent_events(
     ctx: Context, terms: SubscriptionOptions, limit: int = bodies.DEFAULT_TRIAL_EVENTS
 ) -> list[bodies.ExpressionTrial]:
     """Try a filter and transform on the newest events of their types. Results reveal payloads."""
-    found = ctx.each(
+    samples_by_node = ctx.each(
         lambda conn: bodies.read_sample_events(
             conn, ctx.keyring, event_types=terms.event_types, tenant=terms.tenant, limit=limit
         ),
@@ -318,7 +320,7 @@ def try_on_recent_events(
     )
     ctx.release()
     by_id = {}
-    for sample in itertools.chain.from_iterable(found):
+    for sample in itertools.chain.from_iterable(samples_by_node):
         event_id = sample.event_id if isinstance(sample, bodies.ExpressionTrial) else sample.id
         by_id[event_id] = sample
     newest = [by_id[id_] for id_ in sorted(by_id, reverse=True)[:limit]]

@@ -28,14 +28,14 @@ def create(
     """
     if node is not None and not ctx.fleet:
         ctx.refresh_fleet()  # the database may have only just become a fleet
-    asked = dict(limits)
+    request_params = dict(limits)
     if node:
-        asked["node"] = node
-    with ctx.acting("tenant.create", id_, asked=asked) as (conn, actor):
+        request_params["node"] = node
+    with ctx.acting("tenant.create", id_, request_params=request_params) as (conn, actor):
         with suppress(NotFoundError):
             if ctx.fleet and tenants.get_tenant(conn, id_).removed_at:
-                for each in ctx.nodes(id_):
-                    with ctx.on(each):
+                for tenant_node in ctx.nodes(id_):
+                    with ctx.on(tenant_node):
                         tenants.require_erasure_scan_done(ctx.conn, id_)
         return tenants.create_tenant(conn, id_, limits, node=node, actor=actor)
 
@@ -45,13 +45,13 @@ def remove(ctx: Context, id_: str, *, batches: int = 1) -> Tenant:
     with ctx.acting("tenant.remove", id_) as (conn, actor):
         removed = tenants.remove_tenant(conn, id_, actor=actor)
 
-    def erase(_: Connection[Any]) -> int:
+    def erase_batch_on_node(_: Connection[Any]) -> int:
         with ctx.transaction() as conn:
             return tenants.erase_batch(conn, id_)
 
     with suppress(NodeAwayError):
         for _ in range(batches):
-            if not any(ctx.each(erase)):
+            if not any(ctx.each(erase_batch_on_node)):
                 break
         return read(ctx, id_)
     return replace(removed, erased_at=None)
@@ -67,7 +67,7 @@ def with_erasure_status(ctx: Context, tenant: Tenant) -> Tenant:
     if not (tenant.erased_at and ctx.fleet):
         return tenant
 
-    def read_copy(conn: Connection[Any]) -> Tenant:
+    def read_tenant_on_node(conn: Connection[Any]) -> Tenant:
         with suppress(NotFoundError):
             return tenants.get_tenant(conn, tenant.id)
         return tenant
@@ -75,7 +75,7 @@ def with_erasure_status(ctx: Context, tenant: Tenant) -> Tenant:
     nodes = ctx.nodes(tenant.id)
     times = []
     with suppress(NodeAwayError):
-        times = [each.erased_at for each in ctx.each(read_copy, nodes)]
+        times = [each.erased_at for each in ctx.each(read_tenant_on_node, nodes)]
     is_done = all(times) and len(times) == len(nodes)
     return replace(tenant, erased_at=latest(times) if is_done else None)
 
@@ -89,6 +89,8 @@ def find_unreachable_tenants(ctx: Context, ids: Collection[str | None]) -> Mappi
     """Map each of these tenants whose home node is unreachable to that node's name."""
     if not ctx.missing or not ctx.sees_nodes:
         return {}
-    named = [id_ for id_ in ids if id_ and id_ != EVERY_TENANT]
-    homes = dict.fromkeys(named, ctx.fleet.owner.name) | read_tenant_home_nodes(ctx.conn, named)
+    tenant_ids = [id_ for id_ in ids if id_ and id_ != EVERY_TENANT]
+    homes = dict.fromkeys(tenant_ids, ctx.fleet.owner.name) | read_tenant_home_nodes(
+        ctx.conn, tenant_ids
+    )
     return {id_: name for id_, name in homes.items() if name in ctx.missing}

@@ -36,7 +36,7 @@ class WorkersOverview:
 def read_workers(ctx: Context, now: datetime, *, with_fenced: bool = True) -> WorkersOverview:
     """Load the workers of all reachable nodes."""
 
-    def read(conn: Connection[Any]) -> WorkersOverview:
+    def read_node_workers(conn: Connection[Any]) -> WorkersOverview:
         name = ctx.node.name if ctx.node else None
         rows = [WorkerWithHealth(row, health_of(row, now), name) for row in list_workers(conn)]
         is_served = any(each.health in {"alive", "late"} for each in rows)
@@ -44,7 +44,7 @@ def read_workers(ctx: Context, now: datetime, *, with_fenced: bool = True) -> Wo
         unserved: list[str | None] = [] if is_served else [name]
         return WorkersOverview(rows, fenced, unserved)
 
-    return _merge_node_results(ctx.each(read))
+    return _merge_node_results(ctx.each(read_node_workers))
 
 
 def _merge_node_results(parts: Sequence[WorkersOverview]) -> WorkersOverview:
@@ -59,7 +59,7 @@ def _merge_node_results(parts: Sequence[WorkersOverview]) -> WorkersOverview:
     )
 
 
-def _worker_sort_key(seen: WorkerWithHealth) -> tuple[bool, float, str]:
-    row = seen.row
+def _worker_sort_key(worker: WorkerWithHealth) -> tuple[bool, float, str]:
+    row = worker.row
     beat = row.beat_at.timestamp() if row.beat_at else float("inf")
     return row.state == "stopped", -beat, row.worker_id

@@ -128,18 +128,21 @@ def verify(
         ValueError: ``secrets`` is empty or invalid for the scheme. This is a configuration error.
         TypeError: ``body`` was already parsed.
     """
-    given = _read_secrets(secrets)
+    secret_list = _read_secrets(secrets)
     body = _read_body(body)
-    single = scheme if isinstance(scheme, Custom) else _SINGLE_SIGNATURE_SCHEMES.get(scheme)
-    if single:
+    custom_scheme = scheme if isinstance(scheme, Custom) else _SINGLE_SIGNATURE_SCHEMES.get(scheme)
+    if custom_scheme:
         signed_at = _verify_single_signature(
-            body, headers, given, single._replace(header=header or single.header)
+            body,
+            headers,
+            secret_list,
+            custom_scheme._replace(header=header or custom_scheme.header),
         )
     elif scheme in ("standard", "ed25519", "svix"):
         family = "svix" if scheme == "svix" else "webhook"
-        signed_at = _verify_standard_webhook(body, headers, given, family)
+        signed_at = _verify_standard_webhook(body, headers, secret_list, family)
     elif scheme in ("stripe", "prefixed"):
-        keys = list(map(_key_from_text_secret, given))
+        keys = list(map(_key_from_text_secret, secret_list))
         timestamp, candidates = _parse_timestamped_header(headers, header or "Fencepost-Signature")
         signed = f"{timestamp}." if scheme == "stripe" else f"t={timestamp}."
         _require_signature_match(_any_hmac_matches(candidates, keys, signed.encode() + body, "hex"))
@@ -151,60 +154,68 @@ def verify(
     if now is None:
         now = time.time()
     age = now - signed_at
-    maximum = tolerance.total_seconds() if isinstance(tolerance, timedelta) else tolerance
-    if age > maximum:
+    tolerance_seconds = tolerance.total_seconds() if isinstance(tolerance, timedelta) else tolerance
+    if age > tolerance_seconds:
         raise TooOldError(f"signed {age:.0f} seconds ago")
-    if -age > maximum:
+    if -age > tolerance_seconds:
         raise TooNewError(f"signed {-age:.0f} seconds in the future")
 
 
 def _verify_standard_webhook(body: bytes, headers: Headers, secrets: list[str], family: str) -> int:
     """Verify the headers of Standard Webhooks, whose names begin with ``family``."""
-    public_keys = [_decode_public_key(one) for one in secrets if one.startswith(_PUBLIC_KEY_PREFIX)]
+    public_keys = [
+        _decode_public_key(text) for text in secrets if text.startswith(_PUBLIC_KEY_PREFIX)
+    ]
     keys = [
-        _key_from_base64_secret(one) for one in secrets if not one.startswith(_PUBLIC_KEY_PREFIX)
+        _key_from_base64_secret(text) for text in secrets if not text.startswith(_PUBLIC_KEY_PREFIX)
     ]
     message_id = message_id_of(headers, f"{family}-id")
     timestamp = _check_unix_seconds(
         header_of(headers, f"{family}-timestamp"), f"{family}-timestamp"
     )
     entries = header_of(headers, f"{family}-signature").split(" ")
-    shared = [one.removeprefix("v1,") for one in entries if one.startswith("v1,")]
-    asymmetric = [one.removeprefix("v1a,") for one in entries if one.startswith("v1a,")]
-    if not shared and not (asymmetric and public_keys):
-        mark = "v1a" if public_keys else "v1"
-        raise MalformedHeaderError(f"the header {family}-signature has no signature {mark},…")
+    hmac_signatures = [text.removeprefix("v1,") for text in entries if text.startswith("v1,")]
+    ed25519_signatures = [text.removeprefix("v1a,") for text in entries if text.startswith("v1a,")]
+    if not hmac_signatures and not (ed25519_signatures and public_keys):
+        version = "v1a" if public_keys else "v1"
+        raise MalformedHeaderError(f"the header {family}-signature has no signature {version},…")
     signed = f"{message_id}.{timestamp}.".encode() + body
     _require_signature_match(
-        _any_hmac_matches(shared, keys, signed, "base64")
-        or (public_keys and _matches_ed25519(asymmetric, public_keys, signed))
+        _any_hmac_matches(hmac_signatures, keys, signed, "base64")
+        or (public_keys and _matches_ed25519(ed25519_signatures, public_keys, signed))
     )
     return int(timestamp)
 
 
 def _verify_single_signature(
-    body: bytes, headers: Headers, secrets: list[str], how: Custom
+    body: bytes, headers: Headers, secrets: list[str], scheme: Custom
 ) -> float | None:
     """Verify a header with one signature. Return the signed timestamp, if there is one."""
     keys = list(map(_key_from_text_secret, secrets))
-    content = _SIGNED_CONTENT_PATTERN.fullmatch(how.content)
-    if content is None or how.encoding not in ("hex", "base64"):
+    content = _SIGNED_CONTENT_PATTERN.fullmatch(scheme.content)
+    if content is None or scheme.encoding not in ("hex", "base64"):
         raise ValueError("content is body or like timestamp.body, and encoding is hex or base64")
     signed_at = None
-    if how.content != "body":
-        if not how.timestamp_header:
+    if scheme.content != "body":
+        if not scheme.timestamp_header:
             raise ValueError("a signed timestamp needs its timestamp_header")
-        timestamp = header_of(headers, how.timestamp_header)
+        timestamp = header_of(headers, scheme.timestamp_header)
         if not re.fullmatch(r"[0-9]{1,15}", timestamp):
-            raise MalformedHeaderError(f"the header {how.timestamp_header} has no time since 1970")
+            raise MalformedHeaderError(
+                f"the header {scheme.timestamp_header} has no time since 1970"
+            )
         body = f"{content[1]}{timestamp}{content[3]}".replace("\\n", "\n").encode() + body
         units_per_second = 1000 if content[2] else 1
         signed_at = int(timestamp) / units_per_second
-    value = header_of(headers, how.header)
-    if not value.startswith(how.prefix):
-        raise MalformedHeaderError(f"the header {how.header} does not begin with {how.prefix}")
+    value = header_of(headers, scheme.header)
+    if not value.startswith(scheme.prefix):
+        raise MalformedHeaderError(
+            f"the header {scheme.header} does not begin with {scheme.prefix}"
+        )
     _require_signature_match(
-        _any_hmac_matches([value.removeprefix(how.prefix)], keys, body, how.encoding, how.algorithm)
+        _any_hmac_matches(
+            [value.removeprefix(scheme.prefix)], keys, body, scheme.encoding, scheme.algorithm
+        )
     )
     return signed_at
 
@@ -216,12 +227,12 @@ def _require_signature_match(is_match: object) -> None:
 
 def _read_secrets(secrets: object) -> list[str]:
     is_several = isinstance(secrets, Iterable) and not isinstance(secrets, _Text)
-    given = list(cast("Iterable[Any]", secrets)) if is_several else [cast("Any", secrets)]
-    if not given or None in given:
+    secret_list = list(cast("Iterable[Any]", secrets)) if is_several else [cast("Any", secrets)]
+    if not secret_list or None in secret_list:
         raise ValueError("there is no secret to verify with; is its variable unset?")
-    if not all(isinstance(one, _Text) for one in given):
+    if not all(isinstance(one, _Text) for one in secret_list):
         raise ValueError("a secret must be str or bytes")
-    texts = (secret if isinstance(secret, str) else secret.decode() for secret in given)
+    texts = (secret if isinstance(secret, str) else secret.decode() for secret in secret_list)
     return [text.strip() for text in texts]
 
 
@@ -275,10 +286,10 @@ def _parse_timestamped_header(headers: Headers, name: str) -> tuple[str, list[st
 
 def _v1_signatures(entries: list[str], name: str) -> list[str]:
     """Return the version 1 signatures, ignoring other versions."""
-    mark = "v1="
-    signatures = [entry.removeprefix(mark) for entry in entries if entry.startswith(mark)]
+    prefix = "v1="
+    signatures = [entry.removeprefix(prefix) for entry in entries if entry.startswith(prefix)]
     if not signatures:
-        raise MalformedHeaderError(f"the header {name} has no signature {mark}…")
+        raise MalformedHeaderError(f"the header {name} has no signature {prefix}…")
     return signatures
 
 

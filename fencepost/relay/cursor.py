@@ -71,12 +71,12 @@ class Cursor:
             self.sweep_seconds = ended - began
             self._swept_at = ended
         self.floors = {xid: self.floors.get(xid, self._floor) for xid in open_transactions}
-        last = ids[-1] if ids else self._resume
-        self._resume = last if is_full else None
+        last_id = ids[-1] if ids else self._resume
+        self._resume = last_id if is_full else None
         if ids:
             self._newest = max(self._newest, ids[-1])
         if self._is_sweeping and not is_full:
-            self._end_sweep(last)
+            self._end_sweep(last_id)
         if began - self._raised_at >= LOOKBACK_SECONDS:
             self._floor = self._next_floor
             self._next_floor = self._newest
@@ -85,8 +85,8 @@ class Cursor:
         if ended - self._swept_at >= sweep_interval:
             self.sweep()
 
-    def _end_sweep(self, last: int | None) -> None:
+    def _end_sweep(self, last_id: int | None) -> None:
         """End a sweep. Lower the floor if all ids were below it: the sequence has restarted."""
         self._is_sweeping = False
-        if last is not None and BEFORE_FIRST_ID < last <= self._floor:
-            self._floor = self._next_floor = self._newest = last
+        if last_id is not None and BEFORE_FIRST_ID < last_id <= self._floor:
+            self._floor = self._next_floor = self._newest = last_id

@@ -162,14 +162,14 @@ def _validate_fields(row: Row, rules: ValidationRules) -> ValidatedRow:
     events.check_content_type(content_type)
     # The event id is the default idempotency key. A move copies a tenant's idempotency keys before
     # its events, so the new node also recognises a row that was already relayed.
-    key = str(row.event_id) if row.idempotency_key is None else row.idempotency_key
-    events.check_idempotency_key(key)
+    idempotency_key = str(row.event_id) if row.idempotency_key is None else row.idempotency_key
+    events.check_idempotency_key(idempotency_key)
     has_both_payloads = row.payload is not None and row.binary_payload is not None
     if row.body is None or has_both_payloads:
         raise InvalidInputError("payload", "a row must have either payload or binary_payload")
     events.check_payload(row.body, content_type, max_bytes=rules.max_payload_bytes)
     trace = events.read_traceparent(row.traceparent)
-    return ValidatedRow(row.body, content_type, key, _read_refs(row.refs), trace)
+    return ValidatedRow(row.body, content_type, idempotency_key, _read_refs(row.refs), trace)
 
 
 def _check_tenant(tenant: str, codec: str) -> None:

@@ -19,20 +19,20 @@ class ClockReadings(NamedTuple):
 
 
 def estimate_publish_time(
-    stamp: float, *, read: ClockReadings, caught_up: ClockReadings | None
+    published_at: float, *, read: ClockReadings, caught_up: ClockReadings | None
 ) -> float:
     """Return when a row was published, on our monotonic clock.
 
     Args:
-        stamp: the row's ``published_at``, on the source's clock.
+        published_at: the row's ``published_at``, on the source's clock.
         read: the time of the read that returned the row.
         caught_up: the time of the last read that emptied the backlog.
     """
     # This estimate is right unless the source's clock was adjusted after the row was written.
-    estimate = read.ours - min(read.theirs - stamp, _MAX_ROW_AGE_SECONDS)
+    estimate = read.ours - min(read.theirs - published_at, _MAX_ROW_AGE_SECONDS)
     if caught_up is not None:
-        set_since = caught_up.ours + (stamp - caught_up.theirs)
+        second_estimate = caught_up.ours + (published_at - caught_up.theirs)
         # The second estimate is right unless the source's clock was adjusted between caught_up and
         # the row's insert. The third is caught_up itself: the row was committed after that read.
-        estimate = max(estimate, set_since, caught_up.ours)
+        estimate = max(estimate, second_estimate, caught_up.ours)
     return min(estimate, read.ours)

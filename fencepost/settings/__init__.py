@@ -489,14 +489,14 @@ class Settings:
     def endpoint_rules(self) -> EndpointRules:
         """The rules for endpoint URLs, which exclude Fencepost's own addresses."""
         listening = [each for each in (self.bind, self.worker_bind) if each is not None]
-        own = {(each.host, each.port) for each in listening}
+        own_addresses = {(each.host, each.port) for each in listening}
         for url in (self.database_url, self.replica_url):
             if url:
-                own |= read.database_addresses(url)
+                own_addresses |= read.database_addresses(url)
         return EndpointRules(
             self.allow_http,
             self.allow_networks,
-            frozenset(own),
+            frozenset(own_addresses),
             self.tenant_allow_networks,
             practice=("127.0.0.1", self.practice_port) if self.practice_port else None,
         )
@@ -510,20 +510,20 @@ class Settings:
         """Return a copy of the settings with another database URL."""
         return replace(self, database_url=url)
 
-    def keyring(self, shelf: KeyStore | None = None) -> Keyring:
+    def keyring(self, key_store: KeyStore | None = None) -> Keyring:
         """Return the payload keys, or raise SettingsError. The key store holds KMS-wrapped keys."""
-        return Keyring.parse(self._secret("keys", Keyring.generate), key_store=shelf)
+        return Keyring.parse(self._secret("keys", Keyring.generate), key_store=key_store)
 
-    def endpoint_keyring(self, shelf: KeyStore | None = None) -> Keyring:
+    def endpoint_keyring(self, key_store: KeyStore | None = None) -> Keyring:
         """Return the endpoint keys, or raise SettingsError."""
         text = self._secret("endpoint_keys", Keyring.generate)
-        return Keyring.parse(text, purpose="endpoints", key_store=shelf)
+        return Keyring.parse(text, purpose="endpoints", key_store=key_store)
 
     def secret(self) -> bytes:
         """Return the key that signs cookies and cursors, or raise SettingsError."""
         return self._secret("secret_key", lambda: token_urlsafe(32)).encode()
 
-    def _secret(self, name: str, make: Callable[[], str]) -> str:
+    def _secret(self, name: str, generate: Callable[[], str]) -> str:
         """Return a secret, generating it only if an embedded database exists.
 
         A producer with missing keys must fail rather than encrypt with a key the workers lack.
@@ -535,7 +535,7 @@ class Settings:
             raise SettingsError(
                 missing_secret_advice(name, self.home, is_embedded=self.is_embedded)
             )
-        return read_or_create(self.home / name, make)
+        return read_or_create(self.home / name, generate)
 
 
 SETTING_DEFINITIONS: Final = settings_of(Settings)
@@ -561,15 +561,15 @@ def _logo_file_errors(logo: str | None) -> list[str]:
 
 def _missing_oidc_errors(texts: Collection[str]) -> list[str]:
     oidc = f"{ENV_PREFIX}OIDC_"
-    given = {name.removeprefix(oidc) for name in texts if name.startswith(oidc)}
-    if not given & {"ISSUER", "CLIENT_ID"}:
+    set_names = {name.removeprefix(oidc) for name in texts if name.startswith(oidc)}
+    if not set_names & {"ISSUER", "CLIENT_ID"}:
         return []
     errors = [
         f"{oidc}{name}: is not set; single sign-on needs it, copy it from the provider"
         for name in ("ISSUER", "CLIENT_ID")
-        if name not in given
+        if name not in set_names
     ]
-    if not given & {"ROLES", "DEFAULT_ROLE"}:
+    if not set_names & {"ROLES", "DEFAULT_ROLE"}:
         errors.append(
             f"{oidc}ROLES: is not set, so nobody could log in; set it like sre=admin,support=viewer"
             f" or set {oidc}DEFAULT_ROLE"

@@ -49,7 +49,7 @@ def load_for_producer(environ: Mapping[str, str] = os.environ) -> Settings:
 
 
 def _error_concerns_producer(error: str) -> bool:
-    named = _SETTING_NAME_PATTERN.search(error)
-    if named is None:
+    match = _SETTING_NAME_PATTERN.search(error)
+    if match is None:
         return True
-    return named[0].removesuffix("_FILE") in {*USED_SETTING_NAMES, CONFIG_FILE_ENV_VAR}
+    return match[0].removesuffix("_FILE") in {*USED_SETTING_NAMES, CONFIG_FILE_ENV_VAR}

@@ -26,8 +26,10 @@ def has_embedded_database(home: Path) -> bool:
 def wrong_home_advice(home: Path) -> str:
     """Return advice for a program that does not find the embedded database in ``home``."""
     nearby = (folder / ".fencepost" for folder in home.absolute().parents)
-    if found := next(filter(_has_readable_database, nearby), None):
-        return f"to use that of `fencepost up`: export FENCEPOST_HOME={shlex.quote(str(found))}"
+    if nearby_home := next(filter(_has_readable_database, nearby), None):
+        return (
+            f"to use that of `fencepost up`: export FENCEPOST_HOME={shlex.quote(str(nearby_home))}"
+        )
     return "if `fencepost up` runs in another DIRECTORY: export FENCEPOST_HOME=DIRECTORY/.fencepost"
 
 
@@ -50,14 +52,14 @@ def missing_secret_advice(name: str, home: Path | None, *, is_embedded: bool) ->
     return f"{setting}: is not set; {advice}"
 
 
-def read_or_create(path: Path, make: Callable[[], str]) -> str:
+def read_or_create(path: Path, generate: Callable[[], str]) -> str:
     """Read a secret from a private file, creating it if necessary, or raise SettingsError.
 
     The file is linked into place atomically, so racing processes all get the winner's secret.
     """
     try:
         if not path.exists():
-            _create_secret_file(path, make())
+            _create_secret_file(path, generate())
         return _read_secret_file(path)
     except OSError as error:
         raise SettingsError(f"{path}: {error.strerror}") from error
@@ -71,20 +73,20 @@ def _has_readable_database(home: Path) -> bool:
 
 
 def _create_secret_file(path: Path, text: str) -> None:
-    draft = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
-    handle = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    temp_path = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
+    handle = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
         with os.fdopen(handle, "w", encoding="utf-8") as file:
             file.write(text + "\n")
             file.flush()
             os.fsync(file.fileno())
         try:
-            os.link(draft, path)
+            os.link(temp_path, path)
         except FileExistsError:
             return
         _fsync_folder(path.parent)
     finally:
-        draft.unlink()
+        temp_path.unlink()
 
 
 def _read_secret_file(path: Path) -> str:

@@ -134,11 +134,11 @@ def gather_settings(
     settings are never read, and ``optional`` ones are skipped if their file is unreadable.
     """
     gathered = GatheredSettings()
-    known = {*names, *(name + _FILE_VARIABLE_SUFFIX for name in secrets)}
+    known_names = {*names, *(name + _FILE_VARIABLE_SUFFIX for name in secrets)}
     skipped = {*unused, *(name + _FILE_VARIABLE_SUFFIX for name in unused)}
-    ours = _fencepost_env_vars(environ)
-    sources = [(ours, gathered.warnings, "")]
-    if config := ours.pop(CONFIG_FILE_ENV_VAR, None):
+    env_values = _fencepost_env_vars(environ)
+    sources = [(env_values, gathered.warnings, "")]
+    if config := env_values.pop(CONFIG_FILE_ENV_VAR, None):
         values = _read_config(config, gathered.errors)
         if any(name in values for name in secrets):
             _check_file_permissions(
@@ -147,11 +147,17 @@ def gather_settings(
                 gathered,
             )
         sources.insert(0, (values, gathered.errors, f"{config}: "))
-    given: dict[str, _RawSetting] = {}
-    for values, unknown, where in sources:
+    raw_settings: dict[str, _RawSetting] = {}
+    for values, unknown_name_messages, where in sources:
         used = {name: text for name, text in values.items() if name not in skipped}
-        given |= _settings_from_source(used, known, gathered.errors, unknown=unknown, where=where)
-    for name, (text, is_file, where) in given.items():
+        raw_settings |= _settings_from_source(
+            used,
+            known_names,
+            gathered.errors,
+            unknown_name_messages=unknown_name_messages,
+            where=where,
+        )
+    for name, (text, is_file, where) in raw_settings.items():
         if not is_file:
             gathered.texts[name] = text
             continue
@@ -173,25 +179,25 @@ def _fencepost_env_vars(environ: Mapping[str, str]) -> dict[str, str]:
 
 def _settings_from_source(
     values: Mapping[str, str],
-    known: Collection[str],
+    known_names: Collection[str],
     errors: list[str],
     *,
-    unknown: list[str],
+    unknown_name_messages: list[str],
     where: str,
 ) -> dict[str, _RawSetting]:
     """Return the settings in the environment or the config file. ``NAME_FILE`` becomes ``NAME``."""
-    given = {}
+    raw_settings = {}
     for name, text in sorted(values.items()):
         target = name.removesuffix(_FILE_VARIABLE_SUFFIX)
-        if name not in known:
-            close = difflib.get_close_matches(name, sorted(known), n=1)
-            hint = f"; did you mean {close[0]}?" if close else ""
-            unknown.append(f"{where}{name}: there is no such setting{hint}")
+        if name not in known_names:
+            close_matches = difflib.get_close_matches(name, sorted(known_names), n=1)
+            hint = f"; did you mean {close_matches[0]}?" if close_matches else ""
+            unknown_name_messages.append(f"{where}{name}: there is no such setting{hint}")
         elif target != name and target in values:
             errors.append(f"{where}{name}: {target} is set as well; keep one of the two")
         else:
-            given[target] = _RawSetting(text, target != name, where)
-    return given
+            raw_settings[target] = _RawSetting(text, target != name, where)
+    return raw_settings
 
 
 def _read_config(path: str, errors: list[str]) -> dict[str, str]:
@@ -212,14 +218,14 @@ def _read_config(path: str, errors: list[str]) -> dict[str, str]:
         if not line or line[0] in "#;":
             continue
         # Remove the space in ``= #635bff``, so that a colour is not taken for a comment.
-        found = _CONFIG_LINE_PATTERN.fullmatch(_GAP_BEFORE_COLOUR_PATTERN.sub("=", line))
-        if not found or not found["name"].startswith(ENV_PREFIX) or line.endswith("\\"):
+        match = _CONFIG_LINE_PATTERN.fullmatch(_GAP_BEFORE_COLOUR_PATTERN.sub("=", line))
+        if not match or not match["name"].startswith(ENV_PREFIX) or line.endswith("\\"):
             errors.append(f"{path}:{number}: expected FENCEPOST_NAME=value, all of it on one line")
-        elif (name := found["name"]) == CONFIG_FILE_ENV_VAR:
+        elif (name := match["name"]) == CONFIG_FILE_ENV_VAR:
             errors.append(f"{path}:{number}: one settings file cannot name another")
         elif name in values:
             errors.append(f"{path}:{number}: {name} is set twice; separate values with commas")
-        elif value := (found["quoted"] or found["bare"] or "").strip():
+        elif value := (match["quoted"] or match["bare"] or "").strip():
             values[name] = value
     return values
 

@@ -88,12 +88,12 @@ def seconds_parser(low: float, high: float) -> Callable[[str], float]:
 
 def choice_parser(*allowed: str) -> Callable[[str], str]:
     """Return a parser that accepts only the given words, in any case."""
-    words = {word.lower(): word for word in allowed}
+    choice_by_lower_case = {word.lower(): word for word in allowed}
 
     def parse(text: str) -> str:
-        if text.lower() not in words:
+        if text.lower() not in choice_by_lower_case:
             raise ValueError(f"must be one of {', '.join(allowed)}, not {text!r}")
-        return words[text.lower()]
+        return choice_by_lower_case[text.lower()]
 
     return parse
 
@@ -227,8 +227,8 @@ def parse_text_with_link(text: str) -> TextWithLink:
     limit = 300
     if len(text) > limit or not text.isprintable():
         raise ValueError(f"must be at most {limit} printable characters")
-    found = re.fullmatch(r"(.*?) *\[([^][]+)\]\((https?://\S+)\)", text)
-    return TextWithLink(*found.groups()) if found else TextWithLink(text)
+    match = re.fullmatch(r"(.*?) *\[([^][]+)\]\((https?://\S+)\)", text)
+    return TextWithLink(*match.groups()) if match else TextWithLink(text)
 
 
 def parse_base_url(text: str) -> str:
@@ -317,9 +317,9 @@ def parse_role_mapping(text: str) -> tuple[tuple[str, str], ...]:
         pairs = [(value.strip(), name.strip()) for value, _, name in parts]
     for value, name in pairs:
         if not value or str(name).lower() not in _ROLES:
-            given = f"{value}={name}".removeprefix("=")
+            pair_text = f"{value}={name}".removeprefix("=")
             raise ValueError(
-                f"{given!r} is not value=role with one of {', '.join(_ROLES)}; write"
+                f"{pair_text!r} is not value=role with one of {', '.join(_ROLES)}; write"
                 ' sre=admin,support=viewer or, for values with commas, {"cn=sre,ou=it": "admin"}'
             )
     return tuple((value, name.lower()) for value, name in pairs)
@@ -334,21 +334,23 @@ def parse_origins(text: str) -> tuple[str, ...]:
     return names
 
 
-def is_url_in_origins(url: str, listed: Collection[str]) -> bool:
+def is_url_in_origins(url: str, origins: Collection[str]) -> bool:
     """Return whether a URL's origin is among the listed origins, which may have wildcards."""
-    found = re.fullmatch(
+    match = re.fullmatch(
         rf"(https?://{_URL_AUTHORITY_PATTERN})([/?#][!-~]{{0,2000}})?",
         url,
         re.IGNORECASE | re.ASCII,
     )
 
-    def plain(origin: str) -> str:
+    def normalize_origin(origin: str) -> str:
         origin = origin.lower()
         default_port = ":443" if origin.startswith("https") else ":80"
         return origin.removesuffix(default_port)
 
-    patterns = (re.escape(plain(each)).replace(r"\*", "[^/]+") for each in listed)
-    return found is not None and any(re.fullmatch(each, plain(found[1])) for each in patterns)
+    patterns = (re.escape(normalize_origin(each)).replace(r"\*", "[^/]+") for each in origins)
+    return match is not None and any(
+        re.fullmatch(each, normalize_origin(match[1])) for each in patterns
+    )
 
 
 def parse_page_url(text: str) -> str:
@@ -418,10 +420,10 @@ def _parse_ip_network(text: str) -> Network:
     with suppress(ValueError):
         return ipaddress.ip_network(text)
     try:
-        meant = ipaddress.ip_network(text, strict=False)
+        suggestion = ipaddress.ip_network(text, strict=False)
     except ValueError:
         raise ValueError(f"{text!r} is not a network such as 10.0.0.0/8 or fd00::/8") from None
-    raise ValueError(f"{text!r} has bits set beyond its prefix; did you mean {meant}?")
+    raise ValueError(f"{text!r} has bits set beyond its prefix; did you mean {suggestion}?")
 
 
 def _is_host(text: str) -> bool:

@@ -95,12 +95,12 @@ def event_json(
 
     ``deliveries`` is null in the result until the event has been fanned out.
     """
-    listed = [delivery_json(each) for each in deliveries] if event.is_fanned_out else None
+    delivery_shapes = [delivery_json(each) for each in deliveries] if event.is_fanned_out else None
     return to_shape(
         shapes.Event,
         event,
         published_at=event.created_at,
-        deliveries=listed,
+        deliveries=delivery_shapes,
         refs=refs or {},
         schema_finding=schema_finding,
         filtered=[to_shape(shapes.FilteredSubscription, each) for each in filtered],
@@ -285,11 +285,11 @@ def detailed_tenant_json(
 
 def _move_node_field_last(fields: Shape) -> Shape:
     """Move ``node`` to the end, or leave it out if there is none."""
-    others = dict(cast("Mapping[str, object]", fields))
-    node = others.pop("node")
+    result = dict(cast("Mapping[str, object]", fields))
+    node = result.pop("node")
     if node is not None:
-        others["node"] = node
-    return cast("Shape", others)
+        result["node"] = node
+    return cast("Shape", result)
 
 
 def user_json(user: models.User) -> shapes.User:
@@ -316,10 +316,10 @@ def new_token_json(token: models.ApiToken, text: str) -> shapes.TokenWithText:
 
 def alert_json(alert: Alert) -> shapes.Alert:
     """Convert an alert."""
-    shown = to_shape(shapes.Alert, alert, state="closed" if alert.closed_at else "open")
+    shape = to_shape(shapes.Alert, alert, state="closed" if alert.closed_at else "open")
     if alert.node is None:
-        del shown["node"]
-    return shown
+        del shape["node"]
+    return shape
 
 
 def incident_json(incident: Incident) -> shapes.Incident:

@@ -218,5 +218,5 @@ FIELD_DESCRIPTIONS: Final[Mapping[str, str]] = _OPTION_DESCRIPTIONS | {
 def describe_field(shapes: list[str], name: str) -> str:
     """Return a field's description. ``shapes`` names the field's shape, then its base shapes."""
     keys = (f"{shape}.{name}" for shape in shapes)
-    exceptions = (FIELD_DESCRIPTIONS[key] for key in keys if key in FIELD_DESCRIPTIONS)
-    return next(exceptions, None) or FIELD_DESCRIPTIONS[name]
+    overrides = (FIELD_DESCRIPTIONS[key] for key in keys if key in FIELD_DESCRIPTIONS)
+    return next(overrides, None) or FIELD_DESCRIPTIONS[name]

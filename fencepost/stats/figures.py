@@ -283,8 +283,8 @@ class TimeSeries:
     def added_up(cls, parts: Sequence[TimeSeries]) -> Self:
         """Return the sum of series that have the same steps."""
         steps = [
-            (same[0][0], Figures.added_up(figures for _, figures in same))
-            for same in zip(*(part.steps for part in parts), strict=True)
+            (step_parts[0][0], Figures.added_up(figures for _, figures in step_parts))
+            for step_parts in zip(*(part.steps for part in parts), strict=True)
         ]
         return cls(Figures.added_up(part.whole for part in parts), steps)
 

@@ -63,9 +63,9 @@ class Histogram:
         """The number of durations counted."""
         return sum(self.counts.values())
 
-    def percentile(self, share: float) -> float | None:
+    def percentile(self, fraction: float) -> float | None:
         """Return the nearest-rank percentile in milliseconds, or None without data."""
-        return next(iter(self.percentiles(share)), None)
+        return next(iter(self.percentiles(fraction)), None)
 
     def percentiles(self, *shares: float) -> list[float]:
         """Return several percentiles in milliseconds, or an empty list without data."""

@@ -70,12 +70,12 @@ class BacklogTrend:
         if not self.per_minute:
             return "steady" if self.is_known else "trend unknown"
         text = f"{self.direction} by {abs(self.per_minute):,.9g} a minute"
-        if (left := self.time_until_empty) is None:
+        if (time_left := self.time_until_empty) is None:
             return text
-        fitting = (each for each in ((DAY, "d"), (HOUR, "h")) if left > 2 * each[0])
-        unit, name = next(fitting, (MINUTE, "min"))
-        how = "more than" if self.is_capped else "about"
-        return f"{text}, empty in {how} {max(1, round(left / unit)):,} {name}"
+        fitting_units = (each for each in ((DAY, "d"), (HOUR, "h")) if time_left > 2 * each[0])
+        unit, name = next(fitting_units, (MINUTE, "min"))
+        qualifier = "more than" if self.is_capped else "about"
+        return f"{text}, empty in {qualifier} {max(1, round(time_left / unit)):,} {name}"
 
     @property
     def describe_backlog(self) -> str:
@@ -97,5 +97,5 @@ def past_backlog_sizes(size: int, changes: Sequence[int], *, is_capped: bool) ->
     A capped ``size`` is only a lower bound, so all sizes are then raised until none is negative.
     """
     sizes = list(accumulate((-change for change in reversed(changes)), initial=size))[::-1]
-    missing = max(0, -min(sizes)) if is_capped else 0
-    return [max(0, each + missing) for each in sizes[1:]]
+    offset = max(0, -min(sizes)) if is_capped else 0
+    return [max(0, each + offset) for each in sizes[1:]]

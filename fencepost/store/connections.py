@@ -114,10 +114,12 @@ def connect_to_source(url: str) -> Connection[Any]:
 
 
 def _open_connection(url: str, name: str) -> Connection[Any]:
-    limits = {key: _TCP_OPTIONS[key] for key in _TCP_OPTIONS.keys() - conninfo_to_dict(url).keys()}
+    tcp_options = {
+        key: _TCP_OPTIONS[key] for key in _TCP_OPTIONS.keys() - conninfo_to_dict(url).keys()
+    }
     # Force the client encoding to UTF-8, because queries.py encodes array parameters in UTF-8.
     return psycopg.connect(
-        url, autocommit=True, application_name=name, client_encoding="utf8", **limits
+        url, autocommit=True, application_name=name, client_encoding="utf8", **tcp_options
     )
 
 
@@ -293,15 +295,17 @@ def _require_session_settings(conn: Connection[Any], wanted: Mapping[str, str]) 
         current = cur.execute(
             "SELECT name, current_setting(name) FROM unnest(%s::text[]) AS s(name)", (list(wanted),)
         ).fetchall()
-        who = cur.execute("SELECT session_user::text, current_database()::text").fetchall()
-    lacking = [
+        identity_rows = cur.execute(
+            "SELECT session_user::text, current_database()::text"
+        ).fetchall()
+    wrong_settings = [
         name for name, setting in current if not _is_setting_acceptable(name, setting, wanted[name])
     ]
-    if not lacking:
+    if not wrong_settings:
         return
-    login, database = map(sql.Identifier, who[0])
+    login, database = map(sql.Identifier, identity_rows[0])
     statements = [sql.SQL("GRANT {} TO {}").format(sql.Identifier(wanted["role"]), login)]
-    for name in lacking:
+    for name in wrong_settings:
         # search_path is a list, so each of its schemas needs a literal of its own.
         values = wanted[name].rsplit(", ", 1) if name == "search_path" else [wanted[name]]
         statements.append(
@@ -312,11 +316,11 @@ def _require_session_settings(conn: Connection[Any], wanted: Mapping[str, str]) 
                 sql.SQL(", ").join(sql.Literal(value.strip('"')) for value in values),
             )
         )
-    listed = "; ".join(one.as_string(conn) for one in statements)
+    fix_sql = "; ".join(one.as_string(conn) for one in statements)
     raise SettingsError(
         "The database is reached through a pooler, so each program needs its own login with the"
         " required settings. Connect directly, or run as an administrator:"
-        f" {listed}; and let the pooler RECONNECT"
+        f" {fix_sql}; and let the pooler RECONNECT"
     )
 
 
@@ -332,8 +336,8 @@ def translate_database_errors() -> Iterator[None]:
     try:
         yield
     except psycopg.Error as error:
-        if ours := wrong_node(error) or unstorable_text_error(error):
-            raise ours from error
+        if translated := wrong_node(error) or unstorable_text_error(error):
+            raise translated from error
         if is_outage(error):
             text = _TLS_FILE_ERROR_PATTERN.sub(_TLS_FILE_HINT, str(error))
             message = " ".join(text.split())[:300]

@@ -29,11 +29,14 @@ def sequential_node_reader(*conns: Connection[Any]) -> EachNodeReader:
 
 def merge_by_key(merge: Callable[[Sequence[T]], T], parts: Iterable[Mapping[K, T]]) -> dict[K, T]:
     """Combine the nodes' mappings into one, calling ``merge`` on values that share a key."""
-    found: defaultdict[K, list[T]] = defaultdict(list)
+    values_by_key: defaultdict[K, list[T]] = defaultdict(list)
     for part in parts:
         for key, value in part.items():
-            found[key].append(value)
-    return {key: merge(values) if len(values) > 1 else values[0] for key, values in found.items()}
+            values_by_key[key].append(value)
+    return {
+        key: merge(values) if len(values) > 1 else values[0]
+        for key, values in values_by_key.items()
+    }
 
 
 def sum_capped_counts(counts: Iterable[int], cap: int = MAX_ROWS_COUNTED) -> int:

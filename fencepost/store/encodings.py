@@ -27,10 +27,12 @@ def unstorable_text_error(error: object) -> InvalidInputError | None:
     """Return an InvalidInputError if the database's encoding lacked a character of some text."""
     if not isinstance(error, UntranslatableCharacter):
         return None
-    named = re.findall(r"0x([0-9a-f]{2})", error.diag.message_primary or "")
-    character = bytes.fromhex("".join(named)).decode(errors="ignore")
-    lacking = repr(character) if character else "a character of this text"
-    return InvalidInputError("text", f"The database's encoding cannot store {lacking}; remove it.")
+    hex_bytes = re.findall(r"0x([0-9a-f]{2})", error.diag.message_primary or "")
+    character = bytes.fromhex("".join(hex_bytes)).decode(errors="ignore")
+    description = repr(character) if character else "a character of this text"
+    return InvalidInputError(
+        "text", f"The database's encoding cannot store {description}; remove it."
+    )
 
 
 def codec_of(encoding: str) -> str:
@@ -50,24 +52,26 @@ def replace_unstorable_chars(conn: Connection[Any]) -> None:
     codec = codec_of(encoding)
     for name, kind in (("text", type(text_array([]))), ("jsonb", type(jsonb_array([])))):
 
-        class Replacing(Dumper):
+        class ReplacingDumper(Dumper):
             format = Format.BINARY
             oid = adapters.types[name].array_oid
 
             def dump(self, obj: bytes) -> bytes:
                 return _replace_unstorable_in_array(obj, codec)
 
-        conn.adapters.register_dumper(kind, Replacing)
+        conn.adapters.register_dumper(kind, ReplacingDumper)
 
 
 def _replace_unstorable_in_array(array: bytes, codec: str) -> bytes:
     parts = [array[:_ARRAY_HEADER_BYTES]]
-    at = _ARRAY_HEADER_BYTES
-    while at < len(array):
-        size = int.from_bytes(array[at : at + 4], signed=True)  # a NULL element has the size -1
-        end = at + 4 + max(size, 0)
-        value = array[at + 4 : end].decode().encode(codec, "replace").decode(codec).encode()
+    offset = _ARRAY_HEADER_BYTES
+    while offset < len(array):
+        size = int.from_bytes(
+            array[offset : offset + 4], signed=True
+        )  # a NULL element has the size -1
+        end = offset + 4 + max(size, 0)
+        value = array[offset + 4 : end].decode().encode(codec, "replace").decode(codec).encode()
         new_size = len(value) if value else size
         parts.append(new_size.to_bytes(4, signed=True) + value)
-        at = end
+        offset = end
     return b"".join(parts)

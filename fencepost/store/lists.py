@@ -99,7 +99,7 @@ def filter_to_sql(scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
         *_history_conditions(scope),
     ]
     conditions = [condition for condition, _ in parts] or [sql.SQL(_SQL.everything)]
-    params = {name: value for _, given in parts for name, value in given.items()}
+    params = {name: value for _, part_params in parts for name, value in part_params.items()}
     return sql.SQL("\n AND ").join(conditions), params
 
 
@@ -134,13 +134,13 @@ def _state_conditions(states: Sequence[State]) -> Iterator[_Part]:
         if group.issuperset(states):
             yield sql.SQL(clause), {}
     if set(states) not in (group for group, _ in _STATE_PREDICATES):
-        listed = sql.SQL(", ").join(sql.Literal(str(state)) for state in states)
-        yield sql.SQL(_SQL.state).format(states=listed), {}
+        state_literals = sql.SQL(", ").join(sql.Literal(str(state)) for state in states)
+        yield sql.SQL(_SQL.state).format(states=state_literals), {}
 
 
 def _outcome_conditions(scope: DeliveryFilter) -> Iterator[_Part]:
-    is_group = scope.is_by_entry and len(scope.sub) == 1
-    if is_group and len(scope.code) == 1 and scope.code[0].low == scope.code[0].high:
+    can_use_dlq_index = scope.is_by_entry and len(scope.sub) == 1
+    if can_use_dlq_index and len(scope.code) == 1 and scope.code[0].low == scope.code[0].high:
         yield sql.SQL(_SQL.code_one), {"f_code": scope.code[0].low}
     elif scope.code:
         any_status = sql.SQL(" OR ").join(map(_status_condition, scope.code))
@@ -150,7 +150,7 @@ def _outcome_conditions(scope: DeliveryFilter) -> Iterator[_Part]:
         is_failure = all(code.low > MAX_SUCCESS_STATUS for code in scope.code)
         if is_failure and State.DELIVERED not in scope.state:
             yield sql.SQL(_SQL.failed), {}
-    if is_group and len(scope.stored_error_classes) == 1:
+    if can_use_dlq_index and len(scope.stored_error_classes) == 1:
         yield sql.SQL(_SQL.err_one), {"f_err": str(scope.stored_error_classes[0])}
     elif scope.err:
         yield sql.SQL(_SQL.err), {"f_err": [str(item) for item in scope.stored_error_classes]}
@@ -215,24 +215,24 @@ def _time_range_conditions(scope: DeliveryFilter) -> Iterator[_Part]:
         yield sql.SQL(condition), {"f_until": scope.until}
 
 
-def _statistic_conditions(scope: DeliveryFilter, figure: str) -> Iterator[_Part]:
+def _statistic_conditions(scope: DeliveryFilter, statistic: str) -> Iterator[_Part]:
     """Yield conditions for the deliveries that the rollups counted in one statistic.
 
     If the statistic is a duration, ``min_ms`` is its lower bound.
     """
     if scope.until is not None:
         yield sql.SQL(_SQL.until), {}
-    if figure in {"failed", "dead", "replayed"}:
+    if statistic in {"failed", "dead", "replayed"}:
         yield sql.SQL(_SQL.is_eventful), {}
     params = {"f_since": scope.since, "f_until": scope.until, "f_min_ms": scope.min_ms or 0}
-    yield sql.SQL(_SQL.counted).format(figure=_counted_in_statistic_sql(figure)), params
+    yield sql.SQL(_SQL.counted).format(figure=_counted_in_statistic_sql(statistic)), params
 
 
-def _counted_in_statistic_sql(figure: str) -> sql.Composable:
-    if figure in COUNT_STATISTICS or figure == "total":
-        return sql.SQL(getattr(_SQL, f"counted_{figure}"))
-    is_held = figure == SegmentKind.HELD
-    kind = SegmentKind.WAITING if is_held else SegmentKind(figure)
+def _counted_in_statistic_sql(statistic: str) -> sql.Composable:
+    if statistic in COUNT_STATISTICS or statistic == "total":
+        return sql.SQL(getattr(_SQL, f"counted_{statistic}"))
+    is_held = statistic == SegmentKind.HELD
+    kind = SegmentKind.WAITING if is_held else SegmentKind(statistic)
     rules = [rule for rule in SEGMENT_RULES if rule.kind is kind]
     due = sql.SQL(_SQL.due)
     return sql.SQL(_SQL.counted_segment).format(
@@ -293,7 +293,7 @@ def fetch_page(
     is_by_entry: bool = False,
     is_oldest_first: bool = False,
     parts: Mapping[str, sql.Composable] | None = None,
-    find_reach: ScanEndFinder | None = None,
+    scan_end_finder: ScanEndFinder | None = None,
 ) -> Page[Row]:
     """Return one page, with the positions of the previous and next pages.
 
@@ -311,21 +311,25 @@ def fetch_page(
     )
     order = sql.SQL(_order_by_sql(is_by_entry=is_by_entry, ascending=ascending))
     place = {} if key is None else {"key_id": key.id, "key_at": key.at}
-    reach = None if find_reach is None else find_reach(keyset=keyset, order=order, place=place)
-    if reach is not None:
+    scan_end = (
+        None
+        if scan_end_finder is None
+        else scan_end_finder(keyset=keyset, order=order, place=place)
+    )
+    if scan_end is not None:
         bound = scan_end_condition(is_by_entry=is_by_entry, ascending=ascending)
         keyset = sql.SQL("{} AND {}").format(keyset, bound)
-        place |= {"reach_id": reach.id, "reach_at": reach.at}
+        place |= {"reach_id": scan_end.id, "reach_at": scan_end.at}
     composed = query.format(keyset=keyset, order=order, **(parts or {}))
     with conn.cursor(row_factory=row_factory) as cur:
         # Fetch one extra row to find out whether there is another page.
         fetched = cur.execute(composed, {**params, **place, "limit": limit + 1}).fetchall()
     rows = fetched[:limit]
-    onwards = position(rows[-1]) if len(fetched) > limit else reach
-    back = position(rows[0]) if rows and key is not None else None
+    onward_position = position(rows[-1]) if len(fetched) > limit else scan_end
+    back_position = position(rows[0]) if rows and key is not None else None
     if backwards:
-        return Page(rows[::-1], back, onwards)
-    return Page(rows, onwards, back)
+        return Page(rows[::-1], back_position, onward_position)
+    return Page(rows, onward_position, back_position)
 
 
 def scan_end_condition(*, is_by_entry: bool, ascending: bool) -> sql.SQL:

@@ -66,10 +66,10 @@ def fetch_rows_fast(
     conn: psycopg.Connection[Any],
     query: LiteralString,
     params: Mapping[str, object],
-    rows: RowFactory[_Row],
+    row_factory: RowFactory[_Row],
 ) -> list[_Row]:
     """Run a frequently used statement with minimal client overhead, and return its rows."""
-    cur = psycopg.RawCursor(conn, row_factory=rows)
+    cur = psycopg.RawCursor(conn, row_factory=row_factory)
     return cur.execute(*to_positional_params(query, params), binary=True).fetchall()
 
 
@@ -117,24 +117,26 @@ class _EncodedArray(bytes):
 
 def _register_array_type(name: str) -> Callable[[list[bytes]], _EncodedArray]:
     """Register a pass-through dumper for arrays of one type and return their builder."""
-    element = psycopg.adapters.types[name]
-    kind: type[_EncodedArray] = type(
+    element_type = psycopg.adapters.types[name]
+    array_class: type[_EncodedArray] = type(
         f"_{name.capitalize()}Array", (_EncodedArray,), {"__slots__": ()}
     )
 
     class _Dumper(Dumper):
         format = Format.BINARY
-        oid = element.array_oid
+        oid = element_type.array_oid
 
         def dump(self, obj: _EncodedArray) -> bytes:
             return obj
 
-    psycopg.adapters.register_dumper(kind, _Dumper)
+    psycopg.adapters.register_dumper(array_class, _Dumper)
 
-    def build(elements: list[bytes]) -> _EncodedArray:
-        return kind(_PACK_ARRAY_HEADER(1, 1, element.oid, len(elements), 1) + b"".join(elements))
+    def build_array(elements: list[bytes]) -> _EncodedArray:
+        return array_class(
+            _PACK_ARRAY_HEADER(1, 1, element_type.oid, len(elements), 1) + b"".join(elements)
+        )
 
-    return build
+    return build_array
 
 
 _uuids = _register_array_type("uuid")

@@ -165,7 +165,7 @@ def check_revision(conn: Connection[Any]) -> None:
         current = current_revision(conn)
     except psycopg.errors.InsufficientPrivilege as error:
         raise SchemaError(RIGHTS_LOST_MESSAGE) from error
-    needed = head_revision()
+    needed_revision = head_revision()
     if current is None and fetch_value(conn, _SQL.is_out_of_reach):
         raise SchemaError(RIGHTS_LOST_MESSAGE)
     if current is None:
@@ -173,15 +173,15 @@ def check_revision(conn: Connection[Any]) -> None:
             "This database has no Fencepost schema of this name; check FENCEPOST_SCHEMA, or run"
             " `fencepost migrate`."
         )
-    if current < needed:
-        raise SchemaError(f"The schema is at {current}, this version needs {needed};"
+    if current < needed_revision:
+        raise SchemaError(f"The schema is at {current}, this version needs {needed_revision};"
                           " run `fencepost migrate`.")  # fmt: skip
-    if current == needed:
+    if current == needed_revision:
         return
     row = conn.execute("SELECT serves_from FROM fencepost_schema_version").fetchone()
-    if row is not None and row[0] > needed:
+    if row is not None and row[0] > needed_revision:
         raise SchemaError(f"The schema is at {current} and serves versions from {row[0]} on,"
-                          f" but this one is {needed}; upgrade Fencepost.")  # fmt: skip
+                          f" but this one is {needed_revision}; upgrade Fencepost.")  # fmt: skip
 
 
 def _take_migration_lock(conn: Connection[Any], patience: timedelta) -> None:
@@ -192,11 +192,11 @@ def _take_migration_lock(conn: Connection[Any], patience: timedelta) -> None:
     )
     # Poll for the migration lock instead of blocking. A blocked statement would hold a snapshot,
     # which the running migration's CREATE INDEX CONCURRENTLY would wait for.
-    until = time.monotonic() + patience.total_seconds()
+    deadline = time.monotonic() + patience.total_seconds()
     while not fetch_value(
         conn, "SELECT pg_try_advisory_lock(%(key)s)", {"key": _MIGRATION_LOCK_KEY}
     ):
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             raise SchemaError(
                 "Another `fencepost migrate` is running on this database; run this one again when"
                 " it has finished."
@@ -239,9 +239,9 @@ def _explain_errors(conn: Connection[Any], schema: str) -> Iterator[None]:
         ) from error
 
 
-def _name_clash_error(schema: str, what: str) -> SchemaError:
+def _name_clash_error(schema: str, clashes: str) -> SchemaError:
     return SchemaError(
-        f"Fencepost needs a name that is taken in the schema {schema}: {what}. Give a new"
+        f"Fencepost needs a name that is taken in the schema {schema}: {clashes}. Give a new"
         " installation a schema of its own, such as FENCEPOST_SCHEMA=webhooks. For an existing one,"
         " rename the other object."
     )
@@ -273,16 +273,16 @@ def _restore_rights(
     say: Callable[[str], object],
 ) -> None:
     """Restore the objects' owners, then their grants. The connection is left in the owner role."""
-    found = objects.list_objects(conn, schema, current)
-    owners = grants.restore_owners(conn, found, patience)
+    schema_objects = objects.list_objects(conn, schema, current)
+    owners_restored = grants.restore_owners(conn, schema_objects, patience)
     _take_owner_role(conn)
-    changed = 0
+    grants_restored = 0
     if current == head_revision():  # on an older schema, the pending migrations restore the grants
         with conn.transaction():
-            changed = grants.restore_grants(conn, found)
-    if owners or changed:
+            grants_restored = grants.restore_grants(conn, schema_objects)
+    if owners_restored or grants_restored:
         say(
-            f"Restored {owners:,} owners and {changed:,} grants. Each login that publishes needs:"
+            f"Restored {owners_restored:,} owners and {grants_restored:,} grants. Each login that publishes needs:"
             " GRANT fencepost_producer TO login"
         )
 
@@ -315,11 +315,11 @@ def _upgrade(url: str, schema: str, patience: timedelta, *, is_new: bool) -> Non
 
     def apply_grants(heads: set[str], **_: object) -> None:
         """Apply grants in each revision's transaction, so PUBLIC can never run a new function."""
-        reached = max(heads)
-        if reached >= _FIRST_GRANTS_TOML_REVISION:
-            grants.restore_grants(raw, objects.list_objects(raw, schema, reached))
+        revision = max(heads)
+        if revision >= _FIRST_GRANTS_TOML_REVISION:
+            grants.restore_grants(driver_conn, objects.list_objects(driver_conn, schema, revision))
 
-    def attempt() -> None:
+    def try_upgrade() -> None:
         try:
             command.upgrade(config, "head")
             connection.commit()
@@ -332,7 +332,7 @@ def _upgrade(url: str, schema: str, patience: timedelta, *, is_new: bool) -> Non
         "postgresql+psycopg://", creator=open_connection, poolclass=pool.NullPool
     )
     with engine.connect() as connection:
-        raw: Any = connection.connection.driver_connection
+        driver_conn: Any = connection.connection.driver_connection
         config = Config()
         config.set_main_option(
             "script_location", str(resource_path("migrations")).replace("%", "%%")
@@ -340,15 +340,15 @@ def _upgrade(url: str, schema: str, patience: timedelta, *, is_new: bool) -> Non
         config.attributes.update(
             connection=connection, schema=schema, is_new=is_new, after_revision=apply_grants
         )
-        ddl.retry(raw, attempt, patience)
+        ddl.retry(driver_conn, try_upgrade, patience)
 
 
 def _check_no_outdated_workers(conn: Connection[Any]) -> None:
     """Raise SchemaError if a worker that is too old for the new schema is still running."""
     if workers := conn.execute(_SQL.list_unsupported_workers).fetchall():
-        named = ", ".join(f"{worker_id} ({version})" for worker_id, version in workers)
+        worker_list = ", ".join(f"{worker_id} ({version})" for worker_id, version in workers)
         raise SchemaError(
-            f"Workers older than 0.4.0 cannot run on the new schema: {named}. Stop them, and run"
+            f"Workers older than 0.4.0 cannot run on the new schema: {worker_list}. Stop them, and run"
             " `fencepost migrate` again. One that was killed counts for a minute."
         )
 
@@ -386,13 +386,13 @@ def build_index(
         # Index an empty table without CONCURRENTLY, so that a new installation does not wait for
         # the application's transactions.
         size = fetch_value(conn, "SELECT pg_relation_size(%(table)s)", {"table": table})
-        how = "CONCURRENTLY" if size else ""
-        wait = "30s" if size else ddl.LOCK_TIMEOUT
-        conn.execute("SELECT set_config('lock_timeout', %s, false)", (wait,))
+        concurrently = "CONCURRENTLY" if size else ""
+        lock_timeout = "30s" if size else ddl.LOCK_TIMEOUT
+        conn.execute("SELECT set_config('lock_timeout', %s, false)", (lock_timeout,))
         # Drop the invalid index that a failed build may have left.
-        conn.execute(f"DROP INDEX {how} IF EXISTS {index}".encode())
+        conn.execute(f"DROP INDEX {concurrently} IF EXISTS {index}".encode())
         kind = "UNIQUE INDEX" if is_unique else "INDEX"
-        conn.execute(f"CREATE {kind} {how} {index} ON {table} {definition}".encode())
+        conn.execute(f"CREATE {kind} {concurrently} {index} ON {table} {definition}".encode())
     finally:
         if not conn.closed:
             conn.autocommit = False
@@ -415,8 +415,8 @@ def execute_in_views(name: str) -> None:
     conn.execute(set_path, (path,))
 
 
-def _quoted_sql_list(words: Iterable[str]) -> str:
-    return ", ".join(f"'{word}'" for word in sorted(words))
+def _quoted_sql_list(values: Iterable[str]) -> str:
+    return ", ".join(f"'{word}'" for word in sorted(values))
 
 
 def legal_transition_strings() -> list[str]:
@@ -488,12 +488,12 @@ def triggers() -> Iterator[str]:
         # worker_id may be set or cleared, but never replaced. With a NULL, <> is not true.
         " OR NEW.worker_id <> OLD.worker_id",
     )
-    fixed = ("id", "event_id", "subscription_id", "event_type", "created_at")
+    immutable_columns = ("id", "event_id", "subscription_id", "event_type", "created_at")
     yield from _trigger_ddl(
         "webhook_deliveries_legal_values",
-        f"AFTER UPDATE OF budget_start, {', '.join(fixed)}",
+        f"AFTER UPDATE OF budget_start, {', '.join(immutable_columns)}",
         "NEW.budget_start < OLD.budget_start OR "
-        + " OR ".join(f"NEW.{name} <> OLD.{name}" for name in fixed),
+        + " OR ".join(f"NEW.{name} <> OLD.{name}" for name in immutable_columns),
     )
     yield from _trigger_ddl(
         "webhook_deliveries_legal_start",

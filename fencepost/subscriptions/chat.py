@@ -69,15 +69,15 @@ def body_reports_failure(body: bytes) -> bool:
     Slack's Web API has ``ok`` in an object. Services that take Slack's format have ``success``
     (Rocket.Chat), ``result`` (Zulip) or the like.
     """
-    said = _parse_json_or_text(body)
-    if not isinstance(said, dict):
-        return str(said).strip().lower() not in _SUCCESS_WORDS
+    parsed_body = _parse_json_or_text(body)
+    if not isinstance(parsed_body, dict):
+        return str(parsed_body).strip().lower() not in _SUCCESS_WORDS
     for name in ("ok", "success"):
-        if isinstance(said.get(name), bool):
-            return not said[name]
-    words = {str(said.get(name)).lower() for name in ("status", "state", "result")}
-    has_error_field = any(map(said.get, ("error", "errors", "errcode")))
-    return has_error_field or bool(words & _FAILURE_WORDS)
+        if isinstance(parsed_body.get(name), bool):
+            return not parsed_body[name]
+    statuses = {str(parsed_body.get(name)).lower() for name in ("status", "state", "result")}
+    has_error_field = any(map(parsed_body.get, ("error", "errors", "errcode")))
+    return has_error_field or bool(statuses & _FAILURE_WORDS)
 
 
 def with_discord_wait_param(url: str) -> str:
@@ -97,16 +97,16 @@ def discord_retry_after(url: str, transform: str | None, reply: AttemptResult) -
     if transform != "discord" and not _DISCORD_URL_PATTERN.match(url):
         return None
     version = _API_VERSION_PATTERN.search(url)
-    is_old = version is None or int(version[1]) < _RETRY_IN_SECONDS_SINCE_API
-    said = _parse_json_or_text(reply.body)
-    wait = said.get("retry_after") if isinstance(said, dict) else None
-    if is_old and not reply.body:
+    is_old_api = version is None or int(version[1]) < _RETRY_IN_SECONDS_SINCE_API
+    parsed_body = _parse_json_or_text(reply.body)
+    wait = parsed_body.get("retry_after") if isinstance(parsed_body, dict) else None
+    if is_old_api and not reply.body:
         wait = _parse_json_or_text((header(reply, "retry-after") or "").encode())
     if not isinstance(wait, int | float) or not wait >= 0:
         return None
-    per_second = 1000 if is_old and isinstance(wait, int) else 1
-    capped_wait = min(wait, MAX_RETRY_AFTER.total_seconds() * per_second)
-    return timedelta(seconds=capped_wait / per_second)
+    units_per_second = 1000 if is_old_api and isinstance(wait, int) else 1
+    capped_wait = min(wait, MAX_RETRY_AFTER.total_seconds() * units_per_second)
+    return timedelta(seconds=capped_wait / units_per_second)
 
 
 def _parse_json_or_text(body: bytes) -> object:

@@ -72,8 +72,8 @@ class Conventions:
     @cached_property
     def headers(self) -> DeliveryHeaderNames:
         """The names of the headers that identify a delivery, with the installation's prefix."""
-        words = (name.replace("_", "-").title() for name in DeliveryHeaderNames._fields)
-        names = DeliveryHeaderNames(*(self.header_prefix + word for word in words))
+        suffixes = (name.replace("_", "-").title() for name in DeliveryHeaderNames._fields)
+        names = DeliveryHeaderNames(*(self.header_prefix + word for word in suffixes))
         return names._replace(event_type=self.event_type_header or names.event_type)
 
     @property
@@ -88,8 +88,8 @@ class Conventions:
                 if name != self.event_type_header:
                     check_name("header_prefix", name)
         if self.event_type_header:
-            others = list(self.headers._replace(event_type=events.TRACEPARENT_HEADER))
-            check_name("event_type_header", self.event_type_header, taken=others)
+            other_headers = list(self.headers._replace(event_type=events.TRACEPARENT_HEADER))
+            check_name("event_type_header", self.event_type_header, taken=other_headers)
         check_signature_fields(
             self.fill_signature_defaults({}), self.header_templates, taken=self.headers
         )
@@ -106,40 +106,51 @@ class Conventions:
 
     def event_type_as_sent(self, event_type: str, *, to_tenant: bool) -> str:
         """Return the event type to send in a request. Alerts to the operator are not renamed."""
-        tested = events.type_of_test_event(event_type)
-        if tested or to_tenant:
-            return self.for_customer(tested or event_type)
+        test_event_type = events.type_of_test_event(event_type)
+        if test_event_type or to_tenant:
+            return self.for_customer(test_event_type or event_type)
         return event_type
 
-    def fill_signature_defaults(self, given: Mapping[str, Any]) -> dict[str, Any]:
+    def fill_signature_defaults(self, requested_fields: Mapping[str, Any]) -> dict[str, Any]:
         """Fill in the signature fields of a subscription that is new or changes its scheme.
 
         The installation's signature settings apply if the subscription names no scheme, or names
         the installation's scheme without customizing it.
         """
-        fields = {name: given[name] for name in signing.SIGNATURE_FIELDS if name in given}
-        named = fields.pop("signature_scheme", None)
-        has_parts = any(
+        fields = {
+            name: requested_fields[name]
+            for name in signing.SIGNATURE_FIELDS
+            if name in requested_fields
+        }
+        requested_scheme = fields.pop("signature_scheme", None)
+        is_customized = any(
             fields.get(name) for name in ("signature_header", *signing.CUSTOM_SCHEME_FIELDS)
         )
-        if named is None or (named == self.scheme and not has_parts):
+        if requested_scheme is None or (requested_scheme == self.scheme and not is_customized):
             fields = {**self.signature, **fields}
-        elif self.signature.get("standard_signature") and named not in {"standard", "ed25519"}:
+        elif self.signature.get("standard_signature") and requested_scheme not in {
+            "standard",
+            "ed25519",
+        }:
             fields.setdefault("standard_signature", True)
-        fields["signature_scheme"] = named or self.scheme
-        is_ours = signing.read_signature(fields).header == f"{DEFAULT_HEADER_PREFIX}Signature"
-        if self.has_own_name and is_ours and not fields.get("signature_header"):
+        fields["signature_scheme"] = requested_scheme or self.scheme
+        uses_fencepost_header = (
+            signing.read_signature(fields).header == f"{DEFAULT_HEADER_PREFIX}Signature"
+        )
+        if self.has_own_name and uses_fencepost_header and not fields.get("signature_header"):
             fields["signature_header"] = f"{self.header_prefix}Signature"
         return fields
 
 
 def check_signature_fields(
-    fields: Mapping[str, Any], lines: Sequence[str], *, taken: Sequence[str] = ()
+    fields: Mapping[str, Any], header_templates: Sequence[str], *, taken: Sequence[str] = ()
 ) -> signing.Signature:
     """Raise InvalidInputError unless the signature's fields and the header templates agree."""
-    is_signed = templates.needs_secret(lines)
-    signature = signing.check_signature(fields, taken=taken, has_signing_template=is_signed)
-    templates.check_no_conflicts(lines, scheme=signature.scheme, taken=signature.names)
+    has_signing_template = templates.needs_secret(header_templates)
+    signature = signing.check_signature(
+        fields, taken=taken, has_signing_template=has_signing_template
+    )
+    templates.check_no_conflicts(header_templates, scheme=signature.scheme, taken=signature.names)
     return signature
 
 

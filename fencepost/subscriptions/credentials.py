@@ -72,11 +72,11 @@ class OAuth2Client:
             "client_secret": MASK,
         }
 
-    def is_masked(self, shown: Mapping[str, Any] | None) -> bool:
+    def is_masked(self, masked_stored: Mapping[str, Any] | None) -> bool:
         """Return whether the secret or token URL is a masked placeholder for the stored value."""
-        if shown is None:
+        if masked_stored is None:
             return False
-        return self.client_secret == MASK or self.token_url == shown["token_url"]
+        return self.client_secret == MASK or self.token_url == masked_stored["token_url"]
 
     def unmasked(self, stored: OAuth2Client) -> OAuth2Client:
         """Replace masked values with stored ones. A new token URL never gets the stored secret."""
@@ -114,28 +114,28 @@ class ClientCertificate:
 
 
 def parse_oauth2_client(
-    value: object, rules: EndpointRules, shown: Mapping[str, Any] | None = None
+    value: object, rules: EndpointRules, masked_stored: Mapping[str, Any] | None = None
 ) -> OAuth2Client | None:
     """Validate a subscription's ``oauth2``. A masked secret or token URL is left masked."""
     if value is None:
         return None
-    given = _check_known_fields("oauth2", value, tuple(OAuth2Client.__dataclass_fields__))
-    if shown is not None:
-        given.setdefault("client_secret", MASK)
+    fields = _check_known_fields("oauth2", value, tuple(OAuth2Client.__dataclass_fields__))
+    if masked_stored is not None:
+        fields.setdefault("client_secret", MASK)
     for name in ("token_url", "client_id", "client_secret"):
-        if name not in given or (given[name] == MASK and shown is None):
+        if name not in fields or (fields[name] == MASK and masked_stored is None):
             raise _invalid_field_error("oauth2", f"{name} is missing", name)
     try:
-        given["parameters"] = _parse_oauth2_parameters(given.get("parameters", {}))
-        for name in given.keys() - {"token_url", "parameters"}:
-            given[name] = check_line(given[name], field=name, longest=MAX_OAUTH2_VALUE_LENGTH)
-        if shown is None or given["token_url"] != shown["token_url"]:
-            given["token_url"] = check_new_url(given["token_url"], rules).url
+        fields["parameters"] = _parse_oauth2_parameters(fields.get("parameters", {}))
+        for name in fields.keys() - {"token_url", "parameters"}:
+            fields[name] = check_line(fields[name], field=name, max_length=MAX_OAUTH2_VALUE_LENGTH)
+        if masked_stored is None or fields["token_url"] != masked_stored["token_url"]:
+            fields["token_url"] = check_new_url(fields["token_url"], rules).url
     except InvalidInputError as error:
-        where = "token_url: " if error.field == "url" else ""
+        message_prefix = "token_url: " if error.field == "url" else ""
         part = "token_url" if error.field == "url" else error.field.partition(":")[0]
-        raise _invalid_field_error("oauth2", f"{where}{error}", part) from None
-    client = OAuth2Client.from_json(given)
+        raise _invalid_field_error("oauth2", f"{message_prefix}{error}", part) from None
+    client = OAuth2Client.from_json(fields)
     if client.client_auth not in OAUTH2_CLIENT_AUTH_METHODS:
         raise _invalid_field_error(
             "oauth2", f"client_auth must be {' or '.join(OAUTH2_CLIENT_AUTH_METHODS)}"
@@ -144,20 +144,24 @@ def parse_oauth2_client(
 
 
 def _parse_oauth2_parameters(value: object) -> dict[str, str]:
-    def refuse(why: str) -> InvalidInputError:
+    def parameters_error(why: str) -> InvalidInputError:
         return InvalidInputError("parameters", f"parameters: {why}")
 
     if not isinstance(value, Mapping) or len(value) > MAX_OAUTH2_PARAMETERS:
-        raise refuse(f"expected an object of at most {MAX_OAUTH2_PARAMETERS} names and values")
+        raise parameters_error(
+            f"expected an object of at most {MAX_OAUTH2_PARAMETERS} names and values"
+        )
     for name in value:
         if not isinstance(name, str) or not _PARAMETER_NAME_PATTERN.fullmatch(name):
-            raise refuse("a name has 1 to 100 letters, digits and _.:-")
+            raise parameters_error("a name has 1 to 100 letters, digits and _.:-")
         if name in {"client_id", "client_secret", "scope", "audience", "resource"}:
-            raise refuse(f"{name} has a field of its own")
+            raise parameters_error(f"{name} has a field of its own")
         if name in _SECRET_PARAMETER_NAMES:
-            raise refuse(f"{name} is a secret, but parameters are shown and stored as they are")
+            raise parameters_error(
+                f"{name} is a secret, but parameters are shown and stored as they are"
+            )
     return {
-        str(name): check_line(text, field=f"parameters: {name}", longest=MAX_OAUTH2_VALUE_LENGTH)
+        str(name): check_line(text, field=f"parameters: {name}", max_length=MAX_OAUTH2_VALUE_LENGTH)
         for name, text in value.items()
         if text not in (None, "")
     }
@@ -167,8 +171,8 @@ def parse_client_certificate(value: object) -> ClientCertificate | None:
     """Validate a subscription's ``client_certificate``. The key may be in the certificate's PEM."""
     if value is None:
         return None
-    given = _check_known_fields("client_certificate", value, ("certificate", "key"))
-    texts = [given.get("certificate", ""), given.get("key") or given.get("certificate", "")]
+    fields = _check_known_fields("client_certificate", value, ("certificate", "key"))
+    texts = [fields.get("certificate", ""), fields.get("key") or fields.get("certificate", "")]
     if not all(isinstance(text, str) and len(text) <= MAX_PEM_LENGTH for text in texts):
         raise _bad_certificate_error(
             f"certificate and key must be PEM of at most {MAX_PEM_LENGTH} bytes"
@@ -183,10 +187,10 @@ def parse_client_certificate(value: object) -> ClientCertificate | None:
     if chain[0].public_key() != key.public_key():
         raise _bad_key_error("the key does not belong to the certificate; use its own")
     encoding = serialization.Encoding.PEM
-    plain = serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    read = ClientCertificate(
+    unencrypted_format = serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    client_certificate = ClientCertificate(
         b"".join(one.public_bytes(encoding) for one in chain).decode(),
-        key.private_bytes(encoding, *plain).decode(),
+        key.private_bytes(encoding, *unencrypted_format).decode(),
     )
     if chain[0].public_key_algorithm_oid == x509.PublicKeyAlgorithmOID.RSASSA_PSS:
         # Keep the original PEM. `cryptography` would write an RSA-PSS key as plain RSA, which
@@ -194,9 +198,9 @@ def parse_client_certificate(value: object) -> ClientCertificate | None:
         blocks = [
             block for block in PEM_BLOCK_PATTERN.findall(key_pem.decode()) if "PRIVATE KEY" in block
         ]
-        read = replace(read, key="\n".join(blocks))
-    _check_certificate_usable(read, chain[0].not_valid_before_utc)
-    return read
+        client_certificate = replace(client_certificate, key="\n".join(blocks))
+    _check_certificate_usable(client_certificate, chain[0].not_valid_before_utc)
+    return client_certificate
 
 
 def _parse_private_key(pem: bytes) -> PrivateKeyTypes:
@@ -211,15 +215,17 @@ def _parse_private_key(pem: bytes) -> PrivateKeyTypes:
     return key
 
 
-def _check_certificate_usable(read: ClientCertificate, valid_from: datetime) -> None:
+def _check_certificate_usable(certificate: ClientCertificate, valid_from: datetime) -> None:
     now = datetime.now(UTC)
-    if read.expires_at <= now:
-        raise _bad_certificate_error(f"it expired on {read.expires_at:%Y-%m-%d}; use a renewed one")
+    if certificate.expires_at <= now:
+        raise _bad_certificate_error(
+            f"it expired on {certificate.expires_at:%Y-%m-%d}; use a renewed one"
+        )
     if valid_from > now:
         raise _bad_certificate_error(f"it is not valid before {valid_from:%Y-%m-%d %H:%M} UTC")
     try:
         load_client_certificate(
-            tls_context_without_cas(has_underscore=False), read.certificate, read.key
+            tls_context_without_cas(has_underscore=False), certificate.certificate, certificate.key
         )
     except ssl.SSLError as error:
         reason = (error.reason or "unreadable").lower().replace("_", " ")
@@ -227,13 +233,17 @@ def _check_certificate_usable(read: ClientCertificate, valid_from: datetime) -> 
         raise _bad_certificate_error(f"TLS cannot use it ({reason}); {advice}") from None
 
 
-def _check_known_fields(name: str, value: object, known: tuple[str, ...]) -> dict[str, Any]:
+def _check_known_fields(name: str, value: object, field_names: tuple[str, ...]) -> dict[str, Any]:
     if not isinstance(value, Mapping):
-        raise _invalid_field_error(name, f"expected an object with {', '.join(known)}")
+        raise _invalid_field_error(name, f"expected an object with {', '.join(field_names)}")
     for key in value:
-        if key not in known:
-            close = difflib.get_close_matches(str(key), known, n=1)
-            fix = f"did you mean {close[0]}?" if close else f"use {', '.join(known)}"
+        if key not in field_names:
+            close_matches = difflib.get_close_matches(str(key), field_names, n=1)
+            fix = (
+                f"did you mean {close_matches[0]}?"
+                if close_matches
+                else f"use {', '.join(field_names)}"
+            )
             raise _invalid_field_error(name, f"there is no field {str(key)[:40]!r}; {fix}")
     return {key: text for key, text in value.items() if text not in (None, "")}
 

@@ -167,11 +167,13 @@ class EndpointRules:
     def refusal(self, address: str, port: int) -> str | None:
         """Return why an address and port are blocked, or None. Fencepost's own are blocked too."""
         is_practice = (address, port) == self.practice
-        why = None if is_practice else reason_blocked(address, allow_networks=self.allow_networks)
-        if why is not None or _is_listed_individually(self.allow_networks, address):
-            return why
-        ours = (host for host, listening in self.own if listening == port)
-        if any(_reaches_host(host, address) for host in ours):
+        reason = (
+            None if is_practice else reason_blocked(address, allow_networks=self.allow_networks)
+        )
+        if reason is not None or _is_listed_individually(self.allow_networks, address):
+            return reason
+        own_hosts = (host for host, own_port in self.own if own_port == port)
+        if any(_reaches_host(host, address) for host in own_hosts):
             return "Fencepost's own"
         return None
 
@@ -213,4 +215,4 @@ def _resolve_own_host(host: str) -> frozenset[str]:
         results = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except OSError:
         return frozenset()
-    return frozenset(str(each[4][0]) for each in results)
+    return frozenset(str(address_info[4][0]) for address_info in results)

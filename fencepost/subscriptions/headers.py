@@ -44,14 +44,14 @@ _RESERVED_NAMES: Final = frozenset(
 _RESERVED_PREFIXES: Final = ("content-", "fencepost-", "proxy-", "webhook-", "x-forwarded-")
 
 
-def check_headers(headers: Mapping[str, str], *, ours: Iterable[str] = ()) -> None:
+def check_headers(headers: Mapping[str, str], *, reserved_names: Iterable[str] = ()) -> None:
     """Validate custom headers, on saving and on sending. Errors never include a header's value."""
     if not isinstance(headers, Mapping):
         raise _invalid_headers_error("expected an object of names and values")
     if len(headers) > MAX_HEADERS:
         raise _invalid_headers_error(f"more than {MAX_HEADERS} headers")
-    reserved = {name.lower() for name in ours}
-    taken = set[str]()
+    reserved = {name.lower() for name in reserved_names}
+    used_names = set[str]()
     size = 0
     for name, value in headers.items():
         if not is_valid_name(name):
@@ -61,9 +61,9 @@ def check_headers(headers: Mapping[str, str], *, ours: Iterable[str] = ()) -> No
         lowered = name.lower()
         if _is_reserved(name) or lowered in reserved:
             raise _invalid_headers_error(f"{name} is a reserved header")
-        if lowered in taken:
+        if lowered in used_names:
             raise _invalid_headers_error(f"{name} appears twice")
-        taken.add(lowered)
+        used_names.add(lowered)
         if not is_valid_value(value):
             raise _invalid_headers_error(
                 f"the value of {name} must be printable ASCII without leading or trailing spaces"

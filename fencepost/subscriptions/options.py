@@ -82,7 +82,7 @@ class Text(OptionType):
     def check(self, name: str, value: object) -> object:
         if value == "":
             return None
-        return super().check(name, check_line(value, field=name, longest=MAX_TEXT_LENGTH))
+        return super().check(name, check_line(value, field=name, max_length=MAX_TEXT_LENGTH))
 
 
 @dataclass(frozen=True)
@@ -185,11 +185,11 @@ class HttpStatusSet(OptionType):
         return f"a list of up to {MAX_STATUSES} statuses from {self.lowest} to {_HIGHEST_STATUS}"
 
     def check(self, name: str, value: object) -> object:
-        one = Number(self.lowest, _HIGHEST_STATUS, is_whole=True)
+        status_type = Number(self.lowest, _HIGHEST_STATUS, is_whole=True)
         if (
             not isinstance(value, list | tuple)
             or len(value) > MAX_STATUSES
-            or not all(map(one.accepts, value))
+            or not all(map(status_type.accepts, value))
         ):
             raise InvalidInputError(name, f"{name} must be {self.expected}")
         return tuple(sorted(set(value)))
@@ -238,8 +238,12 @@ class CaCertificates(OptionType):
             raise InvalidInputError(name, f"{name} has a private key; give only the certificate")
         if isinstance(value, str) and len(value) <= MAX_PEM_LENGTH:
             with suppress(ValueError, x509.InvalidVersion):
-                found = x509.load_pem_x509_certificates(value.encode("ascii", "ignore"))
-                return b"".join(each.public_bytes(Encoding.PEM) for each in found).decode().strip()
+                certificates = x509.load_pem_x509_certificates(value.encode("ascii", "ignore"))
+                return (
+                    b"".join(certificate.public_bytes(Encoding.PEM) for certificate in certificates)
+                    .decode()
+                    .strip()
+                )
         raise InvalidInputError(name, f"{name} must be {self.expected}")
 
 
@@ -432,14 +436,14 @@ class SubscriptionOptions(SendingOptions):
 def _collect_declared_options() -> dict[str, Option]:
     hints = get_type_hints(SubscriptionOptions, include_extras=True)
     declared = {
-        each.name: replace(
+        field.name: replace(
             option,
-            name=each.name,
-            default=each.default,
-            flag=option.flag or f"--{each.name.replace('_', '-')}",
+            name=field.name,
+            default=field.default,
+            flag=option.flag or f"--{field.name.replace('_', '-')}",
         )
-        for each in fields(SubscriptionOptions)
-        for option in getattr(hints[each.name], "__metadata__", ())
+        for field in fields(SubscriptionOptions)
+        for option in getattr(hints[field.name], "__metadata__", ())
     }
     return {"event_types": declared["event_types"], **declared}
 
@@ -447,12 +451,12 @@ def _collect_declared_options() -> dict[str, Option]:
 OPTIONS: Final[Mapping[str, Option]] = _collect_declared_options()
 
 
-def required_worker_revision(terms: SubscriptionOptions) -> str | None:
+def required_worker_revision(options: SubscriptionOptions) -> str | None:
     """Return the revision that a worker needs for these options, or None if any worker will do."""
     revisions = [
         option.since
         for name, option in OPTIONS.items()
-        if option.since and getattr(terms, name) != option.default
+        if option.since and getattr(options, name) != option.default
     ]
     return max(revisions, default=None)
 
@@ -460,13 +464,13 @@ def required_worker_revision(terms: SubscriptionOptions) -> str | None:
 def options_as_markdown() -> str:
     """Render the table of subscription options for the reference docs."""
     lines = ["| Field and flag | Meaning |", "|---|---|"]
-    for name, each in OPTIONS.items():
-        default = ", ".join(each.default) if isinstance(each.default, tuple) else each.default
-        facts = [each.help, f"Takes {each.kind.expected}."]
+    for name, option in OPTIONS.items():
+        default = ", ".join(option.default) if isinstance(option.default, tuple) else option.default
+        sentences = [option.help, f"Takes {option.kind.expected}."]
         if default not in (None, ""):
-            shown = default if isinstance(default, str) else str(default).lower()
-            facts.append(f"Default: `{shown.removesuffix('.0')}`.")
-        if each.by_customers:
-            facts.append("*Customers may set it.*")
-        lines.append(f"| `{name}`<br>`{each.flag}` | {' '.join(facts)} |")
+            default_text = default if isinstance(default, str) else str(default).lower()
+            sentences.append(f"Default: `{default_text.removesuffix('.0')}`.")
+        if option.by_customers:
+            sentences.append("*Customers may set it.*")
+        lines.append(f"| `{name}`<br>`{option.flag}` | {' '.join(sentences)} |")
     return "\n".join(lines)

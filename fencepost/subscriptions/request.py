@@ -64,22 +64,24 @@ def request_headers(
         headers.append(("webhook-timestamp", str(timestamp)))
         headers += signature_headers
     names = conventions.headers
-    own = [
+    delivery_headers = [
         (names.delivery, str(delivery_id)),
         (names.attempt, str(attempt)),
         (names.token, str(token)),
         (names.event_type, conventions.event_type_as_sent(event_type, to_tenant=to_tenant)),
     ]
     if events.type_of_test_event(event_type):
-        own.append((names.test, "true"))
+        delivery_headers.append((names.test, "true"))
     if tenant is not None:
-        own.append((names.tenant, quote(tenant, safe=_UNESCAPED_CHARACTERS)))
+        delivery_headers.append((names.tenant, quote(tenant, safe=_UNESCAPED_CHARACTERS)))
     if traceparent:
-        own.append(
+        delivery_headers.append(
             (events.TRACEPARENT_HEADER, events.child_traceparent(traceparent, delivery_id, attempt))
         )
     # Drop any of Fencepost's headers whose name a custom or signature header already uses.
     if custom or names != DEFAULT_CONVENTIONS.headers:
-        taken = {name.lower() for name, _ in (*headers, *custom)}
-        own = [each for each in own if each[0].lower() not in taken]
-    return (*headers, *own, *custom)
+        used_names = {name.lower() for name, _ in (*headers, *custom)}
+        delivery_headers = [
+            header for header in delivery_headers if header[0].lower() not in used_names
+        ]
+    return (*headers, *delivery_headers, *custom)

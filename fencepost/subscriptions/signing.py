@@ -220,23 +220,23 @@ def check_signature(
     signature = read_signature(fields)
     scheme = signature.scheme
     header = signature.header
-    of_time = signature.timestamp_header
+    timestamp_header = signature.timestamp_header
     for name in SIGNATURE_FIELDS:
         if fields.get(name) and not option_applies_to_scheme(name, scheme):
-            why = f"only the scheme 'custom' has this, not {scheme!r}"
+            problem = f"only the scheme 'custom' has this, not {scheme!r}"
             if name not in CUSTOM_SCHEME_FIELDS:
-                why = f"the scheme {scheme!r} uses a fixed header"
+                problem = f"the scheme {scheme!r} uses a fixed header"
             if name == "standard_signature":
-                why = f"the scheme {scheme!r} is that signature already"
-            raise InvalidInputError(name, f"{name}: {why}")
+                problem = f"the scheme {scheme!r} is that signature already"
+            raise InvalidInputError(name, f"{name}: {problem}")
     if not header and (not has_signing_template or any(map(fields.get, CUSTOM_SCHEME_FIELDS))):
         raise InvalidInputError(
             "signature_header", "signature_header: the scheme 'custom' needs it"
         )
     if header and scheme not in STANDARD_SCHEMES:
         check_name("signature_header", header, taken=taken)
-    if of_time:
-        check_name("signature_timestamp_header", of_time, taken=[header, *taken])
+    if timestamp_header:
+        check_name("signature_timestamp_header", timestamp_header, taken=[header, *taken])
     elif scheme == "custom" and signature.content != "body":
         name = "signature_timestamp_header"
         raise InvalidInputError(name, f"{name}: a signed timestamp needs a header; name one")

@@ -89,26 +89,26 @@ def read_spec(
     The retry preset defaults to the installation's, unless a backoff field or ``ordered`` is set:
     in an ordered subscription, one failing event would block later events for days.
     """
-    given = dict(_check_field_names(fields, (*WRITABLE_FIELDS, "secret")))
-    name = _read_name(given.get("name"))
-    own_rules = rules.of(read_tenant(given.get("tenant")))
-    endpoint = check_new_url(given.get("url"), own_rules)
-    if "retry_preset" not in given and not any(map(given.get, (*BACKOFF_FIELDS, "ordered"))):
-        given = {**given, "retry_preset": conventions.retry_preset}
-    given = {**given, **_read_signing_options(given, None, conventions)}
-    for inherited in ("http_method", "off_when_gone"):
-        if given.get(inherited) is None:
-            given[inherited] = getattr(conventions, inherited)
-    terms = _read_options(given, SubscriptionOptions(name=name), rules)
-    headers = _read_custom_headers(given.get("headers"), terms)
-    secret = given.get("secret")
+    values = dict(_check_field_names(fields, (*WRITABLE_FIELDS, "secret")))
+    name = _read_name(values.get("name"))
+    tenant_rules = rules.of(read_tenant(values.get("tenant")))
+    endpoint = check_new_url(values.get("url"), tenant_rules)
+    if "retry_preset" not in values and not any(map(values.get, (*BACKOFF_FIELDS, "ordered"))):
+        values = {**values, "retry_preset": conventions.retry_preset}
+    values = {**values, **_read_signing_options(values, None, conventions)}
+    for option_name in ("http_method", "off_when_gone"):
+        if values.get(option_name) is None:
+            values[option_name] = getattr(conventions, option_name)
+    terms = _read_options(values, SubscriptionOptions(name=name), rules)
+    headers = _read_custom_headers(values.get("headers"), terms)
+    secret = values.get("secret")
     if secret is not None:
         if not isinstance(secret, str):
             raise InvalidInputError("secret", "secret must be text")
         secret = signing.check_secret(secret, terms.signature_scheme)
         templates.check_secret_fits_header(terms.header_templates, secret)
-    oauth2 = parse_oauth2_client(given.get("oauth2"), own_rules)
-    certificate = parse_client_certificate(given.get("client_certificate"))
+    oauth2 = parse_oauth2_client(values.get("oauth2"), tenant_rules)
+    certificate = parse_client_certificate(values.get("client_certificate"))
     _check_credentials(
         [*headers, *_generated_header_names(terms)],
         endpoint.origin,
@@ -136,37 +136,40 @@ def read_change(
     Omitted fields, masked URLs and masked header values are kept, and null restores the default.
     ``headers`` replaces all headers. Changing a backoff field clears the preset.
     """
-    given = _check_field_names(fields, WRITABLE_FIELDS)
-    name = _read_name(given["name"]) if "name" in given else current.name
-    tenant = _read_tenant_change(given.get("tenant", current.tenant), current.tenant)
+    values = _check_field_names(fields, WRITABLE_FIELDS)
+    name = _read_name(values["name"]) if "name" in values else current.name
+    tenant = _read_tenant_change(values.get("tenant", current.tenant), current.tenant)
     endpoint = None
-    if given.get("url", current.endpoint_masked) != current.endpoint_masked:
-        endpoint = check_new_url(given["url"], rules.of(tenant))
+    if values.get("url", current.endpoint_masked) != current.endpoint_masked:
+        endpoint = check_new_url(values["url"], rules.of(tenant))
     elif tenant not in (current.tenant, EVERY_TENANT):
         check_url(current.endpoint_origin, rules.of(tenant))
-    given = {**given, **_read_signing_options(given, current, conventions)}
-    terms = _read_options(given, replace(current.terms, name=name), rules)
+    values = {**values, **_read_signing_options(values, current, conventions)}
+    terms = _read_options(values, replace(current.terms, name=name), rules)
     headers = None
-    shown = dict.fromkeys(current.header_names, MASK)
-    if given.get("headers", shown) != shown:
-        headers = _read_custom_headers(given["headers"], terms, stored=current.header_names)
-    elif taken := {*map(str.lower, terms.signature.names)} & {*map(str.lower, shown)}:
+    masked_headers = dict.fromkeys(current.header_names, MASK)
+    if values.get("headers", masked_headers) != masked_headers:
+        headers = _read_custom_headers(values["headers"], terms, stored=current.header_names)
+    elif clashing_names := {*map(str.lower, terms.signature.names)} & {
+        *map(str.lower, masked_headers)
+    }:
         raise InvalidInputError(
-            "signature_header", f"signature_header: {min(taken)} is a custom header already"
+            "signature_header",
+            f"signature_header: {min(clashing_names)} is a custom header already",
         )
     else:
         templates.check_no_conflicts(
-            terms.header_templates, scheme=terms.signature_scheme, taken=shown
+            terms.header_templates, scheme=terms.signature_scheme, taken=masked_headers
         )
     oauth2: OAuth2Client | EllipsisType | None = ...
-    if given.get("oauth2", current.oauth2) != current.oauth2:
-        oauth2 = parse_oauth2_client(given["oauth2"], rules.of(tenant), current.oauth2)
+    if values.get("oauth2", current.oauth2) != current.oauth2:
+        oauth2 = parse_oauth2_client(values["oauth2"], rules.of(tenant), current.oauth2)
     certificate: ClientCertificate | EllipsisType | None = ...
-    if "client_certificate" in given and not _is_current_certificate(
-        given["client_certificate"], current
+    if "client_certificate" in values and not _is_current_certificate(
+        values["client_certificate"], current
     ):
-        certificate = parse_client_certificate(given["client_certificate"])
-    custom_headers = shown if headers is None else headers
+        certificate = parse_client_certificate(values["client_certificate"])
+    custom_headers = masked_headers if headers is None else headers
     _check_credentials(
         [*custom_headers, *_generated_header_names(terms)],
         endpoint.origin if endpoint else current.endpoint_origin,
@@ -202,38 +205,38 @@ def _check_credentials(
 
 def read_tenant_limits(fields: object) -> dict[str, float | None]:
     """Validate a tenant's limits, which have the same ranges as a subscription's."""
-    given = _check_field_names(fields, ("max_in_flight", "rate_limit_per_second"))
-    return {name: OPTIONS[name].read(value) for name, value in given.items()}
+    values = _check_field_names(fields, ("max_in_flight", "rate_limit_per_second"))
+    return {name: OPTIONS[name].read(value) for name, value in values.items()}
 
 
-def _check_field_names(fields: object, known: Iterable[str]) -> Mapping[str, Any]:
+def _check_field_names(fields: object, allowed_names: Iterable[str]) -> Mapping[str, Any]:
     if not isinstance(fields, Mapping):
         raise InvalidInputError("body", "expected an object with the subscription's fields")
     for name in fields:
-        if name not in known:
+        if name not in allowed_names:
             raise InvalidInputError(str(name), f"there is no field {str(name)[:40]!r} to set here")
     return fields
 
 
 def _read_name(value: object) -> str:
-    return check_line(value, field="name", longest=MAX_NAME_LENGTH)
+    return check_line(value, field="name", max_length=MAX_NAME_LENGTH)
 
 
 def _read_options(
-    given: Mapping[str, Any], old: SubscriptionOptions, rules: EndpointRules
+    values: Mapping[str, Any], old: SubscriptionOptions, rules: EndpointRules
 ) -> SubscriptionOptions:
     """Validate each given option, then the rules that involve several options."""
-    deadline = given.get("deadline_seconds")
+    deadline = values.get("deadline_seconds")
     if rules.is_discreet and deadline not in (None, old.deadline_seconds):
         Number(MIN_DEADLINE_SECONDS, MAX_CUSTOMER_DEADLINE_SECONDS).check(
             "deadline_seconds", deadline
         )
     new = replace(
-        old, **{name: _read_option(name, given[name]) for name in OPTIONS if name in given}
+        old, **{name: _read_option(name, values[name]) for name in OPTIONS if name in values}
     )
     preset = new.retry_preset
-    clears_preset = "retry_preset" not in given and any(
-        given.get(field) not in (None, getattr(old, field)) for field in BACKOFF_FIELDS
+    clears_preset = "retry_preset" not in values and any(
+        values.get(field) not in (None, getattr(old, field)) for field in BACKOFF_FIELDS
     )
     if clears_preset:
         preset = None
@@ -241,20 +244,20 @@ def _read_options(
         raise InvalidInputError(
             "backoff_cap_seconds", "backoff_cap_seconds must not be less than backoff_base_seconds"
         )
-    if both := set(new.retry_statuses) & set(new.no_retry_statuses):
+    if overlap := set(new.retry_statuses) & set(new.no_retry_statuses):
         raise InvalidInputError(
-            "no_retry_statuses", f"no_retry_statuses: {min(both)} is in retry_statuses too"
+            "no_retry_statuses", f"no_retry_statuses: {min(overlap)} is in retry_statuses too"
         )
-    if both := set(new.success_statuses) & {*new.retry_statuses, *new.no_retry_statuses}:
+    if overlap := set(new.success_statuses) & {*new.retry_statuses, *new.no_retry_statuses}:
         raise InvalidInputError(
-            "success_statuses", f"success_statuses: {min(both)} is listed as a failure too"
+            "success_statuses", f"success_statuses: {min(overlap)} is listed as a failure too"
         )
     return replace(
         new,
-        transform_content_type=_transform_content_type(given, new),
-        max_attempts=_read_max_attempts(given, old, preset),
+        transform_content_type=_transform_content_type(values, new),
+        max_attempts=_read_max_attempts(values, old, preset),
         retry_preset=preset,
-        tenant=_read_tenant_change(given.get("tenant", old.tenant), old.tenant),
+        tenant=_read_tenant_change(values.get("tenant", old.tenant), old.tenant),
     )
 
 
@@ -316,13 +319,13 @@ def _read_tenant_change(value: object, old: str | None) -> str | None:
 
 
 def _read_signing_options(
-    given: Mapping[str, Any], old: Subscription | None, conventions: Conventions
+    values: Mapping[str, Any], old: Subscription | None, conventions: Conventions
 ) -> dict[str, Any]:
     """Return all of ``signing.SIGNATURE_FIELDS``, and the header templates, which may sign too."""
     stored_lines = old and old.header_templates
-    lines = given.get(templates.OPTION_NAME, stored_lines)
+    lines = values.get(templates.OPTION_NAME, stored_lines)
     lines = conventions.header_templates if lines is None else templates.check_templates(lines)
-    fields = _read_signature_fields(given, old, conventions)
+    fields = _read_signature_fields(values, old, conventions)
     if old is None or fields != _stored_signature(old) or lines != old.header_templates:
         check_signature_fields(fields, lines)
     return dict.fromkeys(signing.SIGNATURE_FIELDS) | fields | {templates.OPTION_NAME: lines}
@@ -333,36 +336,38 @@ def _stored_signature(terms: SubscriptionOptions) -> dict[str, Any]:
 
 
 def _read_signature_fields(
-    given: Mapping[str, Any], old: Subscription | None, conventions: Conventions
+    values: Mapping[str, Any], old: Subscription | None, conventions: Conventions
 ) -> dict[str, Any]:
     """Return the signature fields after a change.
 
     Returning to an earlier scheme restores its settings. A new scheme keeps the current settings
     that also apply to it.
     """
-    asked = {
-        name: OPTIONS[name].read(given[name]) for name in signing.SIGNATURE_FIELDS if name in given
+    requested_fields = {
+        name: OPTIONS[name].read(values[name])
+        for name in signing.SIGNATURE_FIELDS
+        if name in values
     }
-    if given.get("signature_scheme") is None:
-        asked.pop("signature_scheme", None)
+    if values.get("signature_scheme") is None:
+        requested_fields.pop("signature_scheme", None)
     if old is None:
-        return conventions.fill_signature_defaults(asked)
+        return conventions.fill_signature_defaults(requested_fields)
     stored = _stored_signature(old)
-    scheme = asked.get("signature_scheme", conventions.scheme)
-    if "signature_scheme" not in given or scheme == old.signature_scheme:
-        return stored | asked
-    if former := (old.former_signatures or {}).get(scheme):
-        return dict(former) | asked
+    scheme = requested_fields.get("signature_scheme", conventions.scheme)
+    if "signature_scheme" not in values or scheme == old.signature_scheme:
+        return stored | requested_fields
+    if former_fields := (old.former_signatures or {}).get(scheme):
+        return dict(former_fields) | requested_fields
     inherited_names = ["standard_signature"]
     # Only the stripe and prefixed schemes keep the current name of the signature header.
     if scheme in {"stripe", "prefixed"}:
         inherited_names.append("signature_header")
-    kept = {
+    inherited_fields = {
         name: stored[name]
         for name in inherited_names
         if stored.get(name) and signing.option_applies_to_scheme(name, scheme)
     }
-    return conventions.fill_signature_defaults(kept | asked)
+    return conventions.fill_signature_defaults(inherited_fields | requested_fields)
 
 
 def _generated_header_names(terms: SubscriptionOptions) -> list[str]:
@@ -370,12 +375,12 @@ def _generated_header_names(terms: SubscriptionOptions) -> list[str]:
     return [*terms.signature.names, *templates.header_names(terms.header_templates)]
 
 
-def _transform_content_type(given: Mapping[str, Any], new: SubscriptionOptions) -> str | None:
+def _transform_content_type(values: Mapping[str, Any], new: SubscriptionOptions) -> str | None:
     """Return ``transform_content_type``, or None if the transform is not an expression."""
     if new.transform and new.transform not in chat.BODY_TEMPLATES:
         return new.transform_content_type
     name = "transform_content_type"
-    if given.get(name):
+    if values.get(name):
         raise InvalidInputError(name, f"{name} needs an expression as the transform")
     return None
 
@@ -387,25 +392,25 @@ def _read_custom_headers(
         return {}
     if not isinstance(value, Mapping):
         raise InvalidInputError("headers", "headers must be an object of names and values")
-    known = {name.lower() for name in stored}
+    stored_names = {name.lower() for name in stored}
     for name, text in value.items():
-        if text == MASK and is_valid_name(name) and name.lower() not in known:
-            why = f"{name} has no saved value to keep; give it one, or leave it out"
-            raise InvalidInputError("headers", why)
+        if text == MASK and is_valid_name(name) and name.lower() not in stored_names:
+            message = f"{name} has no saved value to keep; give it one, or leave it out"
+            raise InvalidInputError("headers", message)
     unmasked = {name: "" if text == MASK else text for name, text in value.items()}
-    check_headers(unmasked, ours=_generated_header_names(terms))
+    check_headers(unmasked, reserved_names=_generated_header_names(terms))
     return dict(value)
 
 
 def _read_max_attempts(
-    given: Mapping[str, Any], old: SubscriptionOptions, preset: str | None
+    values: Mapping[str, Any], old: SubscriptionOptions, preset: str | None
 ) -> int:
-    value: int | None = given.get("max_attempts")
+    value: int | None = values.get("max_attempts")
     if value is None:
         if preset is not None:
             return retry.PRESETS[preset].max_attempts
-        stays = "max_attempts" not in given and old.retry_preset is None
-        return old.max_attempts if stays else retry.DEFAULT_MAX_ATTEMPTS
+        keeps_old_value = "max_attempts" not in values and old.retry_preset is None
+        return old.max_attempts if keeps_old_value else retry.DEFAULT_MAX_ATTEMPTS
     if preset is not None and value != retry.PRESETS[preset].max_attempts:
         raise InvalidInputError(
             "max_attempts",

@@ -87,7 +87,7 @@ class SigningInputs(NamedTuple):
 @lru_cache(maxsize=1024)
 def parse(line: str) -> Template:
     """Parse one ``NAME: VALUE`` header template, or raise InvalidInputError."""
-    name, colon, text = (each.strip() for each in line.partition(":"))
+    name, colon, text = (part.strip() for part in line.partition(":"))
     is_well_formed = colon and text and is_valid_value(text)
     if not is_well_formed or len(line) > MAX_TEMPLATE_LENGTH:
         raise _invalid_template_error(
@@ -107,8 +107,8 @@ def check_templates(lines: object) -> tuple[str, ...]:
     if len(lines) > MAX_HEADERS:
         raise _invalid_template_error(f"more than {MAX_HEADERS} headers")
     lowered = [name.lower() for name in header_names(lines)]
-    if twice := [name for name in header_names(lines) if lowered.count(name.lower()) > 1]:
-        raise _invalid_template_error(f"{twice[0]} appears twice")
+    if duplicates := [name for name in header_names(lines) if lowered.count(name.lower()) > 1]:
+        raise _invalid_template_error(f"{duplicates[0]} appears twice")
     return tuple(line.strip() for line in lines)
 
 
@@ -118,16 +118,16 @@ def check_no_conflicts(lines: Sequence[str], *, scheme: str, taken: Iterable[str
         raise _invalid_template_error(
             "a signature or the secret needs a shared secret, which ed25519 lacks"
         )
-    used = {name.lower() for name in taken}
-    if clashing := [name for name in header_names(lines) if name.lower() in used]:
+    taken_names = {name.lower() for name in taken}
+    if clashing := [name for name in header_names(lines) if name.lower() in taken_names]:
         raise _invalid_template_error(f"the header {clashing[0]} is used for something else")
 
 
 def check_secret_fits_header(lines: Sequence[str], secret: str) -> None:
     """Raise InvalidInputError if templates would send a secret that no header can hold."""
     if sends_plain_secret(lines) and not is_valid_value(secret):
-        why = "a secret that is sent in a header must be ASCII, with no space at either end"
-        raise InvalidInputError("secret", why)
+        message = "a secret that is sent in a header must be ASCII, with no space at either end"
+        raise InvalidInputError("secret", message)
 
 
 def header_names(lines: Iterable[str]) -> list[str]:
@@ -173,7 +173,7 @@ def list_used_placeholders(lines: Iterable[str]) -> dict[str, str]:
         for piece in _parse_all_pieces(lines)
         if not isinstance(piece, str)
     }
-    return {name: words for name, words in PLACEHOLDERS.items() if name in used}
+    return {name: description for name, description in PLACEHOLDERS.items() if name in used}
 
 
 def placeholder_values(
@@ -187,7 +187,7 @@ def placeholder_values(
     delivery_id: UUID,
 ) -> dict[str, str]:
     """Return the values of the event and delivery placeholders that the templates use."""
-    known = {
+    all_values = {
         "event.type": event_type,
         "event.label": label or event_type,
         "event.tenant": tenant or "",
@@ -195,7 +195,9 @@ def placeholder_values(
         "delivery.hex": delivery_id.hex,
         **{_REF_PLACEHOLDER_PREFIX + name: value for name, value in refs.items()},
     }
-    needed = {name: known[name] for name in _value_placeholder_names(lines) if name in known}
+    needed = {
+        name: all_values[name] for name in _value_placeholder_names(lines) if name in all_values
+    }
     return needed | {"event.id": str(event_id)}
 
 
@@ -210,36 +212,39 @@ def render(
         timestamp: the time of the request, in Unix seconds.
         signer: the secrets and body or, for display only, a text to show in place of secrets.
     """
-    known = {**values, "timestamp": str(timestamp), "timestamp_ms": str(timestamp * 1000)}
+    all_values = {**values, "timestamp": str(timestamp), "timestamp_ms": str(timestamp * 1000)}
 
-    def text_of(piece: str | ValuePlaceholder | SecretPlaceholder | HmacPlaceholder) -> str:
+    def render_piece(piece: str | ValuePlaceholder | SecretPlaceholder | HmacPlaceholder) -> str:
         if isinstance(piece, str):
             return piece
         if isinstance(piece, ValuePlaceholder):
-            return quote(known.get(piece.name, ""), safe=_UNESCAPED_CHARACTERS)
+            return quote(all_values.get(piece.name, ""), safe=_UNESCAPED_CHARACTERS)
         if isinstance(signer, str):
             return signer
         if isinstance(piece, SecretPlaceholder):
             return quote(signer.secrets[-1], safe=f"{_UNESCAPED_CHARACTERS}%")
-        return _sign(piece, known, signer)
+        return _sign(piece, all_values, signer)
 
     templates = map(parse, lines)
-    headers = ((each.name, "".join(map(text_of, each.pieces)).strip()) for each in templates)
+    headers = (
+        (template.name, "".join(map(render_piece, template.pieces)).strip())
+        for template in templates
+    )
     return [(name, value) for name, value in headers if value]
 
 
-def _sign(part: HmacPlaceholder, values: Mapping[str, str], signer: SigningInputs) -> str:
+def _sign(placeholder: HmacPlaceholder, values: Mapping[str, str], signer: SigningInputs) -> str:
     """Compute a signature placeholder. ``{signature}`` uses only the oldest valid secret."""
-    signed = {
+    hmac_inputs = {
         "body": signer.body,
         "id": values["event.id"].encode(),
         "timestamp": values["timestamp"].encode(),
         "timestamp_ms": values["timestamp_ms"].encode(),
     }
-    content = b"".join(signed.get(word, word.encode()) for word in part.content)
-    secrets = signer.secrets if part.of_each_secret else signer.secrets[-1:]
-    macs = [hmac.digest(secret.encode(), content, part.algorithm) for secret in secrets]
-    if part.encoding == "hex":
+    content = b"".join(hmac_inputs.get(word, word.encode()) for word in placeholder.content)
+    secrets = signer.secrets if placeholder.of_each_secret else signer.secrets[-1:]
+    macs = [hmac.digest(secret.encode(), content, placeholder.algorithm) for secret in secrets]
+    if placeholder.encoding == "hex":
         return ",".join(mac.hex() for mac in macs)
     return ",".join(base64.b64encode(mac).decode() for mac in macs)
 
@@ -272,8 +277,8 @@ def _parse_hmac_placeholder(
             signed_content = rest[0] if rest else "body"
             content = _SIGNED_VALUE_NAME_PATTERN.split(signed_content)
             if "body" in content and all(map(_SIGNED_SEPARATOR_PATTERN.fullmatch, content[::2])):
-                words = tuple("" if word == "+" else word for word in content)
-                return HmacPlaceholder(algorithm, encoding, words, of_each_secret)
+                content_parts = tuple("" if word == "+" else word for word in content)
+                return HmacPlaceholder(algorithm, encoding, content_parts, of_each_secret)
     raise _invalid_template_error(
         f"{header}: write a signature as {{signature sha256 hex timestamp.body}}, with"
         f" {' or '.join(ALGORITHMS)}, {' or '.join(ENCODINGS)}, and content that has the body"

@@ -131,8 +131,8 @@ def parse_developer_url(text: str) -> Endpoint:
 
 def _build_endpoint(parsed: Url, scheme: str, host: str, port: int) -> Endpoint:
     # Drop the host's trailing dot, because certificates and virtual hosts are named without it.
-    shown = f"[{host}]" if ":" in host else host.removesuffix(".")
-    origin = f"{scheme}://{shown}"
+    origin_host = f"[{host}]" if ":" in host else host.removesuffix(".")
+    origin = f"{scheme}://{origin_host}"
     if port != _DEFAULT_PORTS[scheme]:
         origin += f":{port}"
     masked = origin + mask_path(parsed.path or "")
@@ -206,15 +206,17 @@ def _check_authority(netloc: str) -> tuple[str, int | None]:
 
 
 def _check_host(host: str, port: int, rules: EndpointRules) -> None:
-    known = addresses_without_dns(host, rules)
-    for address in known:
-        why = rules.refusal(address, port)
-        if why is not None:
-            in_full = f"{host} is {why}{_allow_settings_hint(rules.setting_to_allow(address))}"
+    addresses = addresses_without_dns(host, rules)
+    for address in addresses:
+        reason = rules.refusal(address, port)
+        if reason is not None:
+            detailed_message = (
+                f"{host} is {reason}{_allow_settings_hint(rules.setting_to_allow(address))}"
+            )
             if rules.is_discreet:
                 raise _invalid_url_error(NOT_PUBLIC_MESSAGE.format(host=host))
-            raise _invalid_url_error(in_full)
-    if known:
+            raise _invalid_url_error(detailed_message)
+    if addresses:
         return
     name = host.removesuffix(".")
     labels = name.split(".")
@@ -233,8 +235,8 @@ def _plain_http_message(host: str, rules: EndpointRules) -> str:
     message = "use https (plain http is not accepted)"
     if rules.is_discreet:
         return message
-    for_host = map(rules.setting_to_allow, addresses_without_dns(host, rules)[:1])
-    return message + _allow_settings_hint("FENCEPOST_ALLOW_HTTP=1", *for_host)
+    host_settings = map(rules.setting_to_allow, addresses_without_dns(host, rules)[:1])
+    return message + _allow_settings_hint("FENCEPOST_ALLOW_HTTP=1", *host_settings)
 
 
 def _allow_settings_hint(*settings: str | None) -> str:

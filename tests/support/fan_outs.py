@@ -8,7 +8,9 @@ ROOM = FreeCapacity(slots=100, share=100)
 
 
 def fan_out_and_lease(conn, room=ROOM, environment=None):
-    rows = fanout.rows_within_delivery_limit(conn, fanout.read_outbox(conn, 200), maximum=20_000)
+    rows = fanout.rows_within_delivery_limit(
+        conn, fanout.read_outbox(conn, 200), max_deliveries=20_000
+    )
     fanout.list_filters_by_event(conn, rows)
     leasing = fanout.LeaseAllowance(room, LEASE, environment)
     made = fanout.fan_out(conn, [(row, None) for row in rows], worker_id="w", leasing=leasing)

@@ -88,4 +88,4 @@ def test_pauses_grow_up_to_the_longest() -> None:
     pauses = [backoff_seconds(failures, random.Random(1)) for failures in (1, 2, 3, 60)]
     assert pauses == sorted(pauses)
     assert MAX_BACKOFF_SECONDS / 2 <= pauses[-1] <= MAX_BACKOFF_SECONDS
-    assert backoff_seconds(60, random.Random(1), longest=0.5) <= 0.5
+    assert backoff_seconds(60, random.Random(1), max_seconds=0.5) <= 0.5

@@ -92,12 +92,12 @@ class SourceEventWriter:
     """
 
     def __init__(
-        self, at: RelayContext, lease: Lease, *, unmark: Callable[[datetime | None], bool]
+        self, context: RelayContext, lease: Lease, *, unmark: Callable[[datetime | None], bool]
     ) -> None:
         self.held: dict[str, str | None] = {}
         self.max_payload_bytes = 0
-        self.nodes = NodeConnections(self._connect, clock=at.clock)
-        self._at = at
+        self.nodes = NodeConnections(self._connect, clock=context.clock)
+        self._at = context
         self._lease = lease
         self._unmark = unmark
         self._fleet = Fleet()
@@ -124,10 +124,12 @@ class SourceEventWriter:
         for node in self._fleet:
             if node.name in self.nodes.away:
                 self.nodes.to(node)
-        free = [tenant for tenant, node in self.held.items() if node not in self.nodes.away]
-        for tenant in free:
+        reachable_tenants = [
+            tenant for tenant, node in self.held.items() if node not in self.nodes.away
+        ]
+        for tenant in reachable_tenants:
             del self.held[tenant]
-        return bool(free)
+        return bool(reachable_tenants)
 
     def write(self, rows: Sequence[Row]) -> BatchOutcome:
         """Write each row as an event or a refusal, in order.
@@ -137,23 +139,25 @@ class SourceEventWriter:
         prepared = self._prepare_batch(rows)
         outcome = BatchOutcome()
         by_node: dict[str | None, list[AcceptedRow]] = defaultdict(list)
-        seen = set(prepared.done)
-        twins: list[Row] = []  # rows that have the same event id as an earlier row of the batch
+        seen_event_ids = set(prepared.done)
+        duplicates: list[
+            Row
+        ] = []  # rows that have the same event id as an earlier row of the batch
         for row in rows:
-            if row.event_id in seen:
+            if row.event_id in seen_event_ids:
                 if row.event_id in prepared.done:
                     outcome.done[prepared.now].append(row)
                 else:
-                    twins.append(row)
+                    duplicates.append(row)
                 continue
-            seen.add(row.event_id)
+            seen_event_ids.add(row.event_id)
             if accepted := self._accept(row, prepared, outcome):
                 by_node[prepared.homes.get(row.tenant or "")].append(accepted)
         for name, batch in by_node.items():
             self._publish(name, batch, outcome)
         self._record_refusals(prepared, outcome)
         finished = {row.event_id for row in outcome.rows}
-        outcome.done[prepared.now] += [row for row in twins if row.event_id in finished]
+        outcome.done[prepared.now] += [row for row in duplicates if row.event_id in finished]
         return outcome
 
     def close(self) -> None:
@@ -210,13 +214,13 @@ class SourceEventWriter:
         self, name: str | None, batch: Sequence[AcceptedRow], outcome: BatchOutcome
     ) -> None:
         """Write a batch to one node. A rejected batch is halved until the faulty row is found."""
-        batch = [each for each in batch if each.row.tenant not in self.held]
+        batch = [accepted for accepted in batch if accepted.row.tenant not in self.held]
         if not batch:
             return
         try:
             written = self._write_batch(name, batch)
         except NodeAwayError:
-            self.held |= {each.row.tenant or "": name for each in batch}
+            self.held |= {accepted.row.tenant or "": name for accepted in batch}
         except psycopg.Error as error:
             if wrong_node(error) is None and not isinstance(error, _ROW_ERRORS):
                 raise
@@ -263,10 +267,10 @@ class SourceEventWriter:
             mark = intake.store_fencing_token(conn, self._lease)
         if mark.is_intact:
             return
-        has_unmarked = self._unmark(mark.relayed_at)
+        has_requeued = self._unmark(mark.relayed_at)
         with self._connection(name) as conn:
             intake.resume_accepting_events(conn, self._lease, mark)
-        if has_unmarked:
+        if has_requeued:
             log.warning("source.rewound source=%s since=%s", self._lease.name, mark.relayed_at)
             raise NodeLostEventsError
 

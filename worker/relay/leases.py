@@ -39,7 +39,7 @@ class SourceLeases:
     def __init__(
         self,
         db: StepConnection,
-        at: RelayContext,
+        context: RelayContext,
         *,
         worker_id: str,
         lease: timedelta,
@@ -49,7 +49,7 @@ class SourceLeases:
         self.has_sources = False
         self.wake: Callable[[], None] = lambda: None
         self._db = db
-        self._at = at
+        self._at = context
         self._worker_id = worker_id
         self._lease = lease
         self._endpoint_keyring = endpoint_keyring

@@ -108,9 +108,9 @@ class NodeConnections:
         self.away.pop(name, None)
         return self._links[name]
 
-    def drop(self, name: str, why: str) -> None:
+    def drop(self, name: str, reason: str) -> None:
         """Mark a node as unreachable, and close the connection to it."""
-        self.away[name] = why
+        self.away[name] = reason
         self._failed_at[name] = self._clock()
         if link := self._links.pop(name, None):
             link.close()
@@ -134,7 +134,7 @@ class NodeConnections:
     def _connect_in_background(self, node: Node) -> Future[Connection[Any]]:
         future: Future[Connection[Any]] = Future()
 
-        def open_() -> None:
+        def connect_and_set_result() -> None:
             try:
                 future.set_result(self._open(node))
             except FencepostError as error:
@@ -142,7 +142,9 @@ class NodeConnections:
             except Exception as error:  # noqa: BLE001 - the future must always complete
                 future.set_exception(DatabaseUnavailableError(type(error).__name__))
 
-        threading.Thread(target=open_, name=f"relay to {node.name}", daemon=True).start()
+        threading.Thread(
+            target=connect_and_set_result, name=f"relay to {node.name}", daemon=True
+        ).start()
         return future
 
 

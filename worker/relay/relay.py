@@ -59,7 +59,7 @@ class Relay:
     """
 
     def __init__(
-        self, at: RelayContext, lease: Lease, endpoint_keyring: Keyring, *, valid_until: float
+        self, context: RelayContext, lease: Lease, endpoint_keyring: Keyring, *, valid_until: float
     ) -> None:
         self.lease = lease
         self.valid_until = valid_until
@@ -67,21 +67,21 @@ class Relay:
         self.failing_since: float | None = None
         self.on_change: Callable[[], None] = lambda: None
         """Called when the relay's status has changed and should be stored at once."""
-        self._at = at
-        self._clock = at.clock
+        self._at = context
+        self._clock = context.clock
         self._source = SourceConnection(
             lambda: decrypt_url(endpoint_keyring, lease.source_id, lease.url_sealed),
             lease.schema,
             on_connect=self._reset_cursor,
-            clock=at.clock,
+            clock=context.clock,
         )
-        self._intake = SourceEventWriter(at, lease, unmark=self._requeue_relayed_rows)
+        self._intake = SourceEventWriter(context, lease, unmark=self._requeue_relayed_rows)
         self._cursor = Cursor()
         self._problem = lease.problem
         self._caught_up: ClockReadings | None = None
         if lease.caught_up_ago is not None and lease.caught_up_by_source is not None:
             self._caught_up = ClockReadings(
-                at.clock() - lease.caught_up_ago, lease.caught_up_by_source
+                context.clock() - lease.caught_up_ago, lease.caught_up_by_source
             )
         # The number of waiting rows, their lag, and when both were measured.
         self._backlog: tuple[int, float, float] | None = None
@@ -89,7 +89,7 @@ class Relay:
         # The scan for relayed rows that are old enough to delete continues after this id. It is
         # None once the source keeps no relayed rows.
         self._expired_after: int | None = BEFORE_FIRST_ID
-        self._expiry_began_at = at.clock()
+        self._expiry_began_at = context.clock()
         self._is_new = True
         self._last_row_at = -math.inf
         self._tidied_at = -math.inf
@@ -206,8 +206,8 @@ class Relay:
     # Tenants whose rows must wait, because their node is unreachable or they are changing nodes
 
     def _note_first_unrelayed_row(self, rows: Sequence[Row], outcome: BatchOutcome) -> None:
-        done = {row.id for row in outcome.rows}
-        waiting = [row.id for row in rows if row.id not in done]
+        finished_ids = {row.id for row in outcome.rows}
+        waiting = [row.id for row in rows if row.id not in finished_ids]
         if self._first_held is not None:
             waiting.append(self._first_held)
         self._first_held = min(waiting, default=None)
@@ -234,11 +234,13 @@ class Relay:
             self._caught_up = ClockReadings(read.began, read.ended.theirs)
             self._backlog = (0, 0.0, read.began)
         elif self._backlog is None or self._clock() >= self._backlog[2] + _MEASURE_BACKLOG_SECONDS:
-            firsts = [row.id for row in read.rows[-1:]]
+            start_ids = [row.id for row in read.rows[-1:]]
             if self._first_held:
-                firsts.append(self._first_held)
+                start_ids.append(self._first_held)
             with self._source.use() as outbox:
-                count, lag = outbox.measure(min(firsts, default=BEFORE_FIRST_ID), self._caught_up)
+                count, lag = outbox.measure(
+                    min(start_ids, default=BEFORE_FIRST_ID), self._caught_up
+                )
             self._backlog = (count, lag, self._clock())
         if is_first:
             self.on_change()
@@ -279,11 +281,11 @@ class Relay:
         with self._at.db.use() as conn:
             keyring = self._at.producer.keyring
             rows = refusals.read_rows_to_retry(conn, self.lease, keyring, self._clock())
-        done = self._intake.write(rows).rows if rows else []
-        if done:
+        finished_rows = self._intake.write(rows).rows if rows else []
+        if finished_rows:
             with self._at.db.use() as conn:
-                refusals.delete_retried_refusals(conn, [row.event_id for row in done])
-        return bool(done)
+                refusals.delete_retried_refusals(conn, [row.event_id for row in finished_rows])
+        return bool(finished_rows)
 
     def _resolve_oversized_rows(self) -> bool:
         """Apply discards and one retry to oversized rows. Return whether a row was retried."""
@@ -319,9 +321,9 @@ class Relay:
         if after is None:
             return False
         keep = timedelta(seconds=self.lease.keep_seconds)
-        forgotten = now - self._at.retention
+        retention_cutoff = now - self._at.retention
         with self._source.use() as outbox:
-            if outbox.delete_relayed_before(after=after, forgotten=forgotten):
+            if outbox.delete_relayed_before(after=after, cutoff=retention_cutoff):
                 return True
         with self._source.use() as outbox:
             read = outbox.read_relayed_before(

@@ -74,9 +74,9 @@ class SourceConnection:
     def _fail(self, error: psycopg.Error) -> SourceError:
         was_cut = self.link is not None and self.link.was_cut
         self.close()
-        waited = self._timeout
+        timeout = self._timeout
         if was_cut or isinstance(error, psycopg.errors.QueryCanceled):
-            self._timeout = min(2 * waited, _MAX_TIMEOUT_SECONDS)
+            self._timeout = min(2 * timeout, _MAX_TIMEOUT_SECONDS)
         if was_cut:
-            return SourceError(f"it has not answered for {waited:g} s")
+            return SourceError(f"it has not answered for {timeout:g} s")
         return to_source_error(error)

@@ -13,13 +13,13 @@ from fencepost.worker.transport.resolver import Resolver
 
 def make_transport(settings: Settings) -> Transport:
     """Create the configured transport."""
-    kind: type[Transport] = NativeTransport
+    transport_class: type[Transport] = NativeTransport
     if settings.transport != "requests":
         sys.setswitchinterval(0.0005)  # the only sending thread must not wait 5 ms for the GIL
     else:
         from fencepost.worker.transport.requests import RequestsTransport  # noqa: PLC0415
 
-        kind = RequestsTransport
+        transport_class = RequestsTransport
     # Raise the open-file limit: each connection takes two descriptors, and defaults are often low.
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(ValueError, OSError):
@@ -33,7 +33,7 @@ def make_transport(settings: Settings) -> Transport:
         proxy = Proxy.parse(settings.outgoing_proxy, resolves=resolves, bypass=bypass)
     connect = settings.connect_seconds
     concurrency = settings.concurrency
-    return kind(
+    return transport_class(
         Resolver(rules),
         rules,
         deadline,

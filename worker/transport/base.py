@@ -74,8 +74,8 @@ def _check_headers(headers: tuple[tuple[str, str], ...]) -> None:
     by_name = dict(headers)
     text = "".join(by_name.values())
     is_plain = text.isascii() and text.isprintable() and " " not in text
-    are_values = is_plain or all(map(is_valid_value, by_name.values()))
-    if not are_values or _count_valid_header_names(*by_name) < len(headers):
+    are_values_valid = is_plain or all(map(is_valid_value, by_name.values()))
+    if not are_values_valid or _count_valid_header_names(*by_name) < len(headers):
         raise InvalidInputError("headers", "a header is repeated or cannot be sent as it is")
 
 
@@ -95,9 +95,9 @@ class Transport(ABC):
 
     def __post_init__(self, concurrency: int) -> None:
         self.capacity = concurrency  # the most requests in flight; further requests are queued
-        strict = self.rules.for_customers()
+        tenant_rules = self.rules.for_customers()
         self._own_zone = EgressPolicy(self.rules, self.resolver)
-        self._tenant_zone = EgressPolicy(strict, replace(self.resolver, rules=strict))
+        self._tenant_zone = EgressPolicy(tenant_rules, replace(self.resolver, rules=tenant_rules))
         self._proxy_answers = proxy.ProxyResponseClassifier(self.proxy)
         self._queued: deque[Call] = deque()
         self._running: set[Call] = set()
@@ -199,8 +199,8 @@ class Transport(ABC):
         free_slots = self.capacity - len(self._running)
         for _ in range(min(_MAX_STARTS_PER_ITERATION, len(self._queued), free_slots)):
             self._step(self._begin, self._queued.popleft())
-        longest = 60 if self._stops_at == inf else _MIN_TIMEOUT_SCAN_SECONDS
-        wait = min(self._drive([]), self._scans_at - monotonic(), longest)
+        max_wait = 60 if self._stops_at == inf else _MIN_TIMEOUT_SCAN_SECONDS
+        wait = min(self._drive([]), self._scans_at - monotonic(), max_wait)
         may_begin = self._queued and len(self._running) < self.capacity
         if may_begin or self._tasks or self._freed:
             wait = 0
@@ -285,9 +285,9 @@ class Transport(ABC):
         _check_headers(call.outgoing.headers)
         call.zone = self._tenant_zone if call.outgoing.is_to_tenant else self._own_zone
         call.endpoint, call.target = call.zone.parse_url(call.outgoing.url)
-        to = call.endpoint
+        endpoint = call.endpoint
         request = call.outgoing
-        call.key = call.zone, to.origin, to.host, request.certificate, request.authority
+        call.key = call.zone, endpoint.origin, endpoint.host, request.certificate, request.authority
         if self._join_host_queue(call):
             call.enter(RequestPhase.IN_LINE)
             self._set_phase_timer(call, call.phase_at + connection_queues.MAX_WAIT_SECONDS)
@@ -347,8 +347,8 @@ class Transport(ABC):
             if isinstance(context, Future):
                 call.enter(RequestPhase.LOAD)
                 self._set_phase_timer(call, call.phase_at + _TLS_CONTEXT_WAIT_SECONDS)
-                loaded = partial(self._step, self._context_loaded, call, context)
-                context.add_done_callback(lambda _: self.post(loaded))
+                on_loaded = partial(self._step, self._context_loaded, call, context)
+                context.add_done_callback(lambda _: self.post(on_loaded))
                 return
             call.tls = context
         self._resolve(call)
@@ -380,13 +380,13 @@ class Transport(ABC):
         self._look_up(call, host)
 
     def _look_up(self, call: Call, host: str) -> None:
-        resolved = partial(self._step, self._on_lookup_signal, call)
+        on_resolved = partial(self._step, self._on_lookup_signal, call)
         # A lookup of the proxy's own name counts against no tenant's quota.
         tenant = call.outgoing.tenant if call.phase is RequestPhase.LOOK_UP else None
-        call.lookup = call.zone.resolver.begin(host, partial(self.post, resolved), tenant=tenant)
+        call.lookup = call.zone.resolver.begin(host, partial(self.post, on_resolved), tenant=tenant)
         lookup_started_at = call.lookup.started_at or monotonic()
         self._set_phase_timer(call, lookup_started_at + self.resolver.budget)
-        resolved()
+        on_resolved()
 
     def _on_lookup_signal(self, call: Call) -> None:
         # Ignore the callback unless the current DNS lookup has ended: an earlier one may call too.
@@ -486,12 +486,12 @@ class Transport(ABC):
         reply = call.reply(error)
         calls.remove(call)
         try:
-            took = self._release(call, reply)
+            first_byte_seconds = self._release(call, reply)
         finally:
             _report(call, reply)
         if call.phase is RequestPhase.IN_LINE:
             self._lines.leave(call.key, call)
-        elif call.ends_at < inf and self._lines.end(call.key, took):
+        elif call.ends_at < inf and self._lines.end(call.key, first_byte_seconds):
             self._freed.append(call.key)
 
     def _release(self, call: Call, reply: AttemptResult) -> float | None:
@@ -532,14 +532,18 @@ class Transport(ABC):
             self._selector.register(connection.socket, events, connection)
         connection.events = events
 
-    def _keep(self, connection: Connection, announced: float | None) -> None:
+    def _keep(self, connection: Connection, keep_alive_seconds: float | None) -> None:
         connection.call = None
         connection.idle_since = now = monotonic()
         self.watch(connection, EVENT_READ)
         surplus = self._pool.add(
-            connection, connection.key, now, announced=announced, until=connection.expires_at
+            connection,
+            connection.key,
+            now,
+            announced=keep_alive_seconds,
+            until=connection.expires_at,
         )
-        seconds = idle_timeout_seconds(announced)
+        seconds = idle_timeout_seconds(keep_alive_seconds)
         self._scans_at = min(self._scans_at, ceil(min(now + seconds, connection.expires_at)))
         if surplus:
             self._discard(surplus)

@@ -198,8 +198,8 @@ class Call:
         latency = round((monotonic() - self.started_at) * 1000)
         status = self.status
         if status is None:
-            said = f" (the status line said {self.head.status})" if self.head.status else ""
-            return self._failure(error, said, latency)
+            remark = f" (the status line said {self.head.status})" if self.head.status else ""
+            return self._failure(error, remark, latency)
         detail = self.detail.copy()
         message = escape_and_truncate(str(self._to_transport_error(error))) if error else None
         if self.is_accepted and self.refresh_upload_progress() is not UploadProgress.ACKNOWLEDGED:

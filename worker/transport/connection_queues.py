@@ -56,17 +56,20 @@ class ConnectionQueues(Generic[_R]):
         if not self._waiting[host]:
             del self._waiting[host]
 
-    def end(self, host: Hashable, took: float | None) -> bool:
+    def end(self, host: Hashable, seconds: float | None) -> bool:
         """Count a request as ended, and return whether other requests are queued for its host.
 
         The duration is None if the connection was closed. The host is then not worth waiting for.
         """
-        if left := self._running.pop(host) - 1:
-            self._running[host] = left
-        before = self._took.pop(host, 0)
-        if took is not None:
+        if remaining := self._running.pop(host) - 1:
+            self._running[host] = remaining
+        previous_peak = self._took.pop(host, 0)
+        if seconds is not None:
             put_with_eviction(
-                self._took, host, max(took, _REQUEST_TIME_DECAY_FACTOR * before), limit=_MAX_HOSTS
+                self._took,
+                host,
+                max(seconds, _REQUEST_TIME_DECAY_FACTOR * previous_peak),
+                limit=_MAX_HOSTS,
             )
         return host in self._waiting
 

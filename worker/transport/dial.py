@@ -103,13 +103,15 @@ class HappyEyeballsDialer:
         if call.phase is not RequestPhase.PROXY and not self._is_host_name(address):
             self._record_ip_on_call(address)
             if reason := call.zone.rules.refusal(address, call.endpoint.port):
-                in_full = f"{address} is {reason}"
-                raise errors.forbidden_address_error(call.zone.rules, call.endpoint.host, in_full)
+                detailed_message = f"{address} is {reason}"
+                raise errors.forbidden_address_error(
+                    call.zone.rules, call.endpoint.host, detailed_message
+                )
         self.wakes_at = self.ends_at
         if self._untried_addresses:
             now = monotonic()
-            share = (self.ends_at - now) / (len(self._untried_addresses) + 1)
-            self.wakes_at = now + min(NEXT_ADDRESS_DELAY_SECONDS, share)
+            seconds_per_address = (self.ends_at - now) / (len(self._untried_addresses) + 1)
+            self.wakes_at = now + min(NEXT_ADDRESS_DELAY_SECONDS, seconds_per_address)
         return address
 
     def _try_next_address(self) -> None:
@@ -137,7 +139,7 @@ class HappyEyeballsDialer:
             return False
         return True
 
-    def _request_tunnel(self, connection: Connection, through: Proxy) -> None:
+    def _request_tunnel(self, connection: Connection, proxy_server: Proxy) -> None:
         if self.call.phase is RequestPhase.PROXY:
             self._choose_proxy_connection(connection)
         address = self._racing[connection]
@@ -146,7 +148,7 @@ class HappyEyeballsDialer:
             # deadline limits DNS lookups.
             self.wakes_at = inf
         with suppress(OSError):  # if sending CONNECT fails, the next read reports the failure
-            connection.socket.sendall(through.request(address, self.call.endpoint.port))
+            connection.socket.sendall(proxy_server.request(address, self.call.endpoint.port))
         self._tunnels[connection] = b""
         self.watch(connection, EVENT_READ)
 

@@ -67,11 +67,13 @@ timeout = partial(TransportError, error_class=ErrorClass.TIMEOUT, code=FailureCo
 aborted = partial(TransportError, code=FailureCode.ABORTED)
 
 
-def forbidden_address_error(rules: EndpointRules, host: str, in_full: str) -> AddressForbiddenError:
+def forbidden_address_error(
+    rules: EndpointRules, host: str, detailed_message: str
+) -> AddressForbiddenError:
     """Create the error for a blocked address. A tenant is not told what the name resolves to."""
     if rules.is_discreet:
         return AddressForbiddenError(NOT_PUBLIC_MESSAGE.format(host=host))
-    return AddressForbiddenError(in_full)
+    return AddressForbiddenError(detailed_message)
 
 
 def bad_response_error(reason: str) -> TransportError:
@@ -119,8 +121,8 @@ def tls_error_with_advice(message: str, *, has_certificate: bool) -> TransportEr
         )
     # In TLS 1.2, a missing client certificate causes only a vague "handshake failure" alert.
     if _VAGUE_TLS_ALERT_PATTERN.search(message):
-        which = "another" if has_certificate else "a"
-        message = f"{message}; the server may require {which} client certificate"
+        article = "another" if has_certificate else "a"
+        message = f"{message}; the server may require {article} client certificate"
     return TransportError(message, ErrorClass.TLS)
 
 

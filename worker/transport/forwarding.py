@@ -36,8 +36,8 @@ class _ForwardingTransport(NativeTransport):
         self._own_zone.parse_url = lambda url: endpoint_and_request_target(parse_developer_url(url))
 
     def _tls_context(self, call: Call) -> Context:
-        profile = ContextSettings(has_underscore=self.verifies and "_" in call.endpoint.host)
-        context = tls_context(self.trust, profile, legacy_ciphers=self.legacy_ciphers)
+        settings = ContextSettings(has_underscore=self.verifies and "_" in call.endpoint.host)
+        context = tls_context(self.trust, settings, legacy_ciphers=self.legacy_ciphers)
         if not self.verifies:
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE

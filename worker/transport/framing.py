@@ -85,7 +85,7 @@ class ResponseReader:
                 self._is_chunked = True
                 self._left = 0
         else:
-            length, *others = {each.strip() for each in call.header("content-length").split(",")}
+            length, *others = {value.strip() for value in call.header("content-length").split(",")}
             if others:
                 call.status = None
                 raise errors.bad_response_error("it has conflicting lengths")

@@ -47,10 +47,15 @@ class NativeTransport(Transport):
 class _Client:
     """A non-blocking HTTP/1.1 client for one connection, which sends one request at a time."""
 
-    def __init__(self, transport: NativeTransport, connection: Connection, to: Endpoint) -> None:
+    def __init__(
+        self, transport: NativeTransport, connection: Connection, endpoint: Endpoint
+    ) -> None:
         self._transport = transport
         self._connection = connection
-        self._usual_headers = (("host", ("Host", to.origin.partition("://")[2])), *_DEFAULT_HEADERS)
+        self._usual_headers = (
+            ("host", ("Host", endpoint.origin.partition("://")[2])),
+            *_DEFAULT_HEADERS,
+        )
         self._socket: socket.socket = connection.socket.dup()
         self._unsent: list[memoryview] = []
         self._send_error: OSError | None = None
@@ -94,9 +99,9 @@ class _Client:
 
     def _head(self, call: Call) -> bytes:
         headers = call.outgoing.headers
-        given = {name.lower() for name, _ in headers}
-        ours = [header for key, header in self._usual_headers if key not in given]
-        lines = "".join([f"{name}: {value}\r\n" for name, value in (*ours, *headers)])
+        header_names = {name.lower() for name, _ in headers}
+        default_headers = [header for key, header in self._usual_headers if key not in header_names]
+        lines = "".join([f"{name}: {value}\r\n" for name, value in (*default_headers, *headers)])
         length = len(call.outgoing.body)
         start = f"{call.outgoing.method} {call.target} HTTP/1.1"
         return f"{start}\r\n{lines}Content-Length: {length}\r\n\r\n".encode()
@@ -118,9 +123,9 @@ class _Client:
         began = monotonic()
         try:
             tls.do_handshake()
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as wanted:
+        except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as would_block:
             self._handshake_seconds += monotonic() - began
-            self._watch_socket(writes=isinstance(wanted, ssl.SSLWantWriteError))
+            self._watch_socket(writes=isinstance(would_block, ssl.SSLWantWriteError))
             return False
         except OSError as error:
             if self._offered_session:
@@ -164,14 +169,14 @@ class _Client:
         events = EVENT_READ | EVENT_WRITE if writes else EVENT_READ
         self._transport.watch(self._connection, events)
 
-    def _read(self, call: Call, answer: ResponseReader) -> None:
+    def _read(self, call: Call, reader: ResponseReader) -> None:
         """Call recv() only once, so that an endless response cannot starve other requests."""
         try:
             data = self._socket.recv(_RECV_BUFFER_BYTES)
             if not data:
                 self._connection.is_reusable = False
-                answer.end(self._send_error)
-            elif not answer.add(data):
+                reader.end(self._send_error)
+            elif not reader.add(data):
                 return
         except _WOULD_BLOCK_ERRORS:
             return
@@ -181,7 +186,7 @@ class _Client:
             # Drop the traceback, whose frames refer to ``call`` and would form a reference cycle.
             call.error = error.with_traceback(None)
         self._answer = None
-        if answer.unread:
+        if reader.unread:
             self._connection.is_reusable = False
         if self._is_session_unproven:
             self._keep_or_forget_session(call)

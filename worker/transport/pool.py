@@ -36,9 +36,13 @@ def safe_idle_seconds(seconds: float) -> float:
     return max(seconds - 1, seconds / 2)
 
 
-def idle_timeout_seconds(announced: float | None) -> float:
+def idle_timeout_seconds(keep_alive_seconds: float | None) -> float:
     """Return how long an idle connection stays open."""
-    return MAX_IDLE_SECONDS if announced is None else min(announced, MAX_IDLE_SECONDS)
+    return (
+        MAX_IDLE_SECONDS
+        if keep_alive_seconds is None
+        else min(keep_alive_seconds, MAX_IDLE_SECONDS)
+    )
 
 
 class _IdleEntry(NamedTuple):
@@ -85,14 +89,14 @@ class Pool(Generic[_C]):
         if not (connections := self._by_host.get(host)):
             return None
         oldest = self._idle[next(iter(connections))]
-        outlasted = safe_idle_seconds(now - oldest.since)
-        safe = max(outlasted, self._safe_pause.get(host, oldest.assumed_pause))
+        survived_seconds = safe_idle_seconds(now - oldest.since)
+        safe_seconds = max(survived_seconds, self._safe_pause.get(host, oldest.assumed_pause))
         cap, expires_at = self._pause_cap.get(host, (inf, 0))
         if now < expires_at:
-            safe = min(safe, cap)
+            safe_seconds = min(safe_seconds, cap)
         for connection in reversed(connections):
             idle = self._idle[connection]
-            if now - idle.since > safe:
+            if now - idle.since > safe_seconds:
                 break
             if now < idle.until:
                 return connection
@@ -102,13 +106,13 @@ class Pool(Generic[_C]):
         """Remove a connection if it is idle, and update its host's safe idle time from its age."""
         if (idle := self._idle.pop(connection, None)) is None:
             return
-        others = self._by_host[idle.host]
-        del others[connection]
-        if not others:
+        host_connections = self._by_host[idle.host]
+        del host_connections[connection]
+        if not host_connections:
             del self._by_host[idle.host]
-        pause = safe_idle_seconds(now - idle.since)
-        if by_host or pause > self._safe_pause.get(idle.host, idle.assumed_pause):
-            put_with_eviction(self._safe_pause, idle.host, pause, limit=_MAX_HOSTS)
+        safe_seconds = safe_idle_seconds(now - idle.since)
+        if by_host or safe_seconds > self._safe_pause.get(idle.host, idle.assumed_pause):
+            put_with_eviction(self._safe_pause, idle.host, safe_seconds, limit=_MAX_HOSTS)
 
     def take_host_connections(self, host: Hashable) -> list[_C]:
         """Remove and return a host's connections, without updating its safe idle time."""
@@ -117,18 +121,20 @@ class Pool(Generic[_C]):
             del self._idle[connection]
         return connections
 
-    def note_closed_by_host(self, host: Hashable, pause: float) -> None:
+    def note_closed_by_host(self, host: Hashable, idle_seconds: float) -> None:
         """Set a host's safe idle time after the host closed a connection that was idle."""
-        if pause >= _MIN_KEEP_ALIVE_SECONDS:
-            put_with_eviction(self._safe_pause, host, safe_idle_seconds(pause), limit=_MAX_HOSTS)
+        if idle_seconds >= _MIN_KEEP_ALIVE_SECONDS:
+            put_with_eviction(
+                self._safe_pause, host, safe_idle_seconds(idle_seconds), limit=_MAX_HOSTS
+            )
 
-    def note_unanswered_reuse(self, host: Hashable, pause: float, now: float) -> None:
+    def note_unanswered_reuse(self, host: Hashable, idle_seconds: float, now: float) -> None:
         """Cap a host's safe idle time after a request on a reused connection got no response.
 
         A firewall may have dropped the connection silently, which watching a socket cannot detect.
         """
-        if pause > _ASSUMED_KEEP_ALIVE_SECONDS:
-            cap = pause / 2, now + _IDLE_CAP_LIFETIME_SECONDS
+        if idle_seconds > _ASSUMED_KEEP_ALIVE_SECONDS:
+            cap = idle_seconds / 2, now + _IDLE_CAP_LIFETIME_SECONDS
             put_with_eviction(self._pause_cap, host, cap, limit=_MAX_HOSTS)
 
     def expired(self, now: float) -> list[_C]:

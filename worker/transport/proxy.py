@@ -61,9 +61,9 @@ class Proxy:
         return f"CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{login}\r\n".encode()
 
 
-def fault(what: str) -> LocalFaultError:
+def fault(problem: str) -> LocalFaultError:
     """Create the error for a proxy that does not work. The endpoint is not to blame."""
-    return LocalFaultError(f"the proxy {what}; check FENCEPOST_OUTGOING_PROXY")
+    return LocalFaultError(f"the proxy {problem}; check FENCEPOST_OUTGOING_PROXY")
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,10 +106,10 @@ class ProxyResponseClassifier:
             self._tunnels += 1
             self._doubted.pop(target, None)
             return None
-        says = next(filter(None, map(header, _ERROR_HEADERS)), "")
+        error_text = next(filter(None, map(header, _ERROR_HEADERS)), "")
         if status == HTTPStatus.TOO_MANY_REQUESTS or header("x-envoy-overloaded"):
             raise fault(f"is overloaded ({status})")
-        is_worker_denied = _SMOKESCREEN_UNKNOWN_CLIENT in says or (
+        is_worker_denied = _SMOKESCREEN_UNKNOWN_CLIENT in error_text or (
             _TINYPROXY_CLIENT_DENIED.match(raw) and "tinyproxy" in header("server")
         )
         if is_worker_denied:
@@ -118,12 +118,12 @@ class ProxyResponseClassifier:
             return self._judge_ambiguous_response(
                 target, f"wants a valid user and password ({status})", status
             )
-        if _DNS_FAILURE_PATTERN.search(says):
+        if _DNS_FAILURE_PATTERN.search(error_text):
             return ConnectFailure(
-                f"the proxy could not resolve it ({status})", ErrorClass.DNS, says
+                f"the proxy could not resolve it ({status})", ErrorClass.DNS, error_text
             )
         verb = "could not reach" if status >= HTTPStatus.INTERNAL_SERVER_ERROR else "refuses"
-        return ConnectFailure(f"the proxy {verb} it ({status})", says=says)
+        return ConnectFailure(f"the proxy {verb} it ({status})", says=error_text)
 
     def _requires_authentication(self, status: int, header: Callable[[str], str]) -> bool:
         if status != HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
@@ -132,14 +132,16 @@ class ProxyResponseClassifier:
             return False
         return self._has_login or bool(header("proxy-authenticate"))
 
-    def _judge_ambiguous_response(self, target: str, what: str, sign: object) -> ConnectFailure:
+    def _judge_ambiguous_response(
+        self, target: str, proxy_problem: str, symptom: object
+    ) -> ConnectFailure:
         """Handle a response that may be the proxy's fault or a denial of this target.
 
         Squid can deny a target by asking for a password again, or by hanging up. The proxy is
         blamed, unless it has opened another tunnel since this target last got such a response.
         """
-        before = self._doubted.get(target, self._tunnels)
+        previous_count = self._doubted.get(target, self._tunnels)
         put_with_eviction(self._doubted, target, self._tunnels, limit=_MAX_TRACKED_TARGETS)
-        if before == self._tunnels:
-            raise fault(what)
-        return ConnectFailure(f"the proxy refuses it ({sign})")
+        if previous_count == self._tunnels:
+            raise fault(proxy_problem)
+        return ConnectFailure(f"the proxy refuses it ({symptom})")

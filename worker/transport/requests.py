@@ -83,13 +83,15 @@ class _Adapter(HTTPAdapter):
 
     call: Call
 
-    def __init__(self, transport: RequestsTransport, connection: Connection, to: Endpoint) -> None:
+    def __init__(
+        self, transport: RequestsTransport, connection: Connection, endpoint: Endpoint
+    ) -> None:
         super().__init__()
         self.socket = connection.socket.dup()
         self.socket.setblocking(True)  # no socket timeout: the event loop enforces deadlines
         self._transport = transport
         self._connection = connection
-        self._pool = urllib3.HTTPConnectionPool(connection.ip, to.port, adapter=self)
+        self._pool = urllib3.HTTPConnectionPool(connection.ip, endpoint.port, adapter=self)
         self._pool.ConnectionCls = _PinnedConnection
 
     def get_connection_with_tls_context(self, *_: object, **__: object) -> Any:  # noqa: ANN401
@@ -198,8 +200,8 @@ def _unwrap_error(error: BaseException) -> BaseException:
     """Return the error inside the wrappers of requests and urllib3, which quote the URL."""
     wrappers = requests.RequestException, urllib3.exceptions.HTTPError
     while isinstance(error, wrappers):
-        held = (error.__cause__, error.__context__, *error.args)
-        cause = next((inner for inner in held if isinstance(inner, BaseException)), None)
+        candidates = (error.__cause__, error.__context__, *error.args)
+        cause = next((inner for inner in candidates if isinstance(inner, BaseException)), None)
         if not cause:
             break
         error = cause

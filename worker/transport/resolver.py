@@ -80,8 +80,8 @@ class Resolver:
 
         The callback is called when the lookup ends, and must not block.
         """
-        if known := addresses_without_dns(host, self.rules):
-            lookup = Lookup(host, known)
+        if addresses := addresses_without_dns(host, self.rules):
+            lookup = Lookup(host, addresses)
             lookup.is_answered.set()
             return lookup
         with self._lock:
@@ -101,8 +101,8 @@ class Resolver:
         # Reject the host if any of its addresses is forbidden: a mix is an attack or a mistake.
         for ip in self.finish_lookup_unchecked(lookup):
             if reason := self.rules.refusal(ip, port):
-                in_full = f"{lookup.host} leads to {escape_and_truncate(ip)}, {reason}"
-                raise errors.forbidden_address_error(self.rules, lookup.host, in_full)
+                detailed_message = f"{lookup.host} leads to {escape_and_truncate(ip)}, {reason}"
+                raise errors.forbidden_address_error(self.rules, lookup.host, detailed_message)
         return lookup.addresses
 
     def finish_lookup_unchecked(self, lookup: Lookup) -> tuple[str, ...]:
@@ -112,8 +112,8 @@ class Resolver:
             self.leave(lookup)
             if lookup.started_at is None:
                 is_tenant_at_fault = self._is_at_lookup_quota(lookup.tenant)
-                kind = LookupFailedError if is_tenant_at_fault else LocalFaultError
-                raise kind(f"{host} was not looked up: too many other names hang")
+                error_class = LookupFailedError if is_tenant_at_fault else LocalFaultError
+                raise error_class(f"{host} was not looked up: too many other names hang")
             with self._lock:
                 _cache_lookup(self._slow, lookup, _REMEMBER_SLOW_HOST_SECONDS)
             raise LookupFailedError(f"{host} could not be resolved in time")
@@ -159,8 +159,8 @@ class Resolver:
                 lookup.failure = LookupFailedError(f"{lookup.host} has no address")
         except Exception as error:  # noqa: BLE001 - passed on to the waiters
             lookup.failure = _to_transport_error(lookup.host, error)
-        took = time.monotonic() - (lookup.started_at or 0)
-        lookup.is_slow = took >= min(SLOW_LOOKUP_SECONDS, self.budget)
+        seconds = time.monotonic() - (lookup.started_at or 0)
+        lookup.is_slow = seconds >= min(SLOW_LOOKUP_SECONDS, self.budget)
         with self._lock:
             if isinstance(lookup.failure, LookupFailedError):
                 _cache_lookup(self._known, lookup, self.remember)

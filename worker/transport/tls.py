@@ -80,14 +80,14 @@ class ContextCache:
         self._own: dict[ContextSettings, Future[Context]] = {}  # least recently used first
         self._loader = ThreadPoolExecutor(1, "certificates")
 
-    def get(self, profile: ContextSettings) -> Context | Future[Context]:
+    def get(self, settings: ContextSettings) -> Context | Future[Context]:
         """Return the TLS context for these settings, or a future while it is being loaded."""
-        if not any(profile):
+        if not any(settings):
             return self._usual
-        future = self._own.pop(profile, None)
+        future = self._own.pop(settings, None)
         if future is None or (future.done() and future.exception()):
-            future = self._start_loading(profile)
-        self._own[profile] = future
+            future = self._start_loading(settings)
+        self._own[settings] = future
         while len(self._own) > MAX_CACHED_CONTEXTS and next(iter(self._own.values())).done():
             del self._own[next(iter(self._own))]
         return future.result() if future.done() else future
@@ -96,33 +96,33 @@ class ContextCache:
         """Stop the thread that loads contexts."""
         self._loader.shutdown(cancel_futures=True)
 
-    def _start_loading(self, profile: ContextSettings) -> Future[Context]:
+    def _start_loading(self, settings: ContextSettings) -> Future[Context]:
         try:
-            return self._loader.submit(self._load, profile)
+            return self._loader.submit(self._load, settings)
         except RuntimeError:
             raise errors.LocalFaultError("no thread could be started") from None
 
-    def _load(self, profile: ContextSettings) -> Context:
-        return Context(tls_context(self._ca_file, profile, legacy_ciphers=self._legacy_ciphers))
+    def _load(self, settings: ContextSettings) -> Context:
+        return Context(tls_context(self._ca_file, settings, legacy_ciphers=self._legacy_ciphers))
 
 
 def tls_context(
-    ca_file: Path | None, profile: ContextSettings, *, legacy_ciphers: bool
+    ca_file: Path | None, settings: ContextSettings, *, legacy_ciphers: bool
 ) -> ssl.SSLContext:
     """Create a context that trusts the endpoint's CA, or else ``ca_file``, or else the defaults."""
     context = trust.tls_context_without_cas(
-        has_underscore=profile.has_underscore, legacy_ciphers=legacy_ciphers
+        has_underscore=settings.has_underscore, legacy_ciphers=legacy_ciphers
     )
-    if profile.authority:
-        context.load_verify_locations(cadata=profile.authority)
+    if settings.authority:
+        context.load_verify_locations(cadata=settings.authority)
     elif ca_file:
         context.load_verify_locations(ca_file)
-    elif profile.certificate:
+    elif settings.certificate:
         _load_default_authorities_lazily(context)
     else:
         trust.load_default_authorities(context)
-    if profile.certificate:
-        load_client_certificate(context, *profile.certificate)
+    if settings.certificate:
+        load_client_certificate(context, *settings.certificate)
     # Let TLS 1.3 servers request a client certificate after the handshake, for certain paths only.
     context.post_handshake_auth = True
     context.set_alpn_protocols(["http/1.1"])

@@ -61,7 +61,7 @@ def read_file(
     """
     if len(data) > MAX_BYTES:
         raise InvalidInputError("file", FILE_TOO_LARGE_MESSAGE)
-    chosen = {} if validation is None else check_fields({"validation": validation})
+    validation_fields = {} if validation is None else check_fields({"validation": validation})
     try:
         document = ReferencedFileLoader(data, path).root
     except ValueError as error:
@@ -69,15 +69,15 @@ def read_file(
     contents = ImportFileContents({}, [], removes_schemas=False)
     size = 0
     names = _TypeNameChooser(name_from, contents.warnings)
-    for node, given in _find_types(Node(document.value, document), names, contents.warnings):
+    for node, raw_fields in _find_types(Node(document.value, document), names, contents.warnings):
         try:
-            fields = _repair_and_check_fields(given, contents.warnings)
+            fields = _repair_and_check_fields(raw_fields, contents.warnings)
         except InvalidInputError as error:
             raise node.error(error) from None
         name = fields["name"]
         if name in contents.types:
             raise node.error(f"{name} is described twice")
-        contents.types[name] = fields if fields["schema"] is None else fields | chosen
+        contents.types[name] = fields if fields["schema"] is None else fields | validation_fields
         size += len(json.dumps(fields))
         if len(contents.types) > _MAX_TYPES or size > _MAX_BUNDLED_SCHEMA_BYTES:
             raise node.error(f"over {_MAX_TYPES} types or 30 MB of schemas; split the file")
@@ -92,13 +92,13 @@ def read_file(
     return contents
 
 
-def _repair_and_check_fields(given: dict[str, Any], warnings: list[str]) -> dict[str, Any]:
-    dropped: list[str] = []
-    fields = _DEFAULT_TYPE_FIELDS | given
-    fields = check_fields(fields | {"schema": repair(fields["schema"], dropped.append)})
+def _repair_and_check_fields(raw_fields: dict[str, Any], warnings: list[str]) -> dict[str, Any]:
+    dropped_patterns: list[str] = []
+    fields = _DEFAULT_TYPE_FIELDS | raw_fields
+    fields = check_fields(fields | {"schema": repair(fields["schema"], dropped_patterns.append)})
     warnings += (
         f"{fields['name']}: the pattern {pattern[:100]!r} is unusable, so it is left out"
-        for pattern in dict.fromkeys(dropped)
+        for pattern in dict.fromkeys(dropped_patterns)
     )
     if problem := example_mismatch_warning(fields["example"], fields["schema"]):
         warnings.append(f"{fields['name']}: {problem}")
@@ -115,11 +115,11 @@ class _TypeNameChooser:
 
     def choose(self, node: Node, candidates: Sequence[str], schema: object) -> str | None:
         """Return ``x-fencepost.name``, the name field's value, or the first valid candidate."""
-        if own := node["x-fencepost"]["name"].text():
-            return own
-        if self._field and (fixed := constant_field_value(schema, self._field)):
-            return fixed
-        field, said = next(
+        if explicit_name := node["x-fencepost"]["name"].text():
+            return explicit_name
+        if self._field and (constant_name := constant_field_value(schema, self._field)):
+            return constant_name
+        field, payload_name = next(
             (
                 (each, value)
                 for each in _TYPE_NAME_PAYLOAD_KEYS
@@ -128,15 +128,20 @@ class _TypeNameChooser:
             ("", ""),
         )
         name = next(
-            (each for each in (*candidates, said) if re.fullmatch(EVENT_TYPE_PATTERN, each)), None
+            (
+                each
+                for each in (*candidates, payload_name)
+                if re.fullmatch(EVENT_TYPE_PATTERN, each)
+            ),
+            None,
         )
         if self._field:
             self._notes.append(
                 f"{name} keeps its name, as its schema fixes no {self._field[:60]!r}"
             )
-        elif said and said != name:
+        elif payload_name and payload_name != name:
             self._notes.append(
-                f"{name} has the {field} {said[:128]!r} in its payload. To use such names, import"
+                f"{name} has the {field} {payload_name[:128]!r} in its payload. To use such names, import"
                 f" with --name-from {field} (name_from in the API)"
             )
         return name
@@ -144,8 +149,8 @@ class _TypeNameChooser:
     def warn_of_doubtful_names(self) -> None:
         """Add one warning for all the names that may be wrong."""
         if self._notes:
-            more = f". So do {len(self._notes) - 1} more" if len(self._notes) > 1 else ""
-            self._warnings.append(self._notes[0] + more)
+            suffix = f". So do {len(self._notes) - 1} more" if len(self._notes) > 1 else ""
+            self._warnings.append(self._notes[0] + suffix)
 
 
 def _find_types(root: Node, names: _TypeNameChooser, warnings: list[str]) -> Found:
@@ -174,15 +179,15 @@ def _read_fencepost_types(types: Node) -> Found:
 
 
 def _read_openapi_types(root: Node, names: _TypeNameChooser, warnings: list[str]) -> Found:
-    seen = {}
+    fields_by_name = {}
     for link in (root["webhooks"] or root["x-webhooks"]).followed().children():
         for fields in _read_webhook_fields(link, names, warnings):
-            seen[str(fields["name"])] = fields
+            fields_by_name[str(fields["name"])] = fields
             yield link, fields
     for link in _openapi_callbacks(root, warnings):
         for fields in _read_webhook_fields(link, names, warnings):
             # Several operations may share a callback, so yield each name only once.
-            first = seen.setdefault(str(fields["name"]), fields)
+            first = fields_by_name.setdefault(str(fields["name"]), fields)
             if first is fields:
                 yield link, fields
             elif first["schema"] != fields["schema"]:
@@ -191,17 +196,17 @@ def _read_openapi_types(root: Node, names: _TypeNameChooser, warnings: list[str]
 
 def _openapi_callbacks(root: Node, warnings: list[str]) -> list[Node]:
     """Return the callbacks of all operations. An unreadable path only adds a warning."""
-    found = []
+    callbacks = []
     errors = []
     for path in root["paths"].children():
         try:
             for operation in _openapi_operations(path.followed()):
-                found += operation["callbacks"].children()
+                callbacks += operation["callbacks"].children()
         except InvalidInputError as error:
             errors.append(error)
     if errors:
         warnings.append(f"{len(errors)} of the paths were not searched for callbacks: {errors[0]}")
-    return found
+    return callbacks
 
 
 def _openapi_operations(item: Node) -> list[Node]:
@@ -268,22 +273,22 @@ class _AsyncApiOperation:
 
 
 def _read_asyncapi_types(root: Node, names: _TypeNameChooser, warnings: list[str]) -> Found:
-    read = {"2": _asyncapi_v2_operations, "3": _asyncapi_v3_operations}.get(
+    read_operations = {"2": _asyncapi_v2_operations, "3": _asyncapi_v3_operations}.get(
         str(root["asyncapi"].value).split(".")[0]
     )
-    if read is None:
+    if read_operations is None:
         raise root["asyncapi"].error("only versions 2 and 3 are supported")
-    operations = list(read(root))
+    operations = list(read_operations(root))
     # If no operation sends, the document is from the receiver's side, so import all operations.
-    sends = any(each.is_sending for each in operations)
-    seen = set()
+    has_sending_operation = any(each.is_sending for each in operations)
+    seen_messages = set()
     for operation in operations:
-        if sends and not operation.is_sending:
+        if has_sending_operation and not operation.is_sending:
             warnings.append(f"{operation.node}: skipped, because it is received rather than sent")
             continue
         for message, fields in _read_message_types(operation, names, warnings):
-            if (fields["name"], message.path) not in seen:
-                seen.add((fields["name"], message.path))
+            if (fields["name"], message.path) not in seen_messages:
+                seen_messages.add((fields["name"], message.path))
                 yield message, fields
 
 
@@ -330,8 +335,10 @@ def _asyncapi_v2_operations(root: Node) -> Iterator[_AsyncApiOperation]:
         for verb in ("subscribe", "publish"):
             if node := channel[verb]:
                 messages = node["message"].followed()["oneOf"].children() or [node["message"]]
-                own = address if len(messages) == 1 else ""
-                yield _AsyncApiOperation(node, channel, address, own, messages, verb == "subscribe")
+                message_address = address if len(messages) == 1 else ""
+                yield _AsyncApiOperation(
+                    node, channel, address, message_address, messages, verb == "subscribe"
+                )
 
 
 def _asyncapi_v3_operations(root: Node) -> Iterator[_AsyncApiOperation]:
@@ -412,12 +419,16 @@ def _read_deprecated_field(node: Node) -> dict[str, object]:
     return {"deprecated": _BOOLEAN_BY_WORD.get(str(flag.value).lower(), flag.value)} if flag else {}
 
 
-def _given_or_built_example(given: Node, schema: object) -> object:
+def _given_or_built_example(example_node: Node, schema: object) -> object:
     """Return the file's example, or else a valid one built from the properties' examples."""
-    if (example := given_example(given.value, schema)) is not None:
+    if (example := given_example(example_node.value, schema)) is not None:
         return example
     with suppress(InvalidInputError):  # an invalid schema is reported later, by check_fields
-        if (made := build_example(schema)) is not None:
-            fields = check_fields({"example": made, "schema": repair(schema, lambda _: None)})
-            return None if example_mismatch_warning(made, fields["schema"]) else made
+        if (built_example := build_example(schema)) is not None:
+            fields = check_fields(
+                {"example": built_example, "schema": repair(schema, lambda _: None)}
+            )
+            return (
+                None if example_mismatch_warning(built_example, fields["schema"]) else built_example
+            )
     return None

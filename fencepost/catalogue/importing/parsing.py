@@ -163,7 +163,7 @@ class _YamlValueBuilder:
 
     def _read_value(self, depth: int, *, is_key: bool = False) -> object:
         event = self._parser.get_event()
-        before = self._size
+        size_before = self._size
         if isinstance(event, yaml.AliasEvent):
             return self._resolve_alias(event)
         if depth > _MAX_DEPTH:
@@ -189,7 +189,7 @@ class _YamlValueBuilder:
         else:
             value = self._read_mapping(depth + 1)
         if event.anchor:
-            self._anchors[event.anchor] = value, self._size - before
+            self._anchors[event.anchor] = value, self._size - size_before
         return value
 
     def _collection_has_more(self) -> bool:
@@ -229,10 +229,10 @@ class _YamlValueBuilder:
                 members[key] = value
                 continue
             mappings = value if isinstance(value, list) else [value]
-            for other in reversed(mappings):
-                if not isinstance(other, dict):
+            for mapping in reversed(mappings):
+                if not isinstance(mapping, dict):
                     raise _parse_error_at(event.start_mark, "<< merges only mappings")
-                merged |= other
+                merged |= mapping
         if self._report:
             for name in members.keys() & merged.keys():
                 del merged[name]  # keep the overriding key's line number, not the merged key's

@@ -43,8 +43,8 @@ def build_example(schema: object) -> object:
 
 
 def _own_example(keywords: dict[str, Any]) -> object:
-    listed = keywords.get("examples")
-    return listed[0] if listed and isinstance(listed, list) else keywords.get("example")
+    examples = keywords.get("examples")
+    return examples[0] if examples and isinstance(examples, list) else keywords.get("example")
 
 
 class _SchemaReader:
@@ -67,12 +67,12 @@ class _SchemaReader:
                     pending.append(self._definitions.get(part["$ref"].removeprefix("#/$defs/")))
 
     def properties(self, schema: object) -> dict[str, dict[str, list[object]]]:
-        found: dict[str, dict[str, list[object]]] = {}
+        schemas_by_name: dict[str, dict[str, list[object]]] = {}
         for part in self.parts(schema):
             if isinstance(part.get("properties"), dict):
                 for name, value in part["properties"].items():
-                    found.setdefault(name, {"allOf": []})["allOf"].append(value)
-        return found
+                    schemas_by_name.setdefault(name, {"allOf": []})["allOf"].append(value)
+        return schemas_by_name
 
     def example(self, schema: object, depth: int) -> object:
         for part in self.parts(schema):

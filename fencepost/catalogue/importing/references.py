@@ -99,9 +99,9 @@ class Node:
                 raise self.error(f"$ref {ref[:200]!r} {error}") from None
         top_path: tuple[str, ...] = (document.name,) if document.name else ()
         top = Node(document.value, document, top_path)
-        if not (found := top.find(f"#{fragment}")):
+        if not (target_node := top.find(f"#{fragment}")):
             raise self.error(f"$ref {ref[:200]!r} points to nothing")
-        return found
+        return target_node
 
     @property
     def name(self) -> str:
@@ -173,9 +173,9 @@ class _Bundler:
 
     def _record_schema_ids(self, node: Node) -> None:
         """Record each ``$id``, so that references to it can be rewritten as JSON pointers."""
-        for each in (node, *node["$defs"].children(), *node["definitions"].children()):
-            if isinstance(each.value, dict) and each["$id"]:
-                self._ids[each["$id"].text().rstrip("#")] = each
+        for schema_node in (node, *node["$defs"].children(), *node["definitions"].children()):
+            if isinstance(schema_node.value, dict) and schema_node["$id"]:
+                self._ids[schema_node["$id"].text().rstrip("#")] = schema_node
 
     def _apply_discriminator(
         self, node: Node, schema: dict[str, Any], scope: Node
@@ -183,16 +183,16 @@ class _Bundler:
         """Turn OpenAPI's ``discriminator`` into if/then rules, since alternatives often overlap."""
         if not (rule := node["discriminator"]):
             return schema
-        is_plain = isinstance(rule.value, str)  # AsyncAPI 2 gives only the property's name
-        field = rule.text() if is_plain else rule["propertyName"].text()
+        is_name_only = isinstance(rule.value, str)  # AsyncAPI 2 gives only the property's name
+        field = rule.text() if is_name_only else rule["propertyName"].text()
         keyword = "oneOf" if node["oneOf"] else "anyOf"
-        mapped = {} if is_plain else self._refs_by_value(rule["mapping"], scope)
+        mapped = {} if is_name_only else self._refs_by_value(rule["mapping"], scope)
         options = zip(node[keyword].children(), _list_under_keyword(schema, keyword), strict=False)
         choices, are_all_known = self._alternatives_by_value(options, field, mapped, scope)
         if not (field and choices):
             return schema
 
-        def has(*values: str) -> dict[str, object]:
+        def field_is_one_of(*values: str) -> dict[str, object]:
             return {
                 "type": "object",
                 "required": [field],
@@ -202,9 +202,9 @@ class _Bundler:
         rules: list[object] = []
         for value, schemas in choices.items():
             then: object = schemas[0] if len(schemas) == 1 else {"anyOf": schemas}
-            rules.append({"if": has(value), "then": then})
+            rules.append({"if": field_is_one_of(value), "then": then})
         if node[keyword]:
-            rules.append({"if": has(*choices), "else": {"anyOf": schema.pop(keyword)}})
+            rules.append({"if": field_is_one_of(*choices), "else": {"anyOf": schema.pop(keyword)}})
         if node[keyword] and are_all_known:
             rules.append({"properties": {field: {"enum": [*choices]}}})
         schema["allOf"] = [*_list_under_keyword(schema, "allOf"), *rules]

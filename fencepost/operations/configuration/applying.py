@@ -158,12 +158,12 @@ class Plan:
                 self._file.check()
 
     def _validate_entry(
-        self, entry: Entry, needs: Iterable[str], read: Callable[[dict[str, Any]], _T]
+        self, entry: Entry, required_fields: Iterable[str], read: Callable[[dict[str, Any]], _T]
     ) -> _T | None:
         """Parse an entry with ``read``. Report each invalid field, and retry without that field."""
         fields = dict(entry.fields)
-        left_out = set()
-        for name in needs:
+        invalid_fields = set()
+        for name in required_fields:
             is_null = name in fields and fields[name] is None
             if name not in entry.lines or is_null:
                 self._file.report(entry.line, f"{name} is missing; add it")
@@ -174,11 +174,11 @@ class Plan:
                 return read(fields)
             except InvalidInputError as error:
                 name = error.field
-                if name in left_out:
+                if name in invalid_fields:
                     return None
                 text = str(error) if str(error).startswith(name) else f"{name}: {error}"
                 self._file.report(entry.lines.get(name, entry.line), text)
-                left_out.add(name)
+                invalid_fields.add(name)
                 fields.pop(name, None)
                 if name in _INVALID_FIELD_FALLBACKS:
                     fields[name] = _INVALID_FIELD_FALLBACKS[name]
@@ -188,8 +188,8 @@ class Plan:
     ) -> None:
         key = kind, name, tenant, id_
         if key in self._named and name != _INVALID_FIELD_FALLBACKS["name"]:
-            first = self._named[key]
-            problem = f"the {kind} {name!r} is also on line {first}; rename or remove one"
+            first_line = self._named[key]
+            problem = f"the {kind} {name!r} is also on line {first_line}; rename or remove one"
             self._file.report(entry.line, problem)
         self._named.setdefault(key, entry.line)
         owner = name if kind == "tenant" else tenant
@@ -204,33 +204,35 @@ class Plan:
             self.changes.append(change)
 
     def _plan_event_types(self, *, prune: bool) -> None:
-        def read(fields: Mapping[str, Any]) -> EventType:
+        def parse_event_type(fields: Mapping[str, Any]) -> EventType:
             new = EventType(**check_fields({k: v for k, v in fields.items() if v is not None}))
             if new.validation != "off" and new.schema is None:
                 raise InvalidInputError("validation", "validation needs a schema; add one")
             return new
 
-        def state(each: EventType) -> dict[str, Any]:
-            return {name: getattr(each, name) for name in FIELD_KINDS_BY_SECTION["event_types"]}
+        def fields_to_diff(event_type: EventType) -> dict[str, Any]:
+            return {
+                name: getattr(event_type, name) for name in FIELD_KINDS_BY_SECTION["event_types"]
+            }
 
         conn = self._conn
-        who = self._actor
+        actor = self._actor
         stored = {each.name: each for each in snapshot.all_event_types(conn)}
         for entry in self._file.sections["event_types"]:
-            if (new := self._validate_entry(entry, ["name"], read)) is None:
+            if (new := self._validate_entry(entry, ["name"], parse_event_type)) is None:
                 continue
             self._claim(entry, "event type", new.name)
             old = stored.pop(new.name, None)
             if old and not new.is_private:
-                kept = {
+                privacy_fields = {
                     name: getattr(old, name) for name in _PRIVACY_FIELDS if name not in entry.fields
                 }
-                new = replace(new, **kept)
+                new = replace(new, **privacy_fields)
             details = _format_field_diffs(
-                state(old or EventType(new.name)), state(new), is_new=not old
+                fields_to_diff(old or EventType(new.name)), fields_to_diff(new), is_new=not old
             )
-            contents = ImportFileContents({new.name: state(new)}, [])
-            run = partial(event_types.import_event_types, conn, contents, actor=who)
+            contents = ImportFileContents({new.name: fields_to_diff(new)}, [])
+            run = partial(event_types.import_event_types, conn, contents, actor=actor)
             action = "update" if old else "add"
             self._add(Change(action, "event type", new.name, None, details, entry.line, run))
         to_remove = stored if prune else {}
@@ -239,29 +241,31 @@ class Plan:
                 continue
             if event_type.is_private:
                 self._file.report(1, _PRUNE_PRIVATE_TYPE_ERROR.format(name=name))
-            remove = partial(event_types.remove_event_type, conn, name, actor=who)
+            remove = partial(event_types.remove_event_type, conn, name, actor=actor)
             self._add(Change("remove", "event type", name, None, [], 1, remove))
 
     def _plan_tenants(self, *, prune: bool) -> None:
-        def read(fields: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
+        def parse_tenant(fields: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
             try:
                 tenant = check_tenant(fields["id"])
             except InvalidInputError as error:
                 raise InvalidInputError("id", str(error)) from None
-            given = {name: fields[name] for name in DEFAULT_TENANT_SETTINGS if name in fields}
-            return tenant, tenants.validate_settings(_NO_LIMITS | given)
+            tenant_settings = {
+                name: fields[name] for name in DEFAULT_TENANT_SETTINGS if name in fields
+            }
+            return tenant, tenants.validate_settings(_NO_LIMITS | tenant_settings)
 
         stored = snapshot.all_tenant_settings(self._conn)
         wanted = []
         for entry in self._file.sections["tenants"]:
-            if found := self._validate_entry(entry, ["id"], read):
-                self._claim(entry, "tenant", found[0])
-                wanted.append((*found, entry.line))
+            if parsed_tenant := self._validate_entry(entry, ["id"], parse_tenant):
+                self._claim(entry, "tenant", parsed_tenant[0])
+                wanted.append((*parsed_tenant, entry.line))
         if prune:
-            unnamed = (each for each in stored if ("tenant", each, None, None) not in self._named)
-            unnamed = (each for each in unnamed if (each, None) not in self._file.left_out)
+            unlisted = (each for each in stored if ("tenant", each, None, None) not in self._named)
+            unlisted = (each for each in unlisted if (each, None) not in self._file.left_out)
             wanted += [
-                (each, _NO_LIMITS, 1) for each in unnamed if _has_tenant_limits(stored[each])
+                (each, _NO_LIMITS, 1) for each in unlisted if _has_tenant_limits(stored[each])
             ]
         for tenant, limits, line in wanted:
             old = stored.get(tenant, DEFAULT_TENANT_SETTINGS)
@@ -299,7 +303,7 @@ class Plan:
         if is_paused not in (None, was_paused):
             details.append(f"paused: {json.dumps(is_paused)}")
 
-        def run() -> None:
+        def save_source() -> None:
             conn, actor = self._conn, self._actor
             if old is None:
                 sources.add_source(conn, self._keyring, spec, actor=actor)
@@ -309,7 +313,7 @@ class Plan:
                 sources.set_paused(conn, spec.name, is_paused=is_paused, actor=actor)
 
         action = "update" if old else "add"
-        self._add(Change(action, "source", spec.name, None, details, entry.line, run))
+        self._add(Change(action, "source", spec.name, None, details, entry.line, save_source))
 
     def _plan_subscriptions(self, *, prune: bool, tenant: str | None) -> None:
         stored = defaultdict(list)
@@ -361,10 +365,10 @@ class Plan:
             urls = subscriptions.unseal_urls(
                 self._conn, self._keyring, [sub.id for sub in namesakes]
             )
-            free = (sub for sub in reversed(namesakes) if str(sub.id) not in self._ids)
+            unclaimed = (sub for sub in reversed(namesakes) if str(sub.id) not in self._ids)
             matches = [sub for sub in namesakes if str(sub.id) == id_]
             matches = matches or [
-                sub for sub in free if urls.get(sub.id) == entry.fields.get("url")
+                sub for sub in unclaimed if urls.get(sub.id) == entry.fields.get("url")
             ]
         elif len(namesakes) > 1:
             self._file.report(
@@ -389,12 +393,12 @@ class Plan:
             return
         terms = spec.terms
         self._claim(entry, "subscription", terms.name, terms.tenant, entry.fields.get("id"))
-        new = _subscription_diff_fields(terms, spec.endpoint.url, spec)
-        was = old.shown_state if old else "active"
-        state = _wanted_state(was, entry.fields)
+        new_fields = _subscription_diff_fields(terms, spec.endpoint.url, spec)
+        old_state = old.shown_state if old else "active"
+        state = _wanted_state(old_state, entry.fields)
         run: Callable[[], object]
         if old is None or secrets is None:
-            details = _format_field_diffs(_default_options(terms), new, is_new=True)
+            details = _format_field_diffs(_default_options(terms), new_fields, is_new=True)
             if has_namesake:
                 details.append(_UNMATCHED_ID_NOTE)
             run = partial(self._insert_subscription, spec, state)
@@ -402,12 +406,12 @@ class Plan:
             self._added[terms.tenant, spec.endpoint.url] = terms.name
         else:
             secrets = secrets.formatted_for_scheme(terms.signature_scheme)
-            details = _describe_changes(old, secrets, spec, new)
+            details = _describe_changes(old, secrets, spec, new_fields)
             run = partial(self._update_subscription, old, secrets, spec, state)
             schemes = {old.signature_scheme, terms.signature_scheme}
             changes_key_type = "ed25519" in schemes and len(schemes) > 1
             self.generated += spec.secret is None and changes_key_type
-        details += _describe_state_changes(was, state)
+        details += _describe_state_changes(old_state, state)
         if details:
             self.new_terms.append(terms)
         action = "update" if old else "add"
@@ -420,10 +424,10 @@ class Plan:
         section: str,
         old: Subscription | None,
         secrets: Secrets | None,
-        given: Mapping[str, Any],
+        entry_fields: Mapping[str, Any],
     ) -> SubscriptionSpec:
         """Validate an entry as a new subscription, replacing masked values with the stored ones."""
-        fields = {**given, "secret": given.get("secret") or None}
+        fields = {**entry_fields, "secret": entry_fields.get("secret") or None}
         fields.pop("id", None)
         for flag in _STATE_BY_FLAG:
             if not isinstance(fields.pop(flag, None), bool | None):
@@ -435,14 +439,14 @@ class Plan:
             fields["headers"] = _unmask_headers(headers, secrets)
         if oauth2 := fields.get("oauth2"):
             fields["oauth2"] = _unmask_oauth2(oauth2, secrets)
-        kept = _take_masked_certificate(fields, secrets)
+        stored_certificate = _take_masked_certificate(fields, secrets)
         spec = read_spec(fields, self._rules, self._defaults_for_entry(old, fields))
-        if kept and spec.endpoint.scheme != "https":
+        if stored_certificate and spec.endpoint.scheme != "https":
             raise InvalidInputError("client_certificate", "client_certificate needs an https URL")
         if section == "alerts" and section_for_event_types(spec.terms.event_types) != section:
             problem = "event_types of alerts begin with fencepost.; move this to subscriptions"
             raise InvalidInputError("event_types", problem)
-        return replace(spec, client_certificate=kept or spec.client_certificate)
+        return replace(spec, client_certificate=stored_certificate or spec.client_certificate)
 
     def _defaults_for_entry(
         self, old: Subscription | None, fields: Mapping[str, Any]
@@ -452,26 +456,34 @@ class Plan:
         The installation's defaults are left out where they would change an existing endpoint's
         requests.
         """
-        ours = self._ctx.settings.conventions
+        conventions = self._ctx.settings.conventions
         if old is not None:
-            ours = replace(
-                ours,
-                header_templates=ours.header_templates if old.header_templates else (),
-                off_when_gone=ours.off_when_gone and old.off_when_gone,
-                http_method=ours.http_method if old.http_method == ours.http_method else "POST",
+            conventions = replace(
+                conventions,
+                header_templates=conventions.header_templates if old.header_templates else (),
+                off_when_gone=conventions.off_when_gone and old.off_when_gone,
+                http_method=conventions.http_method
+                if old.http_method == conventions.http_method
+                else "POST",
             )
             with suppress(InvalidInputError):
-                named = {
+                signature_fields = {
                     name: OPTIONS[name].read(fields[name])
                     for name in signing.SIGNATURE_FIELDS
                     if fields.get(name) is not None
                 }
-                if check_signature_fields(named, old.header_templates) == old.signature:
-                    kept = ("retry_preset", "header_templates", "off_when_gone", "http_method")
-                    return replace(
-                        DEFAULT_CONVENTIONS, **{name: getattr(ours, name) for name in kept}
+                if check_signature_fields(signature_fields, old.header_templates) == old.signature:
+                    inherited_fields = (
+                        "retry_preset",
+                        "header_templates",
+                        "off_when_gone",
+                        "http_method",
                     )
-        return ours
+                    return replace(
+                        DEFAULT_CONVENTIONS,
+                        **{name: getattr(conventions, name) for name in inherited_fields},
+                    )
+        return conventions
 
     def _insert_subscription(self, spec: SubscriptionSpec, state: str) -> None:
         added, _ = insert_validated(self._ctx, spec)
@@ -511,13 +523,13 @@ class Plan:
 
 def _wanted_state(state: str, fields: Mapping[str, Any]) -> str:
     """Return the state that an entry asks for. An omitted flag is unchanged; off beats paused."""
-    is_in: dict[str, bool] = {}
+    is_wanted: dict[str, bool] = {}
     for flag, name in _STATE_BY_FLAG.items():
         if fields.get(flag) is None:
-            is_in[name] = state == name
+            is_wanted[name] = state == name
         else:
-            is_in[name] = fields[flag]
-    return next((name for name in ("off", "paused") if is_in[name]), "active")
+            is_wanted[name] = fields[flag]
+    return next((name for name in ("off", "paused") if is_wanted[name]), "active")
 
 
 def _parse_source_entry(stored: SourceSpec | None, fields: Mapping[str, Any]) -> SourceSpec:
@@ -593,11 +605,11 @@ def _take_masked_certificate(
     """
     if fields.get("client_certificate") != MASK:
         return None
-    kept = secrets.client_certificate if secrets else None
+    certificate = secrets.client_certificate if secrets else None
     mask = fields.pop("client_certificate")
-    if not kept:
+    if not certificate:
         _unmask("client_certificate", mask, None)  # raises: no certificate is stored
-    return kept
+    return certificate
 
 
 def _default_options(terms: SubscriptionOptions) -> dict[str, Any]:
@@ -619,37 +631,37 @@ def _describe_changes(
     return details
 
 
-def _describe_state_changes(was: str, wanted: str) -> list[str]:
+def _describe_state_changes(old_state: str, new_state: str) -> list[str]:
     return [
-        f"{flag}: {json.dumps(wanted == state)}"
+        f"{flag}: {json.dumps(new_state == state)}"
         for flag, state in _STATE_BY_FLAG.items()
-        if (wanted == state) != (was == state)
+        if (new_state == state) != (old_state == state)
     ]
 
 
 def _subscription_diff_fields(
     terms: SubscriptionOptions, url: str, secrets: Secrets | SubscriptionSpec
 ) -> dict[str, Any]:
-    state: dict[str, Any] = {"url": _MaskedSecret(url, mask_url(url))}
-    state |= {name: getattr(terms, name) for name in OPTIONS}
-    state |= {f"headers.{name}": _MaskedSecret(text) for name, text in secrets.headers.items()}
+    fields: dict[str, Any] = {"url": _MaskedSecret(url, mask_url(url))}
+    fields |= {name: getattr(terms, name) for name in OPTIONS}
+    fields |= {f"headers.{name}": _MaskedSecret(text) for name, text in secrets.headers.items()}
     if secrets.secret:
-        state["secret"] = _MaskedSecret(secrets.secret)
+        fields["secret"] = _MaskedSecret(secrets.secret)
     if client := secrets.oauth2:
         for name, value in client.as_json().items():
             if name != "parameters":
-                state[f"oauth2.{name}"] = value and _MaskedSecret(value, client.shown[name])
-        state |= {f"oauth2.parameters.{name}": text for name, text in client.parameters}
-    if pair := secrets.client_certificate:
-        shown = f"{pair.subject}, expires {pair.expires_at:%Y-%m-%d}"
-        state["client_certificate"] = _MaskedSecret(pair, shown)
-    return state
+                fields[f"oauth2.{name}"] = value and _MaskedSecret(value, client.shown[name])
+        fields |= {f"oauth2.parameters.{name}": text for name, text in client.parameters}
+    if certificate := secrets.client_certificate:
+        shown = f"{certificate.subject}, expires {certificate.expires_at:%Y-%m-%d}"
+        fields["client_certificate"] = _MaskedSecret(certificate, shown)
+    return fields
 
 
 def _format_field_diffs(
     old: Mapping[str, Any], new: Mapping[str, Any], *, is_new: bool = False
 ) -> list[str]:
-    def lines() -> Iterator[str]:
+    def diff_lines() -> Iterator[str]:
         for name in {**new, **old}:
             before = old.get(name)
             after = new.get(name)
@@ -658,16 +670,16 @@ def _format_field_diffs(
                 after = None if after is None else json.dumps(after)
             if before == after:
                 continue
-            was = _format_plan_value(before)
-            now = _format_plan_value(after)
+            old_text = _format_plan_value(before)
+            new_text = _format_plan_value(after)
             if is_new:
-                yield f"{name}: {now}"
-            elif was == now:
-                yield f"{name}: {now} (changed)"
+                yield f"{name}: {new_text}"
+            elif old_text == new_text:
+                yield f"{name}: {new_text} (changed)"
             else:
-                yield f"{name}: {was} -> {now}"
+                yield f"{name}: {old_text} -> {new_text}"
 
-    return list(lines())
+    return list(diff_lines())
 
 
 def _format_plan_value(value: object) -> str:

@@ -49,10 +49,10 @@ def read_sections(
     del sections["sources"]
     if stored := sources.list_sources(ctx.conn):
         sections["sources"] = [_export_source(ctx, source, recipient) for source in stored]
-    blank = asdict(EventType(""))
-    for each in snapshot.all_event_types(ctx.conn):
+    type_defaults = asdict(EventType(""))
+    for event_type in snapshot.all_event_types(ctx.conn):
         sections["event_types"].append(
-            _without_defaults(asdict(each) | {"updated_at": None}, blank)
+            _without_defaults(asdict(event_type) | {"updated_at": None}, type_defaults)
         )
     return sections
 
@@ -63,10 +63,10 @@ def _read_subscriptions(
     """Yield each subscription's section and fields, with an id only if its name is not unique."""
     keyring = ctx.endpoint_keyring if recipient else None
     subs = snapshot.all_subscriptions(ctx.conn, tenant=tenant)
-    named = Counter((sub.tenant, sub.name) for sub in subs)
+    name_counts = Counter((sub.tenant, sub.name) for sub in subs)
     for sub in sorted(subs, key=lambda sub: (sub.tenant or "", sub.name, sub.id)):
         fields = _export_subscription(sub, ctx.settings.conventions, is_moving=bool(recipient))
-        if named[sub.tenant, sub.name] > 1:
+        if name_counts[sub.tenant, sub.name] > 1:
             fields = {"name": sub.name, "id": str(sub.id), **fields}
         if recipient and keyring:
             secrets = read_secrets(ctx.conn, keyring, sub.id).formatted_for_scheme(
@@ -104,17 +104,17 @@ def _export_subscription(
     if sub.retry_preset:
         defaults["max_attempts"] = sub.max_attempts
     terms = {name: getattr(sub, name) for name in OPTIONS} | {"retry_preset": None}
-    first = {"name": sub.name, "tenant": sub.tenant, "url": sub.endpoint_masked}
-    fields = _without_defaults(first | terms, defaults)
+    leading_fields = {"name": sub.name, "tenant": sub.tenant, "url": sub.endpoint_masked}
+    fields = _without_defaults(leading_fields | terms, defaults)
     # read_spec applies the default retry preset unless one of these fields is given.
-    has_own = fields.keys() & {
+    own_retry_fields = fields.keys() & {
         "max_attempts",
         "backoff_base_seconds",
         "backoff_cap_seconds",
         "ordered",
     }
     implied_presets: set[str | None]
-    if has_own:
+    if own_retry_fields:
         implied_presets = {None}
     else:
         implied_presets = {DEFAULT_CONVENTIONS.retry_preset, conventions.retry_preset}
@@ -141,39 +141,47 @@ def _overrides_of_defaults(
     sub: Subscription, fields: Mapping[str, Any], conventions: Conventions, *, is_moving: bool
 ) -> dict[str, Any]:
     """Return the fields to write out so that ``apply`` does not use the installation's defaults."""
-    more: dict[str, Any] = {}
-    named = {name: fields[name] for name in signing.SIGNATURE_FIELDS if name in fields}
-    if signing.read_signature(conventions.fill_signature_defaults(named)) != sub.signature:
-        more["signature_scheme"] = sub.signature_scheme
+    overrides: dict[str, Any] = {}
+    signature_fields = {name: fields[name] for name in signing.SIGNATURE_FIELDS if name in fields}
+    if (
+        signing.read_signature(conventions.fill_signature_defaults(signature_fields))
+        != sub.signature
+    ):
+        overrides["signature_scheme"] = sub.signature_scheme
         has_header = signing.option_applies_to_scheme("signature_header", sub.signature_scheme)
         if is_moving and has_header and sub.signature.header:
-            more["signature_header"] = sub.signature.header
+            overrides["signature_header"] = sub.signature.header
     if conventions.header_templates and not sub.header_templates:
-        more["header_templates"] = []
+        overrides["header_templates"] = []
     if sub.http_method != conventions.http_method:
-        more["http_method"] = sub.http_method
+        overrides["http_method"] = sub.http_method
     if conventions.off_when_gone and not sub.off_when_gone:
-        more["off_when_gone"] = False
-    return more
+        overrides["off_when_gone"] = False
+    return overrides
 
 
 def _seal_secret_fields(
     fields: dict[str, Any], secrets: Secrets, seal: Callable[[str], str]
 ) -> None:
-    def sealed(text: str, shown: object = None) -> object:
+    def seal_unless_public(text: str, shown: object = None) -> object:
         return text if text == shown else {"sealed": seal(text)}
 
-    fields["url"] = sealed(secrets.url, fields["url"])
-    fields["secret"] = sealed(secrets.secret)
+    fields["url"] = seal_unless_public(secrets.url, fields["url"])
+    fields["secret"] = seal_unless_public(secrets.secret)
     if secrets.headers:
-        fields["headers"] = {name: sealed(text) for name, text in secrets.headers.items()}
+        fields["headers"] = {
+            name: seal_unless_public(text) for name, text in secrets.headers.items()
+        }
     if client := secrets.oauth2:
         fields["oauth2"] |= {
-            "token_url": sealed(client.token_url, fields["oauth2"]["token_url"]),
-            "client_secret": sealed(client.client_secret),
+            "token_url": seal_unless_public(client.token_url, fields["oauth2"]["token_url"]),
+            "client_secret": seal_unless_public(client.client_secret),
         }
-    if pair := secrets.client_certificate:
-        fields["client_certificate"] = {"certificate": pair.certificate, "key": sealed(pair.key)}
+    if certificate := secrets.client_certificate:
+        fields["client_certificate"] = {
+            "certificate": certificate.certificate,
+            "key": seal_unless_public(certificate.key),
+        }
 
 
 def _without_defaults(fields: dict[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:

@@ -164,9 +164,9 @@ class ConfigFile:
     def _add_missing_quotes(self, line: int) -> str | None:
         """Add the quotes that YAML needs on a line, and return advice for the user, or None."""
         text = self._lines[line - 1]
-        found = _EXPRESSION_LINE_PATTERN.match(text)
-        if found and not re.fullmatch(r"'.*'( +#.*)?", found[3]):
-            indent, name, expression = found.groups()
+        match = _EXPRESSION_LINE_PATTERN.match(text)
+        if match and not re.fullmatch(r"'.*'( +#.*)?", match[3]):
+            indent, name, expression = match.groups()
             opening_brackets = sum(map(expression.count, "{[("))
             closing_brackets = sum(map(expression.count, ")]}"))
             if opening_brackets > closing_brackets:
@@ -210,20 +210,22 @@ class ConfigFile:
 
     def _parse_entry(self, section: LocatedScalar, item: object) -> Entry | None:
         kinds = FIELD_KINDS_BY_SECTION[section]
-        identity = next(iter(kinds))
+        identifying_field = next(iter(kinds))
         if not isinstance(item, dict) or not item:
             line = getattr(item, "line", section.line)
-            self.report(line, f"each item of {section} needs fields, such as `{identity}: …`")
+            self.report(
+                line, f"each item of {section} needs fields, such as `{identifying_field}: …`"
+            )
             return None
         lines = {str(key): key.line for key in item}
-        line = lines.get(identity, max(lines.values()))
+        line = lines.get(identifying_field, max(lines.values()))
         return Entry(line, self._fields(item, kinds), lines)
 
     def _fields(
-        self, given: Mapping[LocatedScalar, object], kinds: Mapping[str, Any]
+        self, raw_fields: Mapping[LocatedScalar, object], kinds: Mapping[str, Any]
     ) -> dict[str, Any]:
         fields = {}
-        for key, value in given.items():
+        for key, value in raw_fields.items():
             try:
                 if key not in kinds:
                     self.report(key.line, _unknown_key_message("field", key, kinds))
@@ -285,9 +287,9 @@ class ConfigFile:
         return self._refuse(key.line, advice or f"{key} must be text: put it in single quotes")
 
     def _expand_env_variables(self, text: LocatedScalar) -> str:
-        def replace(found: re.Match[str]) -> str:
-            name, default = found.groups()
-            if found[0] == "$${":
+        def expand_match(match: re.Match[str]) -> str:
+            name, default = match.groups()
+            if match[0] == "$${":
                 return "${"
             if name is None:
                 forms = "${NAME} or ${NAME:-default}, or $${ for the characters themselves"
@@ -296,7 +298,7 @@ class ConfigFile:
                 return os.environ.get(name) or default
             return self._read_env_variable(name, text.line, f", or give a default: ${{{name}:-…}}")
 
-        return _ENV_VARIABLE_PATTERN.sub(replace, str(text))
+        return _ENV_VARIABLE_PATTERN.sub(expand_match, str(text))
 
     def _read_env_variable(self, name: str, line: int, advice: str = "") -> str:
         if value := os.environ.get(name):
@@ -347,10 +349,10 @@ def _name_and_tenant(item: Mapping[str, object]) -> tuple[str, str | None]:
     return name, tenant or None
 
 
-def _unknown_key_message(what: str, key: str, known: Iterable[str]) -> str:
-    close = difflib.get_close_matches(key.lower(), list(known), n=1)
-    fix = f"did you mean {close[0]}?" if close else f"use {', '.join(known)}"
-    return f"there is no {what} {key[:40]!r}; {fix}"
+def _unknown_key_message(noun: str, key: str, known_keys: Iterable[str]) -> str:
+    close_matches = difflib.get_close_matches(key.lower(), list(known_keys), n=1)
+    fix = f"did you mean {close_matches[0]}?" if close_matches else f"use {', '.join(known_keys)}"
+    return f"there is no {noun} {key[:40]!r}; {fix}"
 
 
 def _parse_value_reference(value: object, kind: str) -> tuple[str, LocatedScalar] | None:

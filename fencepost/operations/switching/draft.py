@@ -67,24 +67,29 @@ class Draft:
 
     def add_endpoint(self, source: str, fields: Entry, *, obstacle: str | None = None) -> None:
         """Add a subscription, or list it as left out if it is invalid or ``obstacle`` is given."""
-        given = _move_to_dedicated_fields(
+        set_fields = _move_to_dedicated_fields(
             {name: value for name, value in fields.items() if value is not None}
         )
-        if self._disabled_as_off and "paused" in given:
-            given |= {"turned_off": given["paused"], "paused": False}
-        entry = {"name": self._name(given), **{k: v for k, v in given.items() if k != "name"}}
+        if self._disabled_as_off and "paused" in set_fields:
+            set_fields |= {"turned_off": set_fields["paused"], "paused": False}
+        entry = {
+            "name": self._name(set_fields),
+            **{k: v for k, v in set_fields.items() if k != "name"},
+        }
 
-        def check() -> None:
+        def validate_entry() -> None:
             if "tenant" in entry:
                 check_tenant(entry["tenant"])  # refuses "*", which would get all tenants' events
-            plain = {
+            spec_fields = {
                 name: value for name, value in entry.items() if name not in _INACTIVE_STATE_FIELDS
             }
-            self.signatures[read_spec(plain, self._rules, self._conventions).terms.signature] += 1
+            self.signatures[
+                read_spec(spec_fields, self._rules, self._conventions).terms.signature
+            ] += 1
 
         if obstacle:
             self.leave_out(source, obstacle, entry)
-        elif not self._add("subscriptions", source, entry, check):
+        elif not self._add("subscriptions", source, entry, validate_entry):
             self.notes["disabled endpoints, now turned off"] += bool(entry.get("turned_off"))
             self.notes[_NOW_PAUSED_NOTE] += bool(entry.get("paused"))
 
@@ -111,11 +116,11 @@ class Draft:
         words = "".join(printable).split()
         label = (" ".join(words) or host_of(url))[: MAX_NAME_LENGTH - 20].strip()
         digest = hashlib.sha256(url.encode(errors="replace")).hexdigest()[:6]
-        first = name = f"{label} {digest}"
+        base_name = name = f"{label} {digest}"
         tenant = fields.get("tenant")
         while self._names[tenant, name]:
-            self._names[tenant, first] += 1
-            name = f"{first} ({self._names[tenant, first]})"
+            self._names[tenant, base_name] += 1
+            name = f"{base_name} ({self._names[tenant, base_name]})"
         self._names[tenant, name] = 1
         return name
 
@@ -126,12 +131,12 @@ class Draft:
             # Omit an empty section: with --prune, it would remove every object of its kind.
             if entries:
                 yield f"\n{name}:\n".encode()
-            for at in range(0, len(entries), _ENTRIES_PER_DUMP):
-                some = [
-                    _format_entry_for_file(each, seal)
-                    for each in entries[at : at + _ENTRIES_PER_DUMP]
+            for start in range(0, len(entries), _ENTRIES_PER_DUMP):
+                batch = [
+                    _format_entry_for_file(entry, seal)
+                    for entry in entries[start : start + _ENTRIES_PER_DUMP]
                 ]
-                yield textwrap.indent(dump_yaml(some).decode(), "  ").encode()
+                yield textwrap.indent(dump_yaml(batch).decode(), "  ").encode()
 
 
 def _move_to_dedicated_fields(fields: Entry) -> Entry:
@@ -141,8 +146,8 @@ def _move_to_dedicated_fields(fields: Entry) -> Entry:
         url = fields.get("url", "").partition("#")[0]
         parts = urlsplit(url)
         if parts.username is not None and "authorization" not in map(str.lower, headers):
-            pair = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
-            headers["Authorization"] = f"Basic {base64.b64encode(pair).decode()}"
+            credentials = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
+            headers["Authorization"] = f"Basic {base64.b64encode(credentials).decode()}"
             url = url.replace(parts.netloc, parts.netloc.rpartition("@")[2], 1)
         fields["url"] = url
     for name in list(headers):
@@ -156,17 +161,19 @@ def _move_to_dedicated_fields(fields: Entry) -> Entry:
 
 
 def _format_entry_for_file(entry: Entry, seal: Callable[[str], str] | None) -> Entry:
-    def text(value: object, *, is_secret: bool = False) -> object:
+    def format_value(value: object, *, is_secret: bool = False) -> object:
         if isinstance(value, str) and is_secret and seal and value != MASK:
             return {"sealed": seal(value)}
         if isinstance(value, list):
-            return tuple(map(text, value))
+            return tuple(map(format_value, value))
         return value.replace("${", "$${") if isinstance(value, str) else value
 
     fields = dict(entry)
     for name, value in entry.items():
         if name != "schema":
-            fields[name] = text(value, is_secret=name in {"url", "secret"})
+            fields[name] = format_value(value, is_secret=name in {"url", "secret"})
     if "headers" in entry:
-        fields["headers"] = {k: text(v, is_secret=True) for k, v in entry["headers"].items()}
+        fields["headers"] = {
+            k: format_value(v, is_secret=True) for k, v in entry["headers"].items()
+        }
     return fields

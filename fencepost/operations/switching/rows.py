@@ -54,21 +54,21 @@ def read_psql_aligned_rows(text: str) -> Iterator[tuple[int, list[str]]]:
     """Yield the rows of ``psql``'s aligned output, where a + continues a cell on the next line."""
     lines = split_lines(text)
     rows: list[list[str]] = []
-    for number, (line, following) in enumerate(zip(lines, [*lines[1:], ""], strict=True), 1):
+    for number, (line, next_line) in enumerate(zip(lines, [*lines[1:], ""], strict=True), 1):
         cells = line.split("|")
-        goes_on = [cell.endswith("+") for cell in cells]
+        continues = [cell.endswith("+") for cell in cells]
         # psql does not pad the last cell, so a final + may be data: check the next line too.
-        goes_on[-1] &= following.lstrip().startswith("|")
-        rows.append([_without_padding(*each) for each in zip(cells, goes_on, strict=True)])
-        if not any(goes_on):
+        continues[-1] &= next_line.lstrip().startswith("|")
+        rows.append([_without_padding(*each) for each in zip(cells, continues, strict=True)])
+        if not any(continues):
             columns = zip_longest(*rows, fillvalue="")
             yield number - len(rows) + 1, ["".join(parts) for parts in columns]
             rows = []
 
 
-def _without_padding(cell: str, goes_on: bool) -> str:  # noqa: FBT001
+def _without_padding(cell: str, continues: bool) -> str:  # noqa: FBT001
     text = cell.removeprefix(" ")
-    return text[:-1].rstrip() + "\n" if goes_on else text.rstrip()
+    return text[:-1].rstrip() + "\n" if continues else text.rstrip()
 
 
 def split_lines(text: str) -> list[str]:
@@ -96,13 +96,13 @@ def convert_mariadb_to_csv(text: str, delimiter: str) -> str | None:
     if "\\N" not in rest and '\\"' not in text:
         return None  # possibly plain CSV, where a backslash is not an escape
 
-    def as_csv(cell: re.Match[str]) -> str:
+    def quote_as_csv(cell: re.Match[str]) -> str:
         return '"' + _BACKSLASH_ESCAPE_PATTERN.sub(r"\1", cell[1]).replace('"', '""') + '"'
 
     has_doubled_quotes = any(
         text.startswith('"', cell.end()) for cell in _QUOTED_CELL_PATTERN.finditer(text)
     )
-    return None if has_doubled_quotes else _QUOTED_CELL_PATTERN.sub(as_csv, text)
+    return None if has_doubled_quotes else _QUOTED_CELL_PATTERN.sub(quote_as_csv, text)
 
 
 def has_literal_quotes(text: str) -> bool:

@@ -84,7 +84,7 @@ class _Endpoint(NamedTuple):
 
 
 def read_svix(
-    svix: Svix, draft: Draft, choices: ImportOptions, *, on_progress: Callable[[int], None]
+    svix: Svix, draft: Draft, options: ImportOptions, *, on_progress: Callable[[int], None]
 ) -> None:
     """Add Svix's event types and endpoints to the draft, or raise SvixError.
 
@@ -94,11 +94,11 @@ def read_svix(
     count = 0
     try:
         types = svix.pages("event-type", with_content="true", include_archived="true")
-        for each in chain.from_iterable(types):
-            _add_event_type(draft, each)
+        for event_type in chain.from_iterable(types):
+            _add_event_type(draft, event_type)
         for apps in svix.pages("app"):
-            for one in _read_endpoints(svix, pool, apps):
-                _add_endpoint(draft, one, choices)
+            for endpoint in _read_endpoints(svix, pool, apps):
+                _add_endpoint(draft, endpoint, options)
                 count += 1
                 on_progress(count)
             for app, sinks in zip(apps, pool.map(partial(_read_sinks, svix), apps), strict=True):
@@ -114,14 +114,14 @@ def read_svix(
 def _read_endpoints(
     svix: Svix, pool: ThreadPoolExecutor, apps: list[_Object]
 ) -> Iterator[_Endpoint]:
-    def list_of(app: _Object) -> list[tuple[_Object, _Object]]:
+    def list_app_endpoints(app: _Object) -> list[tuple[_Object, _Object]]:
         try:
             return [(app, one) for page in svix.pages("app", app["id"], "endpoint") for one in page]
         except SvixError as error:
             _raise_unless_deleted(error)
             return []
 
-    def details_of(pair: tuple[_Object, _Object]) -> _Endpoint | None:
+    def read_endpoint_details(pair: tuple[_Object, _Object]) -> _Endpoint | None:
         path = ("app", pair[0]["id"], "endpoint", pair[1]["id"])
         try:
             # Request the transformation first: its 404 may also mean that the endpoint was just
@@ -137,13 +137,16 @@ def _read_endpoints(
             return None
         return _Endpoint(*pair, secret, headers, has_code, credentials)
 
-    return filter(None, pool.map(details_of, chain.from_iterable(pool.map(list_of, apps))))
+    return filter(
+        None,
+        pool.map(read_endpoint_details, chain.from_iterable(pool.map(list_app_endpoints, apps))),
+    )
 
 
 def _has_credentials(svix: Svix, path: tuple[str, ...]) -> bool | None:
     """Return whether an endpoint has OAuth or mTLS, or None if unknown. The API is undocumented."""
     try:
-        found = svix.get(*path)
+        response = svix.get(*path)
     except SvixError as error:
         if error.code == "not_found" or "feature" in error.code:
             return False
@@ -151,7 +154,7 @@ def _has_credentials(svix: Svix, path: tuple[str, ...]) -> bool | None:
             return None
         raise
     # For mTLS Svix shows only the CA, so any non-empty response means that something is set.
-    return bool(found)
+    return bool(response)
 
 
 def _read_sinks(svix: Svix, app: _Object) -> list[_Object] | None:
@@ -184,27 +187,27 @@ def _raise_unless_deleted(error: SvixError) -> None:
 def _has_transformation(svix: Svix, path: tuple[str, ...]) -> bool:
     """Return whether an endpoint has an enabled transformation. Open source Svix has none."""
     try:
-        found = svix.get(*path, "transformation")
+        response = svix.get(*path, "transformation")
     except SvixError as error:
         if error.status in _NO_SUCH_ROUTE_STATUSES or "feature" in error.code:
             return False
         raise
-    return bool(found.get("enabled") and found.get("code"))
+    return bool(response.get("enabled") and response.get("code"))
 
 
-def _add_event_type(draft: Draft, given: _Object) -> None:
-    versions = given.get("schemas") or {}
+def _add_event_type(draft: Draft, svix_type: _Object) -> None:
+    versions = svix_type.get("schemas") or {}
     newest = max(versions, key=lambda version: (len(version), version), default=None)
     fields = {
-        "name": given["name"],
-        "description": given.get("description"),
-        "group": given.get("groupName"),
+        "name": svix_type["name"],
+        "description": svix_type.get("description"),
+        "group": svix_type.get("groupName"),
         "schema": versions.get(newest),
-        "deprecated": given.get("deprecated") or given.get("archived"),
+        "deprecated": svix_type.get("deprecated") or svix_type.get("archived"),
     }
     fields = {name: value for name, value in fields.items() if value}
-    source = f"event type {given['name']}"
-    if given.get("featureFlags") or given.get("featureFlag"):
+    source = f"event type {svix_type['name']}"
+    if svix_type.get("featureFlags") or svix_type.get("featureFlag"):
         why = (
             "its feature flag hides only the description, but a feature here also withholds the"
             " events; without a description they are still sent"
@@ -212,7 +215,7 @@ def _add_event_type(draft: Draft, given: _Object) -> None:
         draft.leave_out(source, why, fields)
         return
     draft.add_event_type(source, fields)
-    draft.notes["archived event types, now deprecated"] += bool(given.get("archived"))
+    draft.notes["archived event types, now deprecated"] += bool(svix_type.get("archived"))
     draft.notes["event types with several schemas, of which the newest moved"] += len(versions) > 1
 
 
@@ -220,55 +223,60 @@ def _tenant_of(app: _Object) -> str:
     return str(app.get("uid") or app["id"])
 
 
-def _rate_limit_of(given: _Object) -> object:
+def _rate_limit_of(svix_object: _Object) -> object:
     """Return a Svix object's rate limit: ``throttleRate``, or the older field ``rateLimit``."""
-    return given.get("throttleRate") or given.get("rateLimit")
+    return svix_object.get("throttleRate") or svix_object.get("rateLimit")
 
 
-def _unknown_fields(one: _Endpoint, ignored: Collection[str]) -> list[str]:
+def _unknown_fields(endpoint: _Endpoint, ignored: Collection[str]) -> list[str]:
     return [
         name
-        for given, known in ((one.app, _KNOWN_APP_FIELDS), (one.listed, _KNOWN_ENDPOINT_FIELDS))
-        for name, value in given.items()
-        if name not in known and name not in ignored and value not in (None, "", [], {})
+        for svix_object, known_fields in (
+            (endpoint.app, _KNOWN_APP_FIELDS),
+            (endpoint.listed, _KNOWN_ENDPOINT_FIELDS),
+        )
+        for name, value in svix_object.items()
+        if name not in known_fields and name not in ignored and value not in (None, "", [], {})
     ]
 
 
-def _add_endpoint(draft: Draft, one: _Endpoint, choices: ImportOptions) -> None:
-    listed = one.listed
-    hidden = one.headers["sensitive"]
+def _add_endpoint(draft: Draft, endpoint: _Endpoint, options: ImportOptions) -> None:
+    endpoint_fields = endpoint.listed
+    hidden_headers = endpoint.headers["sensitive"]
     # The field is eventTypes in Svix's SDK 2.x, and filterTypes in 1.x.
-    types = listed.get("eventTypes", listed.get("filterTypes"))
-    channels = listed.get("channels")
+    types = endpoint_fields.get("eventTypes", endpoint_fields.get("filterTypes"))
+    channels = endpoint_fields.get("channels")
     channel_filter = None
     if channels is not None:
         channel_filter = _CHANNEL_FILTER_TEMPLATE.format(json.dumps(sorted(channels)))
     fields = {
-        "name": listed.get("description") or listed.get("uid"),
-        "tenant": _tenant_of(one.app),
-        "url": listed["url"],
-        "secret": one.secret,
+        "name": endpoint_fields.get("description") or endpoint_fields.get("uid"),
+        "tenant": _tenant_of(endpoint.app),
+        "url": endpoint_fields["url"],
+        "secret": endpoint.secret,
         "event_types": types if types is None else sorted(types),
         "filter": channel_filter,
-        "headers": one.headers["headers"] | dict.fromkeys(hidden, MASK),
-        "rate_limit_per_second": _rate_limit_of(listed) or _rate_limit_of(one.app) or None,
-        "paused": bool(listed.get("disabled")),
+        "headers": endpoint.headers["headers"] | dict.fromkeys(hidden_headers, MASK),
+        "rate_limit_per_second": _rate_limit_of(endpoint_fields)
+        or _rate_limit_of(endpoint.app)
+        or None,
+        "paused": bool(endpoint_fields.get("disabled")),
         **_SVIX_COMPATIBLE_OPTIONS,
     }
     obstacles = {
         "it has channels; publish them as references, and pass --channels-as-refs": (
-            channels is not None and not choices.channels_as_refs
+            channels is not None and not options.channels_as_refs
         ),
-        f"Svix hides the values of its headers {', '.join(sorted(hidden))}": hidden,
-        "it has a transformation in JavaScript; write it again in CEL": one.has_code,
-        "Svix hides its private key": one.secret.startswith("whpk_"),
-        **{why: one.credentials[kind] for kind, why in _SKIP_REASON_BY_AUTH_TYPE.items()},
+        f"Svix hides the values of its headers {', '.join(sorted(hidden_headers))}": hidden_headers,
+        "it has a transformation in JavaScript; write it again in CEL": endpoint.has_code,
+        "Svix hides its private key": endpoint.secret.startswith("whpk_"),
+        **{why: endpoint.credentials[kind] for kind, why in _SKIP_REASON_BY_AUTH_TYPE.items()},
         **{
             f"the field {name[:60]!r} may affect what it gets; if not, pass --ignore-field": True
-            for name in _unknown_fields(one, choices.ignored)
+            for name in _unknown_fields(endpoint, options.ignored)
         },
     }
     why = "; and ".join(text for text, applies in obstacles.items() if applies)
-    draft.notes[_DROPPED_METADATA_NOTE] += bool(listed.get("metadata"))
-    draft.notes[_HIDDEN_CREDENTIALS_WARNING] += None in one.credentials.values()
-    draft.add_endpoint(f"endpoint {listed['id']}", fields, obstacle=why or None)
+    draft.notes[_DROPPED_METADATA_NOTE] += bool(endpoint_fields.get("metadata"))
+    draft.notes[_HIDDEN_CREDENTIALS_WARNING] += None in endpoint.credentials.values()
+    draft.add_endpoint(f"endpoint {endpoint_fields['id']}", fields, obstacle=why or None)

@@ -101,39 +101,43 @@ class _Endpoint:
     unread: dict[str, None] = field(default_factory=dict)
 
 
-def read_table(data: bytes, draft: Draft, choices: ImportOptions) -> None:
+def read_table(data: bytes, draft: Draft, options: ImportOptions) -> None:
     """Add each row to the draft, or raise SettingsError if the file cannot be understood."""
     text = read_text(data)
-    delimiter, start, headings = _find_headings(text, choices)
-    places = _find_columns(headings, choices)
-    others = {at: each for at, each in enumerate(headings) if at not in places.values()}
-    unknown = _find_unknown_columns(others, choices)
-    skipped = [each[:60] for at, each in others.items() if each and at not in unknown]
+    delimiter, start, headings = _find_headings(text, options)
+    column_by_field = _find_columns(headings, options)
+    other_columns = {
+        at: each for at, each in enumerate(headings) if at not in column_by_field.values()
+    }
+    unknown = _find_unknown_columns(other_columns, options)
+    skipped = [each[:60] for at, each in other_columns.items() if each and at not in unknown]
     draft.notes[f"columns that were not read ({', '.join(skipped)})"] = len(skipped)
     csv_text, escapes = _convert_to_csv(text, delimiter)
-    rows = _read_data_rows(csv_text, delimiter, start, headings, places)
-    endpoints = _merge_rows(rows, places, unknown)
-    may_trim_secrets = is_psql_aligned(text) and "secret" in places
+    rows = _read_data_rows(csv_text, delimiter, start, headings, column_by_field)
+    endpoints = _merge_rows(rows, column_by_field, unknown)
+    may_trim_secrets = is_psql_aligned(text) and "secret" in column_by_field
     draft.notes[_TRIMMED_SECRETS_WARNING] = len(endpoints) if may_trim_secrets else 0
     for endpoint in endpoints:
-        _add_endpoint_to_draft(draft, endpoint, choices, escapes=escapes)
+        _add_endpoint_to_draft(draft, endpoint, options, escapes=escapes)
 
 
 def _merge_rows(
-    rows: Iterable[tuple[int, list[str]]], places: Mapping[str, int], unknown: Mapping[int, str]
+    rows: Iterable[tuple[int, list[str]]],
+    column_by_field: Mapping[str, int],
+    unknown: Mapping[int, str],
 ) -> list[_Endpoint]:
     """Turn rows into endpoints, merging the rows that differ only in their event types."""
     endpoints: dict[tuple[str, ...], _Endpoint] = {}
     for line, cells in rows:
-        row = {name: cells[place] for name, place in places.items()}
+        row = {name: cells[column] for name, column in column_by_field.items()}
         types = row.pop("event_types", "*")
         key = (*row.values(), types and "some")
         endpoint = endpoints.setdefault(key, _Endpoint(line, row))
         endpoint.type_cells.append(types)
         endpoint.unread |= {
-            heading or f"number {place + 1}": None
-            for place, heading in unknown.items()
-            if cells[place] not in {"", "{}", "[]"}
+            heading or f"number {column + 1}": None
+            for column, heading in unknown.items()
+            if cells[column] not in {"", "{}", "[]"}
             or _ACTIVATION_COLUMN_PATTERN.fullmatch(_normalize_heading(heading))
         }
     return list(endpoints.values())
@@ -158,7 +162,7 @@ def _convert_to_csv(text: str, delimiter: str) -> tuple[str, list[_EscapeWarning
 
 
 def _read_data_rows(
-    text: str, delimiter: str, start: int, headings: list[str], places: Mapping[str, int]
+    text: str, delimiter: str, start: int, headings: list[str], column_by_field: Mapping[str, int]
 ) -> Iterator[tuple[int, list[str]]]:
     """Yield the rows below the headings, each with a cell for every heading."""
     lines = split_lines(text)
@@ -173,16 +177,18 @@ def _read_data_rows(
             or _DIVIDER_OR_FOOTER_PATTERN.fullmatch("".join(cells))
         ):
             continue
-        if any(cells[len(headings) :]) or len(cells) <= max(places.values()):
+        if any(cells[len(headings) :]) or len(cells) <= max(column_by_field.values()):
             raise _cell_count_error(line, lines[line - 1], delimiter, len(cells), len(headings))
-        at = places.get("secret", -1)
-        has_secret = at >= 0 and cells[at]
+        secret_column = column_by_field.get("secret", -1)
+        has_secret = secret_column >= 0 and cells[secret_column]
         if has_secret and aligned:
-            cells[at] = raw[at]
+            cells[secret_column] = raw[secret_column]
         elif has_secret and not is_padded:
             own_lines = lines[line - 1 : line + sum(cell.count("\n") for cell in raw)]
-            written = (*raw, *delimiter.join(own_lines).split(delimiter))
-            cells[at] = _restore_secret_spaces(cells[at], written, url=cells[places["url"]])
+            raw_cells = (*raw, *delimiter.join(own_lines).split(delimiter))
+            cells[secret_column] = _restore_secret_spaces(
+                cells[secret_column], raw_cells, url=cells[column_by_field["url"]]
+            )
         yield line, cells + [""] * (len(headings) - len(cells))
 
 
@@ -197,38 +203,38 @@ def _cell_count_error(
     )
 
 
-def _restore_secret_spaces(secret: str, written: Sequence[str], *, url: str) -> str:
+def _restore_secret_spaces(secret: str, raw_cells: Sequence[str], *, url: str) -> str:
     """Return a secret with its surrounding spaces, unless the URL's cell is padded too."""
-    exact = {each.strip(): each for each in written}
-    return exact.get(secret, secret) if exact.get(url) == url else secret
+    raw_by_stripped = {each.strip(): each for each in raw_cells}
+    return raw_by_stripped.get(secret, secret) if raw_by_stripped.get(url) == url else secret
 
 
 def _normalize_heading(heading: str) -> str:
     return re.sub(r"[\W_]", "", heading.lower())
 
 
-def _find_matching_columns(field: str, headings: list[str], choices: ImportOptions) -> list[int]:
-    named = choices.columns.get(field)
-    if named == "":
+def _find_matching_columns(field: str, headings: list[str], options: ImportOptions) -> list[int]:
+    chosen_heading = options.columns.get(field)
+    if chosen_heading == "":
         return []
-    if named is None:
+    if chosen_heading is None:
         pattern = HEADING_PATTERN_BY_FIELD[field]
     else:
-        pattern = re.escape(_normalize_heading(named))
-    ignored = set(map(_normalize_heading, choices.ignored))
+        pattern = re.escape(_normalize_heading(chosen_heading))
+    ignored = set(map(_normalize_heading, options.ignored))
     return [
-        place
-        for place, each in enumerate(map(_normalize_heading, headings))
-        if re.fullmatch(pattern, each) and each not in ignored
+        column
+        for column, heading in enumerate(map(_normalize_heading, headings))
+        if re.fullmatch(pattern, heading) and heading not in ignored
     ]
 
 
-def _find_headings(text: str, choices: ImportOptions) -> tuple[str, int, list[str]]:
+def _find_headings(text: str, options: ImportOptions) -> tuple[str, int, list[str]]:
     """Find the row with the most known headings. Return its delimiter, line number and cells."""
     candidates = [
         (
             sum(
-                bool(_find_matching_columns(field, cells, choices))
+                bool(_find_matching_columns(field, cells, options))
                 for field in HEADING_PATTERN_BY_FIELD
             ),
             -line,
@@ -237,7 +243,7 @@ def _find_headings(text: str, choices: ImportOptions) -> tuple[str, int, list[st
         )
         for delimiter in _DELIMITERS
         for line, cells in islice(read_rows(text[:100_000], delimiter), _MAX_TITLE_ROWS)
-        if _find_matching_columns("url", cells, choices)
+        if _find_matching_columns("url", cells, options)
     ]
     if not candidates:
         raise SettingsError(
@@ -249,45 +255,49 @@ def _find_headings(text: str, choices: ImportOptions) -> tuple[str, int, list[st
     return delimiter, -line, list(map(clean_cell, cells))
 
 
-def _find_columns(headings: list[str], choices: ImportOptions) -> dict[str, int]:
+def _find_columns(headings: list[str], options: ImportOptions) -> dict[str, int]:
     """Return each field's column index. Raise if a column is ambiguous, or needed and missing."""
-    places = {}
+    column_by_field = {}
     for name in HEADING_PATTERN_BY_FIELD:
-        found = _find_matching_columns(name, headings, choices)
-        named = choices.columns.get(name)
-        if len(found) > 1 and name != "name":
-            both = " and ".join(repr(headings[place]) for place in found)
-            raise SettingsError(f"{both} could be {name}; choose with --column {name}=HEADING")
+        columns = _find_matching_columns(name, headings, options)
+        chosen_heading = options.columns.get(name)
+        if len(columns) > 1 and name != "name":
+            candidates = " and ".join(repr(headings[place]) for place in columns)
+            raise SettingsError(
+                f"{candidates} could be {name}; choose with --column {name}=HEADING"
+            )
         is_needed = name in {"tenant", "event_types"} or (
-            name == "secret" and name not in choices.fields
+            name == "secret" and name not in options.fields
         )
-        if found:
-            places[name] = found[0]
-        elif named or (is_needed and named is None):
+        if columns:
+            column_by_field[name] = columns[0]
+        elif chosen_heading or (is_needed and chosen_heading is None):
             raise SettingsError(
                 f"no column is {name}, among {', '.join(each[:40] for each in headings)}; pass"
                 f" --column {name}=HEADING, or --column {name}= if there is none"
             )
-    return places
+    return column_by_field
 
 
-def _find_unknown_columns(others: Mapping[int, str], choices: ImportOptions) -> dict[int, str]:
+def _find_unknown_columns(
+    other_columns: Mapping[int, str], options: ImportOptions
+) -> dict[int, str]:
     """Return the unrecognized columns that are neither harmless nor ignored by the user."""
-    present = set(map(_normalize_heading, others.values()))
-    for heading in choices.ignored:
+    present = set(map(_normalize_heading, other_columns.values()))
+    for heading in options.ignored:
         if _normalize_heading(heading) not in present:
             raise SettingsError(f"there is no column {heading!r} to ignore")
     # If the user has named a field's column, ignore other columns with that field's usual headings.
     ignored = [
         _HARMLESS_COLUMN_PATTERN.pattern,
-        *(HEADING_PATTERN_BY_FIELD[name] for name in choices.columns),
+        *(HEADING_PATTERN_BY_FIELD[name] for name in options.columns),
     ]
-    ignored += [re.escape(_normalize_heading(heading)) for heading in choices.ignored]
-    if {"active", "disabled"} & choices.columns.keys():
+    ignored += [re.escape(_normalize_heading(heading)) for heading in options.ignored]
+    if {"active", "disabled"} & options.columns.keys():
         ignored.append(_STATUS_COLUMN_PATTERN.pattern)
     return {
         place: heading
-        for place, heading in others.items()
+        for place, heading in other_columns.items()
         if not any(re.fullmatch(pattern, _normalize_heading(heading)) for pattern in ignored)
     }
 
@@ -296,16 +306,16 @@ def _adapt_fields_to_scheme(fields: Mapping[str, Any], scheme: str) -> Mapping[s
     """Return the settings shared by all rows, adapted to one row's signature scheme."""
     if scheme in {"", fields.get("signature_scheme")}:
         return fields
-    kept = {
+    applicable_fields = {
         k: v
         for k, v in fields.items()
         if k != "signature_header" and option_applies_to_scheme(k, scheme)
     }
-    return kept | {"signature_scheme": scheme}
+    return applicable_fields | {"signature_scheme": scheme}
 
 
 def _add_endpoint_to_draft(
-    draft: Draft, endpoint: _Endpoint, choices: ImportOptions, *, escapes: Sequence[_EscapeWarning]
+    draft: Draft, endpoint: _Endpoint, options: ImportOptions, *, escapes: Sequence[_EscapeWarning]
 ) -> None:
     row = endpoint.cells
     fields = {
@@ -313,13 +323,13 @@ def _add_endpoint_to_draft(
         "tenant": row.get("tenant"),
         "url": row["url"],
         "event_types": None,
-        **_adapt_fields_to_scheme(choices.fields, row.get("signature_scheme", "").lower()),
-        "secret": row.get("secret") or choices.fields.get("secret"),
-        "http_method": row.get("http_method", "").upper() or choices.fields.get("http_method"),
+        **_adapt_fields_to_scheme(options.fields, row.get("signature_scheme", "").lower()),
+        "secret": row.get("secret") or options.fields.get("secret"),
+        "http_method": row.get("http_method", "").upper() or options.fields.get("http_method"),
     }
     obstacles = [*_reasons_to_distrust_row(endpoint, escapes)]
     readers: Mapping[str, Callable[[], object]] = {
-        "event_types": lambda: _read_event_types(endpoint.type_cells, choices),
+        "event_types": lambda: _read_event_types(endpoint.type_cells, options),
         "headers": lambda: structured.parse_headers(row.get("headers", "")),
         "paused": lambda: _read_is_disabled(row),
     }
@@ -333,12 +343,12 @@ def _add_endpoint_to_draft(
     draft.add_endpoint(f"line {endpoint.line}", fields, obstacle="; and ".join(obstacles) or None)
 
 
-def _read_event_types(cells: Sequence[str], choices: ImportOptions) -> list[str] | None:
+def _read_event_types(cells: Sequence[str], options: ImportOptions) -> list[str] | None:
     """Return the event types in an endpoint's cells, or None for all types."""
     types = list(
         dict.fromkeys(name for cell in cells for name in structured.parse_event_types(cell))
     )
-    if not (types or choices.blank_means_all):
+    if not (types or options.blank_means_all):
         raise structured.AmbiguousCellError(
             "it has no event types; write * for all, or pass --blank-means-all"
         )
@@ -372,8 +382,8 @@ def _reasons_to_distrust_row(
         yield "its secret begins or ends with a space; keep that if the receiver has it"
     for name, value in (endpoint.cells | {"event_types": "".join(endpoint.type_cells)}).items():
         damaged = _DAMAGE_REASON_BY_PATTERN.items() if name in {"tenant", "secret"} else ()
-        whys = [why for pattern, why in damaged if re.fullmatch(pattern, value)]
+        reasons = [why for pattern, why in damaged if re.fullmatch(pattern, value)]
         if name != "name":
-            whys += [why for pattern, why in escapes if re.search(pattern, value)]
-        if whys:
-            yield f"{name}: {whys[0]}"
+            reasons += [why for pattern, why in escapes if re.search(pattern, value)]
+        if reasons:
+            yield f"{name}: {reasons[0]}"

@@ -61,10 +61,10 @@ _TOKEN_PATTERN: Final = re.compile(r"fp_([0-9a-f]{32})_([A-Za-z0-9_-]{43})")
 _MAX_TOKEN_LIFE: Final = timedelta(days=MAX_TOKEN_DAYS)
 
 
-def check_role(role: object, among: Collection[str] = ROLES) -> str:
+def check_role(role: object, allowed_roles: Collection[str] = ROLES) -> str:
     """Validate a role name."""
-    if not isinstance(role, str) or role not in among:
-        raise InvalidInputError("role", f"role must be one of {', '.join(among)}")
+    if not isinstance(role, str) or role not in allowed_roles:
+        raise InvalidInputError("role", f"role must be one of {', '.join(allowed_roles)}")
     return role
 
 
@@ -109,7 +109,7 @@ def find_user(conn: Connection[Any], name: str) -> User:
 def set_role(conn: Connection[Any], user_id: UUID, role: str, *, actor: str) -> User:
     """Change a user's role, if it differs. Raise ConflictError on demoting the last admin."""
     role = check_role(role)
-    previous = _lock_user(conn, user_id, takes_admin=role != "admin")
+    previous = _lock_user(conn, user_id, removes_admin=role != "admin")
     if previous.role == role:
         return previous
     _refuse_if_sso_user(previous, "change their role at the identity provider")
@@ -148,7 +148,7 @@ def reset_password(
 
 def disable_user(conn: Connection[Any], user_id: UUID, *, actor: str) -> User:
     """Disable a user. Raise ConflictError if they are the last admin."""
-    _lock_user(conn, user_id, takes_admin=True)
+    _lock_user(conn, user_id, removes_admin=True)
     return _update_user(conn, user_id, actor, "user.disable", {"disabled": True})
 
 
@@ -199,10 +199,10 @@ def _refuse_if_sso_user(
         raise ConflictError(f"{user.name} logs in by single sign-on; {fix}.")
 
 
-def _lock_user(conn: Connection[Any], user_id: UUID, *, takes_admin: bool = False) -> User:
+def _lock_user(conn: Connection[Any], user_id: UUID, *, removes_admin: bool = False) -> User:
     """Lock a user's row. If the change removes admin rights, refuse it for the last admin."""
     require_transaction(conn)
-    if takes_admin and fetch_column(conn, _SQL.lock_admins) == [user_id]:
+    if removes_admin and fetch_column(conn, _SQL.lock_admins) == [user_id]:
         raise ConflictError("They are the last admin; make another user an admin first.")
     return _require_user(_fetch_user(conn, _SQL.lock_user, {"id": user_id}), user_id)
 
@@ -268,7 +268,7 @@ def create_token(
         _check_lifetime_within_parent(life, parent.expires_at - read_database_time(conn))
     secret = secrets.token_urlsafe(32)
     params = {
-        "name": check_line(name, field="name", longest=MAX_NAME_LENGTH),
+        "name": check_line(name, field="name", max_length=MAX_NAME_LENGTH),
         "role": check_role(role, TOKEN_ROLES),
         "scopes": scopes,
         "secret_hash": _hash_secret(secret, role),
@@ -303,8 +303,8 @@ def _check_lifetime(life: timedelta | None) -> None:
         raise InvalidInputError("life", f"life must be above 0 and at most {MAX_TOKEN_DAYS} days")
 
 
-def _check_lifetime_within_parent(life: timedelta, left_to_parent: timedelta) -> None:
-    days = math.ceil(left_to_parent / timedelta(days=1))
+def _check_lifetime_within_parent(life: timedelta, parent_time_left: timedelta) -> None:
+    days = math.ceil(parent_time_left / timedelta(days=1))
     if life > timedelta(days=days):
         raise InvalidInputError("life", f"your token expires sooner; give at most {days} d")
 
@@ -384,11 +384,11 @@ def _find_token(conn: Connection[Any], query: str, params: dict[str, Any]) -> Ap
 
 
 def _check_scopes(scopes: Collection[str] | None, parent: ApiToken | None) -> list[str] | None:
-    maximum = parent.scopes if parent else None
+    parent_scopes = parent.scopes if parent else None
     if scopes is None:
-        return None if maximum is None else list(maximum)
-    if maximum is not None and not set(scopes) <= set(maximum):
-        raise InvalidInputError("scopes", f"your token can pass on only {', '.join(maximum)}")
+        return None if parent_scopes is None else list(parent_scopes)
+    if parent_scopes is not None and not set(scopes) <= set(parent_scopes):
+        raise InvalidInputError("scopes", f"your token can pass on only {', '.join(parent_scopes)}")
     if not scopes or not set(scopes) <= set(TOKEN_SCOPES):
         raise InvalidInputError(
             "scopes", f"scopes must be one or more of {', '.join(TOKEN_SCOPES)}"
@@ -397,9 +397,9 @@ def _check_scopes(scopes: Collection[str] | None, parent: ApiToken | None) -> li
 
 
 def _audit_token(
-    conn: Connection[Any], token: ApiToken, actor: str, action: str, more: Mapping[str, object]
+    conn: Connection[Any], token: ApiToken, actor: str, action: str, details: Mapping[str, object]
 ) -> None:
-    params: dict[str, object] = {"name": token.name, "role": token.role, **more}
+    params: dict[str, object] = {"name": token.name, "role": token.role, **details}
     if token.scopes is not None:
         params["scopes"] = list(token.scopes)
     if token.tenant is not None:
@@ -478,21 +478,25 @@ def end_portal_sessions(
 ) -> int:
     """End the sessions and unused links of a tenant or one of its users. Return their number."""
     require_transaction(conn)
-    who = _check_portal_names(user=user)
-    ended = conn.execute(_SQL.end_portal_sessions, {"tenant": check_tenant(tenant), **who}).rowcount
-    params = None if user is None else who
+    user_params = _check_portal_names(user=user)
+    ended_count = conn.execute(
+        _SQL.end_portal_sessions, {"tenant": check_tenant(tenant), **user_params}
+    ).rowcount
+    params = None if user is None else user_params
     log_action(
         conn, actor=actor, action="tenant.end_sessions", target=tenant, params=params,
-        affected=ended,
+        affected=ended_count,
     )  # fmt: skip
-    return ended
+    return ended_count
 
 
 def _check_portal_names(**names: str | None) -> dict[str, str | None]:
     checked = dict(names)
     for field_name, text in names.items():
         if text is not None:
-            checked[field_name] = check_line(text, field=field_name, longest=MAX_HOST_NAME_LENGTH)
+            checked[field_name] = check_line(
+                text, field=field_name, max_length=MAX_HOST_NAME_LENGTH
+            )
     return checked
 
 

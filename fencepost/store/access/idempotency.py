@@ -47,9 +47,9 @@ def claim(conn: Connection[Any], key: Key) -> bool:
     return conn.execute(_SQL.claim, key.params).rowcount == 1
 
 
-def save_response(conn: Connection[Any], keyring: Keyring, key: Key, answer: bytes) -> None:
+def save_response(conn: Connection[Any], keyring: Keyring, key: Key, response: bytes) -> None:
     """Store the response to the request that claimed a key."""
-    conn.execute(_SQL.save, key.params | {"answer": keyring.seal(answer, context=key.context)})
+    conn.execute(_SQL.save, key.params | {"answer": keyring.seal(response, context=key.context)})
 
 
 def read_response(

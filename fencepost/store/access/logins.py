@@ -128,10 +128,12 @@ def hash_session_token(token: str) -> bytes:
     return hashlib.sha256(token.encode(errors="surrogatepass")).digest()
 
 
-def filter_valid_token_hashes(conn: Connection[Any], keys: Collection[bytes]) -> frozenset[bytes]:
+def filter_valid_token_hashes(
+    conn: Connection[Any], token_hashes: Collection[bytes]
+) -> frozenset[bytes]:
     """Return the hashes whose session or bound token is still valid. No session is extended."""
     query = sql.SQL(_SQL.list_open).format(**_SESSION_SQL_FRAGMENTS)
-    params = {"token_hashes": list(keys), **_SESSION_TIMEOUT_PARAMS}
+    params = {"token_hashes": list(token_hashes), **_SESSION_TIMEOUT_PARAMS}
     return frozenset(map(bytes, fetch_column(conn, query, params)))
 
 
@@ -169,19 +171,23 @@ def end_sessions(
 ) -> int:
     """End a user's sessions and login links, and audit that. Return the number of sessions."""
     require_transaction(conn)
-    ended = delete_sessions_and_links(conn, user_id, but=but)
-    log_action(conn, actor=actor, action="user.end_sessions", target=str(user_id), affected=ended)
-    return ended
+    ended_count = delete_sessions_and_links(conn, user_id, keep_token_hash=but)
+    log_action(
+        conn, actor=actor, action="user.end_sessions", target=str(user_id), affected=ended_count
+    )
+    return ended_count
 
 
 def delete_sessions_and_links(
-    conn: Connection[Any], user_id: UUID, *, but: bytes | None = None
+    conn: Connection[Any], user_id: UUID, *, keep_token_hash: bytes | None = None
 ) -> int:
     """Delete a user's login links and sessions, and return the number of sessions deleted.
 
     The session whose token hash is given, if any, is kept.
     """
-    return cast("int", fetch_value(conn, _SQL.end_sessions, {"user_id": user_id, "but": but}))
+    return cast(
+        "int", fetch_value(conn, _SQL.end_sessions, {"user_id": user_id, "but": keep_token_hash})
+    )
 
 
 # Logging in
@@ -228,12 +234,12 @@ def log_in(
     device: KnownBrowser | None = None,
 ) -> LoginResult:
     """Check credentials with ``check_login`` and open a session."""
-    checked = check_login(transactions, name, password, client=client, device=device)
-    if checked.user is None:
-        return LoginResult(wait_seconds=checked.wait_seconds)
+    result = check_login(transactions, name, password, client=client, device=device)
+    if result.user is None:
+        return LoginResult(wait_seconds=result.wait_seconds)
     with transactions() as conn:
         query = sql.SQL(_SQL.confirm_account).format(columns=_USER_COLUMNS)
-        params = {"id": checked.user.id, "password_hash": checked.password_hash}
+        params = {"id": result.user.id, "password_hash": result.password_hash}
         user = fetch_one(conn, User, query, params)
         if user is None:
             return LoginResult()
@@ -274,8 +280,8 @@ def check_login(
                     _MAX_NAME_LOCKOUT_SECONDS,
                 ),
             ]
-        for subject, free, longest in limits:
-            if wait := _throttle_login_attempt(conn, subject, free, longest):
+        for subject, free_tries, max_wait_seconds in limits:
+            if wait := _throttle_login_attempt(conn, subject, free_tries, max_wait_seconds):
                 return PasswordCheckResult(wait_seconds=math.ceil(wait))
     if not password_matches(password, password_hash):
         return PasswordCheckResult()
@@ -358,13 +364,13 @@ def _find_account(conn: Connection[Any], name: str) -> tuple[User | None, str | 
 
 
 def _throttle_login_attempt(
-    conn: Connection[Any], subject: str, free: int, longest: float
+    conn: Connection[Any], subject: str, free_tries: int, max_wait_seconds: float
 ) -> float:
     """Count a login attempt and return 0. If throttled, only return the seconds to wait."""
     params = {
         "subject": subject,
-        "free": free,
-        "longest": longest,
+        "free": free_tries,
+        "longest": max_wait_seconds,
         "memory": _FAILED_LOGIN_RETENTION,
     }
     return cast("float", fetch_value(conn, _SQL.take_attempt, params))

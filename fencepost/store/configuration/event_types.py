@@ -53,10 +53,10 @@ def get_event_types(conn: Connection[Any], names: Iterable[str]) -> list[EventTy
 
 def get_event_type(conn: Connection[Any], name: str) -> EventType:
     """Return a type from the catalogue, or raise NotFoundError."""
-    found = get_event_types(conn, [name])
-    if not found:
+    matches = get_event_types(conn, [name])
+    if not matches:
         raise _unknown_type_error(name)
-    return found[0]
+    return matches[0]
 
 
 def read_type_labels(conn: Connection[Any], names: Iterable[str]) -> dict[str, str]:
@@ -77,23 +77,25 @@ def list_entries(conn: Connection[Any], name: str | None = None) -> list[Entry]:
 
 def merge_entries(parts: Sequence[Sequence[Entry]]) -> list[Entry]:
     """Merge the nodes' ``list_entries``. The descriptions are taken from the first node."""
-    described = {each.name for each in parts[0] if each.described}
-    entries = merge_by_key(_merge_entry, ({each.name: each for each in part} for part in parts))
-    others = [
-        Entry(name, described=False, last_published_at=each.last_published_at)
-        for name, each in entries.items()
-        if name not in described and each.last_published_at
+    described = {entry.name for entry in parts[0] if entry.described}
+    entries = merge_by_key(_merge_entry, ({entry.name: entry for entry in part} for part in parts))
+    uncatalogued = [
+        Entry(name, described=False, last_published_at=entry.last_published_at)
+        for name, entry in entries.items()
+        if name not in described and entry.last_published_at
     ]
-    newest = nlargest(MAX_MISMATCHES_COUNTED, others, key=attrgetter("last_published_at"))
-    known = [each for name, each in entries.items() if name in described]
-    return known + sorted(newest, key=attrgetter("name"))
+    newest = nlargest(MAX_MISMATCHES_COUNTED, uncatalogued, key=attrgetter("last_published_at"))
+    catalogued = [entry for name, entry in entries.items() if name in described]
+    return catalogued + sorted(newest, key=attrgetter("name"))
 
 
-def _merge_entry(same: Sequence[Entry]) -> Entry:
+def _merge_entry(node_entries: Sequence[Entry]) -> Entry:
     return replace(
-        same[0],
-        last_published_at=latest(each.last_published_at for each in same),
-        mismatches=sum_capped_counts((each.mismatches for each in same), MAX_MISMATCHES_COUNTED),
+        node_entries[0],
+        last_published_at=latest(each.last_published_at for each in node_entries),
+        mismatches=sum_capped_counts(
+            (each.mismatches for each in node_entries), MAX_MISMATCHES_COUNTED
+        ),
     )
 
 
@@ -110,12 +112,14 @@ def get_entry(conn: Connection[Any], name: str, nodes: EachNodeReader | None = N
             list_schema_findings(node, name, limit=_MAX_SCHEMA_FINDINGS),
         )
     )
-    if not (found := merge_entries([entries for entries, _ in parts])):
+    if not (merged := merge_entries([entries for entries, _ in parts])):
         raise _unknown_type_error(name)
-    findings = {one.event_id: one for _, some in parts for one in some}
-    (full,) = get_event_types(conn, [name]) or [EventType(name)]
+    findings = {
+        finding.event_id: finding for _, node_findings in parts for finding in node_findings
+    }
+    (event_type,) = get_event_types(conn, [name]) or [EventType(name)]
     newest = [findings[id_] for id_ in nlargest(_MAX_SCHEMA_FINDINGS, findings)]
-    return replace(found[0], example=full.example, schema=full.schema, findings=newest)
+    return replace(merged[0], example=event_type.example, schema=event_type.schema, findings=newest)
 
 
 def add_event_type(conn: Connection[Any], fields: Mapping[str, object], *, actor: str) -> Entry:
@@ -132,10 +136,12 @@ def update_event_type(
     conn: Connection[Any], name: str, fields: Mapping[str, object], *, actor: str
 ) -> Entry:
     """Change the given fields of an event type. Its name cannot be changed."""
-    checked = check_fields(fields)
+    checked_fields = check_fields(fields)
     _lock_catalogue(conn)
     old = get_event_type(conn, name)
-    _save_type_if_changed(conn, old, replace(old, name=name, **checked), "event_type.update", actor)
+    _save_type_if_changed(
+        conn, old, replace(old, name=name, **checked_fields), "event_type.update", actor
+    )
     return get_entry(conn, name)
 
 
@@ -161,11 +167,11 @@ def import_event_types(
 ) -> ImportResult:
     """Add or update all of a file's types, or none. Other types stay as they are."""
     _lock_catalogue(conn)
-    known = {each.name: each for each in get_event_types(conn, contents.types)}
+    stored_types = {each.name: each for each in get_event_types(conn, contents.types)}
     result = ImportResult([], [], [], [*contents.warnings], dry_run)
     with conn.transaction(force_rollback=dry_run):
         for name, fields in contents.types.items():
-            old = known.get(name)
+            old = stored_types.get(name)
             new = replace(old or EventType(name), **fields)
             has_no_schema = new.schema is None and new.validation == "off"
             may_keep_schema = has_no_schema and not contents.removes_schemas

@@ -54,10 +54,10 @@ class DatabaseKeyStore:
     caller's transaction. The producer role has no access.
     """
 
-    def __init__(self, settings: Settings, role: Role, *, is_for_looking: bool = False) -> None:
+    def __init__(self, settings: Settings, role: Role, *, is_read_only: bool = False) -> None:
         self._settings = settings
         self._role: Role = role
-        self._is_for_looking = is_for_looking
+        self._is_for_looking = is_read_only
 
     def read(self, purpose: Purpose) -> Sequence[WrappedKey]:
         """Return the keys for a purpose, newest first, or raise DatabaseUnavailableError."""
@@ -93,8 +93,10 @@ class DatabaseKeyStore:
         url = self._settings.database_url
         if node:
             url = node.url(url)
-        opened = connect(url, role=self._role, schema=self._settings.schema, name="fencepost keys")
-        with closing(opened) as conn, translate_database_errors():
+        connection = connect(
+            url, role=self._role, schema=self._settings.schema, name="fencepost keys"
+        )
+        with closing(connection) as conn, translate_database_errors():
             try:
                 yield conn
             except psycopg.errors.ReadOnlySqlTransaction as error:
@@ -313,9 +315,11 @@ def rewrap(
                 rewrapped.append((row, _rewrap_row(ring, kind, row)))
             except (KeyUnavailableError, UndecryptableError) as error:
                 failures[str(error)] += 1
-        done, refused = write_batch_bisecting(conn, rewrapped, write) if rewrapped else ([], [])
+        row_counts, refused = (
+            write_batch_bisecting(conn, rewrapped, write) if rewrapped else ([], [])
+        )
         failures.update(first_line_of_error(error) for _, error in refused)
-        yield RewrapBatchResult(sum(done), failures)
+        yield RewrapBatchResult(sum(row_counts), failures)
 
 
 def _write_rewrapped_headers(
@@ -332,12 +336,12 @@ def _write_rewrapped_headers(
 
 
 def _read_sealed_batches(
-    conn: Connection[Any], kind: SealedDataKind, maximum: int
+    conn: Connection[Any], kind: SealedDataKind, batch_size: int
 ) -> Iterator[list[SealedValueHeader]]:
     after: dict[str, object] = {"id": kind.first, "part": kind.first_part}
     while True:
         with conn.cursor(row_factory=class_row(SealedValueHeader), binary=True) as cur:
-            rows = cur.execute(kind.read, {**after, "maximum": maximum}).fetchall()
+            rows = cur.execute(kind.read, {**after, "maximum": batch_size}).fetchall()
         if not rows:
             return
         yield rows

@@ -101,8 +101,8 @@ def find_duplicate(
     tenant = spec.terms.tenant
     params = {"name": spec.terms.name, "endpoint_masked": spec.endpoint.masked, "tenant": tenant}
     conn.execute(_SQL.lock_name, params)
-    whose = _SQL.of_no_tenant if tenant is None else _SQL.of_tenant
-    query = sql.SQL(_SQL.list_namesakes).format(whose=sql.SQL(whose))
+    tenant_condition = _SQL.of_no_tenant if tenant is None else _SQL.of_tenant
+    query = sql.SQL(_SQL.list_namesakes).format(whose=sql.SQL(tenant_condition))
     ids = [id_ for (id_,) in conn.execute(query, params)]
     urls = unseal_urls(conn, endpoint_keyring, ids)
     for id_ in ids:
@@ -164,40 +164,40 @@ def find_subscription(conn: Connection[Any], text: str, *tenants: str | None) ->
     Raises:
         ConflictError: the name is ambiguous.
     """
-    among = [read_tenant(tenant) for tenant in tenants if tenant is not None]
-    wanted = parse_id(text)
-    if wanted is not None:
-        found = get_subscription(conn, wanted)
-        if among and found.tenant not in among:
-            raise NotFoundError(f"This tenant has no subscription {wanted}.")
-        return found
+    tenant_ids = [read_tenant(tenant) for tenant in tenants if tenant is not None]
+    subscription_id = parse_id(text)
+    if subscription_id is not None:
+        sub = get_subscription(conn, subscription_id)
+        if tenant_ids and sub.tenant not in tenant_ids:
+            raise NotFoundError(f"This tenant has no subscription {subscription_id}.")
+        return sub
     try:
-        name = check_line(text, field="subscription", longest=MAX_NAME_LENGTH)
+        name = check_line(text, field="subscription", max_length=MAX_NAME_LENGTH)
     except InvalidInputError as error:
         raise NotFoundError(f"There is no subscription named {text!r}.") from error
     query = sql.SQL(_SQL.find_by_name).format(columns=_COLUMNS)
     with conn.cursor(row_factory=kwargs_row(_subscription_from_row)) as cur:
-        params = {"name": name, "tenants": among or None, "maximum": _MAX_NAME_MATCHES + 1}
+        params = {"name": name, "tenants": tenant_ids or None, "maximum": _MAX_NAME_MATCHES + 1}
         matches = cur.execute(query, params).fetchall()
     if not matches:
         raise NotFoundError(f"There is no subscription named {text!r}.")
     # Prefer the operator's own subscriptions, so that a customer cannot make a name ambiguous.
-    if not among:
-        matches = [one for one in matches if one.tenant in (None, EVERY_TENANT)] or matches
+    if not tenant_ids:
+        matches = [match for match in matches if match.tenant in (None, EVERY_TENANT)] or matches
     if len(matches) > 1:
         raise _ambiguous_name_error(text, matches)
     return matches[0]
 
 
 def _ambiguous_name_error(name: str, matches: Sequence[Subscription]) -> ConflictError:
-    listed = ", ".join(
-        f"{one.id} (tenant {one.tenant})" if one.tenant else f"{one.id} (no tenant)"
-        for one in matches[:_MAX_NAME_MATCHES]
+    match_list = ", ".join(
+        f"{sub.id} (tenant {sub.tenant})" if sub.tenant else f"{sub.id} (no tenant)"
+        for sub in matches[:_MAX_NAME_MATCHES]
     )
     more = " and others" if matches[_MAX_NAME_MATCHES:] else ""
-    hint = ", or its tenant" if len({one.tenant for one in matches}) > 1 else ""
+    hint = ", or its tenant" if len({sub.tenant for sub in matches}) > 1 else ""
     return ConflictError(
-        f"Several subscriptions are named {name!r}: {listed}{more}. Give the id of one{hint}."
+        f"Several subscriptions are named {name!r}: {match_list}{more}. Give the id of one{hint}."
     )
 
 
@@ -211,7 +211,7 @@ def list_subscriptions(
     tenant: str | None = None,
 ) -> Page[Subscription]:
     """List subscriptions, newest first. ``tenant="*"`` lists only those for every tenant."""
-    whose = _SQL.of_anyone if tenant is None else _SQL.of_tenant
+    tenant_condition = _SQL.of_anyone if tenant is None else _SQL.of_tenant
     return fetch_page(
         conn,
         sql.SQL(_SQL.list_subscriptions),
@@ -221,7 +221,7 @@ def list_subscriptions(
         limit=limit,
         after=after,
         before=before,
-        parts={"columns": _COLUMNS, "whose": sql.SQL(whose)},
+        parts={"columns": _COLUMNS, "whose": sql.SQL(tenant_condition)},
     )
 
 
@@ -260,8 +260,8 @@ def update_subscription(
         endpoint_keyring = keyring_for_workers(conn, endpoint_keyring, "endpoints")
     old_scheme = previous.signature_scheme
     scheme = change.terms.signature_scheme
-    needs_key = scheme != old_scheme and "ed25519" in (scheme, old_scheme)
-    if scheme != old_scheme and not needs_key:
+    needs_new_secret = scheme != old_scheme and "ed25519" in (scheme, old_scheme)
+    if scheme != old_scheme and not needs_new_secret:
         _check_secrets_fit_scheme(
             _unseal_signing_secrets(conn, endpoint_keyring, previous.id), previous, scheme
         )
@@ -287,7 +287,7 @@ def update_subscription(
         _fetch_subscription(conn, _SQL.update_subscription, params), subscription_id
     )
     _audit_change(conn, "update", updated, actor, **_changes_to_log(previous, updated, change))
-    if needs_key:
+    if needs_new_secret:
         overlap = signing.DEFAULT_ROTATION_OVERLAP if old_scheme == "standard" else timedelta(0)
         rotate_secret(conn, endpoint_keyring, subscription_id, overlap=overlap, actor=actor)
     return updated
@@ -298,13 +298,13 @@ def _changes_to_log(
 ) -> dict[str, Any]:
     """Return the new value of each field that has changed, without secrets."""
     before = asdict(previous)
-    now = asdict(updated)
-    changed = {name: now[name] for name in now if now[name] != before[name]}
+    after = asdict(updated)
+    changed = {name: after[name] for name in after if after[name] != before[name]}
     changed.pop("former_signatures", None)
     if change.headers is not None:
         changed["headers"] = "replaced"
     if changed.get("certificate_expires_at"):
-        changed["certificate_expires_at"] = format_timestamp(now["certificate_expires_at"])
+        changed["certificate_expires_at"] = format_timestamp(after["certificate_expires_at"])
     if change.oauth2 is not ...:
         changed["oauth2"] = updated.oauth2 and _without_masked_secret(updated.oauth2)
     return changed
@@ -332,7 +332,7 @@ def pause_subscription(
     With ``is_new`` it counts as created paused, which causes no alert and no notice.
     """
     previous = lock_subscription(conn, subscription_id)
-    why = check_line(reason or f"paused by {actor}", field="reason", longest=MAX_REASON_LENGTH)
+    why = check_line(reason or f"paused by {actor}", field="reason", max_length=MAX_REASON_LENGTH)
     paused = _fetch_subscription(
         conn, _SQL.pause_subscription, {"id": subscription_id, "reason": why, "is_new": is_new}
     )
@@ -356,15 +356,17 @@ def turn_off(
     With ``is_quiet`` its customer gets no notice.
     """
     previous = lock_subscription(conn, subscription_id)
-    why = check_line(reason or f"turned off by {actor}", field="reason", longest=MAX_REASON_LENGTH)
-    off = _fetch_subscription(
+    why = check_line(
+        reason or f"turned off by {actor}", field="reason", max_length=MAX_REASON_LENGTH
+    )
+    turned_off = _fetch_subscription(
         conn, _SQL.turn_off, {"id": subscription_id, "reason": why, "is_quiet": is_quiet}
     )
-    if off is None:
+    if turned_off is None:
         return previous
     # Audit turning off as a pause: that entry decides who may read the reason, and who is notified.
-    _audit_change(conn, "pause", off, actor, reason=why, off=True)
-    return replace(off, paused_reason=why)
+    _audit_change(conn, "pause", turned_off, actor, reason=why, off=True)
+    return replace(turned_off, paused_reason=why)
 
 
 def resume_subscription(
@@ -465,16 +467,16 @@ def seal_headers(
 
 
 def restore_masked_headers(
-    keyring: Keyring, subscription_id: UUID, given: Mapping[str, str], stored: bytes
+    keyring: Keyring, subscription_id: UUID, new_headers: Mapping[str, str], stored: bytes
 ) -> dict[str, str]:
     """Replace masked header values with the stored ones, and validate the result."""
-    values = {
+    stored_values = {
         n.lower(): value for n, value in unseal_headers(keyring, subscription_id, stored).items()
     }
-    headers = dict(given)
-    for name, value in given.items():
+    headers = dict(new_headers)
+    for name, value in new_headers.items():
         if value == MASK:
-            headers[name] = values[name.lower()]
+            headers[name] = stored_values[name.lower()]
     check_headers(headers)
     return headers
 
@@ -493,16 +495,16 @@ def _seal_oauth2(
 
 
 def _seal_certificate(
-    keyring: Keyring, subscription_id: UUID, given: ClientCertificate | EllipsisType | None
+    keyring: Keyring, subscription_id: UUID, certificate: ClientCertificate | EllipsisType | None
 ) -> dict[str, Any]:
-    if not isinstance(given, ClientCertificate):
+    if not isinstance(certificate, ClientCertificate):
         columns = ("certificate_subject", "certificate_expires_at", "certificate_sealed")
-        return {"keeps_certificate": given is ..., **dict.fromkeys(columns)}
-    text = json.dumps(asdict(given)).encode()
+        return {"keeps_certificate": certificate is ..., **dict.fromkeys(columns)}
+    text = json.dumps(asdict(certificate)).encode()
     return {
         "keeps_certificate": False,
-        "certificate_subject": escape_to_one_line(given.subject),
-        "certificate_expires_at": given.expires_at,
+        "certificate_subject": escape_to_one_line(certificate.subject),
+        "certificate_expires_at": certificate.expires_at,
         "certificate_sealed": keyring.seal(text, context=("certificate", str(subscription_id))),
     }
 
@@ -590,9 +592,9 @@ def _check_secrets_fit_scheme(secrets: Iterable[str], sub: Subscription, scheme:
 
     Secrets are never rewritten, so that going back to the old scheme restores its signature.
     """
-    is_text = not replace(sub.signature, scheme=scheme).has_key_in_base64
-    is_known = sub.standard_signature or sub.signature.has_key_in_base64
-    if is_text or is_known:
+    uses_text_key = not replace(sub.signature, scheme=scheme).has_key_in_base64
+    receiver_has_key = sub.standard_signature or sub.signature.has_key_in_base64
+    if uses_text_key or receiver_has_key:
         return
     if all(
         secret == signing.to_standard_secret(secret)
@@ -625,8 +627,10 @@ def rotate_secret(
     At most three secrets are valid at a time; older secrets expire immediately.
     """
     if not timedelta(0) <= overlap <= signing.MAX_ROTATION_OVERLAP:
-        longest = int(signing.MAX_ROTATION_OVERLAP.total_seconds())
-        raise InvalidInputError("overlap_seconds", f"overlap_seconds must be from 0 to {longest}")
+        max_seconds = int(signing.MAX_ROTATION_OVERLAP.total_seconds())
+        raise InvalidInputError(
+            "overlap_seconds", f"overlap_seconds must be from 0 to {max_seconds}"
+        )
     endpoint_keyring = keyring_for_workers(conn, endpoint_keyring, "endpoints")
     sub = lock_subscription(conn, subscription_id)
     ((_, secret_id),) = conn.execute(_SQL.make_ids)
@@ -670,9 +674,9 @@ def list_public_keys(
 def revoke_old_secrets(conn: Connection[Any], subscription_id: UUID, *, actor: str) -> int:
     """Expire all secrets except the current one, and return how many there were."""
     sub = lock_subscription(conn, subscription_id)
-    ended = cast("int", fetch_value(conn, _SQL.revoke_secrets, {"id": sub.id}))
-    _audit_change(conn, "revoke_secret", sub, actor, ended=ended)
-    return ended
+    revoked_count = cast("int", fetch_value(conn, _SQL.revoke_secrets, {"id": sub.id}))
+    _audit_change(conn, "revoke_secret", sub, actor, ended=revoked_count)
+    return revoked_count
 
 
 def has_old_secrets(conn: Connection[Any], subscription_id: UUID) -> bool:
@@ -689,11 +693,11 @@ def unseal_urls(
     conn: Connection[Any], endpoint_keyring: Keyring, ids: Collection[UUID]
 ) -> dict[UUID, str]:
     """Decrypt full URLs, skipping any that fail. They may hold tokens: show them only to admins."""
-    opened = {}
+    urls = {}
     for id_, sealed in conn.execute(_SQL.list_endpoints, {"ids": list(ids)}):
         try:
             url = endpoint_keyring.open(sealed, context=("endpoint", str(id_)))
         except (KeyUnavailableError, UndecryptableError):
             continue  # callers fall back to the masked URL
-        opened[id_] = url.decode()
-    return opened
+        urls[id_] = url.decode()
+    return urls

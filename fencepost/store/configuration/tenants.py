@@ -42,16 +42,18 @@ _COLUMNS = sql.SQL(_SQL.columns)
 ERASE_BATCH_SIZE: Final = 500
 
 
-def validate_settings(given: Mapping[str, object]) -> dict[str, Any]:
+def validate_settings(settings: Mapping[str, object]) -> dict[str, Any]:
     """Validate those of a tenant's limits, contacts and features that are given."""
-    lists = {
+    list_rules = {
         "contacts": (check_email_address, MAX_CONTACTS),
         "features": (check_feature_name, MAX_TENANT_FEATURES),
     }
-    checked: dict[str, Any] = read_tenant_limits({k: v for k, v in given.items() if k not in lists})
-    for name in lists.keys() & given.keys():
-        check, maximum = lists[name]
-        values = given[name] or []
+    checked: dict[str, Any] = read_tenant_limits(
+        {k: v for k, v in settings.items() if k not in list_rules}
+    )
+    for name in list_rules.keys() & settings.keys():
+        check, maximum = list_rules[name]
+        values = settings[name] or []
         if not isinstance(values, list | tuple) or len(values) > maximum:
             raise InvalidInputError(name, f"{name} must be a list of at most {maximum}")
         checked[name] = sorted({check(each, field=name) for each in values})
@@ -61,10 +63,10 @@ def validate_settings(given: Mapping[str, object]) -> dict[str, Any]:
 def get_tenant(conn: Connection[Any], tenant: str) -> Tenant:
     """Return a tenant, even if it was removed."""
     query = sql.SQL(_SQL.get_tenant).format(columns=_COLUMNS)
-    found = fetch_one(conn, Tenant, query, {"id": check_tenant(tenant)})
-    if found is None:
+    record = fetch_one(conn, Tenant, query, {"id": check_tenant(tenant)})
+    if record is None:
         raise NotFoundError(f"There is no tenant {tenant!r}.")
-    return found
+    return record
 
 
 def list_tenants(
@@ -92,11 +94,13 @@ def list_tenants(
 
 
 def find_tenants(
-    conn: Connection[Any], part: str, *, first: Sequence[str] = (), limit: int
+    conn: Connection[Any], id_substring: str, *, first: Sequence[str] = (), limit: int
 ) -> Sequence[Tenant]:
-    """Return the tenants whose id contains ``part``: those in ``first``, then the others by id."""
+    """Return the tenants whose id contains ``id_substring``: those in ``first``, then the others by id."""
     query = sql.SQL(_SQL.find_tenants).format(columns=_COLUMNS)
-    return fetch_all(conn, Tenant, query, {"part": part, "first": list(first), "limit": limit})
+    return fetch_all(
+        conn, Tenant, query, {"part": id_substring, "first": list(first), "limit": limit}
+    )
 
 
 def read_activity(
@@ -262,10 +266,10 @@ def _place_tenant_on_node(conn: Connection[Any], tenant: str, node: str) -> Tena
             raise
         current = get_tenant(conn, tenant)
     if current.node != node:
-        again = "create it again without a node, then " if current.removed_at else ""
+        recreate_advice = "create it again without a node, then " if current.removed_at else ""
         raise ConflictError(
             f"Tenant {tenant!r} already lives on node {current.node};"
-            f" {again}move it with `fencepost tenant move`."
+            f" {recreate_advice}move it with `fencepost tenant move`."
         )
     return current
 

@@ -20,16 +20,18 @@ def unknown_type_warnings(conn: Connection[Any], patterns: Iterable[str]) -> dic
 
     There are no warnings if the catalogue has no described event type.
     """
-    wanted = [each for each in patterns if each != "*" and not each.startswith("fencepost.")]
+    checked_patterns = [
+        pattern for pattern in patterns if pattern != "*" and not pattern.startswith("fencepost.")
+    ]
     # A connection that is bound to a tenant sees only the event types that are described.
-    known = list_entries(conn) if wanted else []
-    if not any(each.described for each in known):
+    entries = list_entries(conn) if checked_patterns else []
+    if not any(pattern.described for pattern in entries):
         return {}
-    names = [each.name for each in known]
-    unknown = [each for each in wanted if not fnmatch.filter(names, each)]
-    warnings = {each: f"{each} matches no known event type." for each in unknown}
-    for each in unknown[:_MAX_SUGGESTIONS]:
-        warnings[each] += _suggest_nearest_type(each, names)
+    names = [pattern.name for pattern in entries]
+    unknown = [pattern for pattern in checked_patterns if not fnmatch.filter(names, pattern)]
+    warnings = {pattern: f"{pattern} matches no known event type." for pattern in unknown}
+    for pattern in unknown[:_MAX_SUGGESTIONS]:
+        warnings[pattern] += _suggest_nearest_type(pattern, names)
     return warnings
 
 

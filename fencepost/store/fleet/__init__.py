@@ -97,18 +97,20 @@ def read_tenant_home_nodes(conn: Connection[Any], tenants: Iterable[str]) -> dic
 
 def database_address_of(url: str) -> str:
     """Return the part of a connection string that says where a database is."""
-    given = conninfo_to_dict(url)
-    return make_conninfo(**{key: str(given[key]) for key in _ADDRESS_CONNINFO_KEYS if key in given})
+    conninfo = conninfo_to_dict(url)
+    return make_conninfo(
+        **{key: str(conninfo[key]) for key in _ADDRESS_CONNINFO_KEYS if key in conninfo}
+    )
 
 
 def url_with_address(url: str, address: str) -> str:
     """Return ``url`` pointed at another database. What ``address`` sets takes precedence."""
-    kept = {
+    other_options = {
         key: str(value)
         for key, value in conninfo_to_dict(url).items()
         if key not in _ADDRESS_CONNINFO_KEYS
     }
-    return make_conninfo(make_conninfo(**kept), **conninfo_to_dict(address))
+    return make_conninfo(make_conninfo(**other_options), **conninfo_to_dict(address))
 
 
 def write_replication_mark(owner: Connection[Any]) -> int | None:
@@ -126,9 +128,9 @@ def read_replication_mark(conn: Connection[Any]) -> int:
 
 def wait_for_replication(conn: Connection[Any], mark: int, *, seconds: float) -> bool:
     """Wait until this node has received the owner's replication mark. Return False on timeout."""
-    until = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
     while read_replication_mark(conn) < mark:
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             return False
         threading.Event().wait(_POLL_SECONDS)
     return True

@@ -79,62 +79,66 @@ def list_edited_subjects(conn: Connection[Any]) -> list[str]:
 
 
 def enforce_edits_on_nodes(
-    fleet: Fleet, lend: Lend, *, mark: int, subjects: Sequence[str], seconds: float
+    fleet: Fleet, connect: Lend, *, mark: int, subjects: Sequence[str], seconds: float
 ) -> PropagationResult:
     """Make nodes that lack an edit hold the affected work, and wait ``seconds`` for replication.
 
     The result covers the edits of ``subjects`` or, if that is empty, all edits that a node lacks.
     Never raises.
     """
-    others = fleet.nodes[1:]
-    tell = partial(_send_missing_edits, lend, fleet.owner, mark=mark, seconds=seconds)
-    with ThreadPoolExecutor(max(1, len(others))) as pool:
-        lags = {node: lag for node, lag in zip(others, pool.map(tell, others), strict=True) if lag}
+    other_nodes = fleet.nodes[1:]
+    send_edits = partial(_send_missing_edits, connect, fleet.owner, mark=mark, seconds=seconds)
+    with ThreadPoolExecutor(max(1, len(other_nodes))) as pool:
+        lags = {
+            node: lag
+            for node, lag in zip(other_nodes, pool.map(send_edits, other_nodes), strict=True)
+            if lag
+        }
     behind = [node.name for node in lags]
     not_in_force = [
         node.name
         for node in lags
-        if _node_ignores_edits(lend, fleet.owner, node, lags[node], subjects)
+        if _node_ignores_edits(connect, fleet.owner, node, lags[node], subjects)
     ]
     return PropagationResult(behind, not_in_force)
 
 
 def _send_missing_edits(
-    lend: Lend, owner: Node, node: Node, *, mark: int, seconds: float
+    connect: Lend, owner: Node, node: Node, *, mark: int, seconds: float
 ) -> _NodeLag | None:
     """Tell a node which edits it lacks. Return its lag, or None once it has durably caught up.
 
     This never borrows two connections at once.
     """
     try:
-        with lend(node) as conn:
+        with connect(node) as conn:
             if _is_durably_replicated(conn, mark, min(seconds, _HOLD_AFTER_SECONDS)):
                 return None
-            has = read_replication_mark(conn)
-        with lend(owner) as conn:
-            lacking = _read_edits_after(conn, has)
-        with lend(node) as conn:
-            _record_missing_edits(conn, lacking)
+            node_mark = read_replication_mark(conn)
+        with connect(owner) as conn:
+            missing_edits = _read_edits_after(conn, node_mark)
+        with connect(node) as conn:
+            _record_missing_edits(conn, missing_edits)
             if _is_durably_replicated(conn, mark, seconds):
                 return None
     except Exception as error:  # noqa: BLE001 - the edit is committed, so it must not fail now
         log.info("copies.not_told node=%s error=%r", node.name, " ".join(str(error).split()))
         return _NodeLag()
-    return _NodeLag(has, {EditKind.OTHER})
+    return _NodeLag(node_mark, {EditKind.OTHER})
 
 
 def _is_durably_replicated(conn: Connection[Any], mark: int, seconds: float) -> bool:
-    if has_it := wait_for_replication(conn, mark, seconds=seconds):
+    if is_replicated := wait_for_replication(conn, mark, seconds=seconds):
         _record_missing_edits(conn, None)
-    return has_it
+    return is_replicated
 
 
 def _node_ignores_edits(
-    lend: Lend, owner: Node, node: Node, lag: _NodeLag, subjects: Sequence[str]
+    connect: Lend, owner: Node, node: Node, lag: _NodeLag, subjects: Sequence[str]
 ) -> bool:
     params = {"after": lag.mark, "subjects": list(subjects) or None, "node": node.name}
     try:
-        with lend(owner) as conn:
+        with connect(owner) as conn:
             return any(kind in lag.ignores for kind in fetch_column(conn, _SQL.list_kinds, params))
     except Exception:  # noqa: BLE001 - the edit is committed, so it must not fail now
         return True
@@ -142,8 +146,8 @@ def _node_ignores_edits(
 
 def hold_work_for_missing_edits(conn: Connection[Any], owner: Connection[Any]) -> None:
     """Ask the owner which edits this node lacks, and hold the work that they affect."""
-    if lacking := _read_edits_after(owner, read_replication_mark(conn)):
-        _record_missing_edits(conn, lacking)
+    if missing_edits := _read_edits_after(owner, read_replication_mark(conn)):
+        _record_missing_edits(conn, missing_edits)
 
 
 def _read_edits_after(owner: Connection[Any], mark: int) -> str | None:

@@ -191,9 +191,11 @@ def leave(
                 mover.give_up(name)
         with owner.transaction():
             owner.execute(_SQL.lock_node, {"name": name})
-            if not is_lost and (moving := fetch_value(owner, _SQL.find_move, {"name": name})):
+            if not is_lost and (
+                moving_tenant := fetch_value(owner, _SQL.find_move, {"name": name})
+            ):
                 raise ConflictError(
-                    f"tenant {moving!r} is being moved; finish that with: fencepost tenant move"
+                    f"tenant {moving_tenant!r} is being moved; finish that with: fencepost tenant move"
                 )
             tenants = fetch_column(owner, _SQL.list_tenants, {"name": name})
             if tenants and not is_lost:
@@ -328,22 +330,24 @@ def _check_can_join(new: JoiningNode, owner: Connection[Any], node: Connection[A
     owner_name = fleet.owner.name if fleet else first_owner_name
     if new.name == owner_name:
         raise ConflictError(f"{new.name} is the owner's name; choose another")
-    listed = next((each.id for each in fleet if each.name == new.name), None)
-    its_fleet = read_fleet(node)
-    if its_fleet and its_fleet.here.id != listed:
+    listed_id = next((each.id for each in fleet if each.name == new.name), None)
+    node_fleet = read_fleet(node)
+    if node_fleet and node_fleet.here.id != listed_id:
         raise ConflictError(
-            f"that database is node {its_fleet.here.name} of a fleet, or was given up as lost;"
+            f"that database is node {node_fleet.here.name} of a fleet, or was given up as lost;"
             " a new node must be empty"
         )
-    if listed and not its_fleet:
+    if listed_id and not node_fleet:
         raise ConflictError(
             f"another database is node {new.name}; to replace it, first run:"
             f" fencepost node leave {new.name}"
         )
-    has_been_here = fetch_value(node, _SQL.read_fleet_id) in fetch_column(owner, _SQL.read_fleet_id)
-    if not has_been_here and (own := fetch_column(node, _SQL.find_own_rows)):
+    was_in_this_fleet = fetch_value(node, _SQL.read_fleet_id) in fetch_column(
+        owner, _SQL.read_fleet_id
+    )
+    if not was_in_this_fleet and (own_data := fetch_column(node, _SQL.find_own_rows)):
         raise ConflictError(
-            f"that database has {', '.join(own)} of its own; a new node must be empty"
+            f"that database has {', '.join(own_data)} of its own; a new node must be empty"
         )
 
 
@@ -357,9 +361,9 @@ def _register_node(new: JoiningNode, owner: Connection[Any]) -> None:
     else:
         statement = "CREATE PUBLICATION {} FOR TABLE {}"
         name = new.owner_name or DEFAULT_OWNER_NODE_NAME
-        id_ = _insert_node_row(owner, name, new.owner_address or new.owner_url, is_owner=True)
-        known = fetch_value(owner, _SQL.read_fleet_id) or id_
-        owner.execute(_SQL.name_this_node, {"name": name, "fleet": known})
+        owner_id = _insert_node_row(owner, name, new.owner_address or new.owner_url, is_owner=True)
+        fleet_id = fetch_value(owner, _SQL.read_fleet_id) or owner_id
+        owner.execute(_SQL.name_this_node, {"name": name, "fleet": fleet_id})
         _drop_triggers(owner)
     owner.execute(_SQL.on_every_node)
     for table in EDIT_TRACKED_TABLES:
@@ -422,8 +426,8 @@ def _start_replication(
     with _create_slot_with_snapshot(new.owner_url, slot) as source, node.transaction():
         _stop_replication(node, fleet)
         if not is_member:
-            of_fleet = fetch_value(owner, _SQL.read_fleet_id)
-            node.execute(_SQL.name_this_node, {"name": new.name, "fleet": of_fleet})
+            fleet_id = fetch_value(owner, _SQL.read_fleet_id)
+            node.execute(_SQL.name_this_node, {"name": new.name, "fleet": fleet_id})
             _drop_triggers(node)
             _add_triggers(node)
         node.execute(_SQL.as_replica)
@@ -472,8 +476,8 @@ def _create_slot_with_snapshot(owner_url: str, slot: str) -> Iterator[Connection
 def _add_triggers(node: Connection[Any]) -> None:
     node.execute(_SQL.on_every_node)
     node.execute(_SQL.on_copies)
-    for table, learned in REPLICATED_TABLES.items():
-        arguments = sql.SQL(", ").join(map(sql.Literal, learned))
+    for table, reported_columns in REPLICATED_TABLES.items():
+        arguments = sql.SQL(", ").join(map(sql.Literal, reported_columns))
         _format_and_execute_sql(node, _SQL.guard, table=_name(table), learned=arguments)
 
 
@@ -488,11 +492,11 @@ def _copy_table(source: Connection[Any], node: Connection[Any], in_schema: str, 
     else:
         target = _name(table)
         _format_and_execute_sql(node, "DELETE FROM {}", target)
-    out = sql.SQL("COPY {} ({}) TO STDOUT").format(_name(in_schema, table), columns)
-    into = sql.SQL("COPY {} ({}) FROM STDIN").format(target, columns)
-    with source.cursor().copy(out) as reading, node.cursor().copy(into) as writing:
-        for rows in reading:
-            writing.write(rows)
+    copy_out = sql.SQL("COPY {} ({}) TO STDOUT").format(_name(in_schema, table), columns)
+    copy_in = sql.SQL("COPY {} ({}) FROM STDIN").format(target, columns)
+    with source.cursor().copy(copy_out) as reader, node.cursor().copy(copy_in) as writer:
+        for rows in reader:
+            writer.write(rows)
     if table in _UPSERTED_TABLES:
         excluded = sql.SQL(", ").join(_name("excluded", name) for name in names)
         parts = {"table": _name(table), "copied": target, "columns": columns, "excluded": excluded}
@@ -501,10 +505,10 @@ def _copy_table(source: Connection[Any], node: Connection[Any], in_schema: str, 
 
 def _close_leaving_node(node: Connection[Any], fleet: Fleet, leaving: Node) -> None:
     """Make a node refuse events and forget the fleet, unless it has something left to send."""
-    its_fleet = read_fleet(node)
-    if not its_fleet and fetch_value(node, _SQL.read_name) == leaving.name:
+    node_fleet = read_fleet(node)
+    if not node_fleet and fetch_value(node, _SQL.read_name) == leaving.name:
         return  # the node has already left the fleet
-    if not its_fleet or its_fleet.here.id != leaving.id:
+    if not node_fleet or node_fleet.here.id != leaving.id:
         raise ConflictError(
             f"that database is not node {leaving.name} of this fleet; if the node is gone, or"
             " never finished joining, add --lost"
@@ -541,10 +545,10 @@ def _end_fleet_if_alone(owner: Connection[Any]) -> None:
 
 
 def _stop_replication(
-    node: Connection[Any], fleet: Fleet, how: LiteralString = _SQL.unsubscribe
+    node: Connection[Any], fleet: Fleet, statement: LiteralString = _SQL.unsubscribe
 ) -> None:
     for name in _read_pg_subscriptions(node, fleet):
-        _format_and_execute_sql(node, how, name=_name(name))
+        _format_and_execute_sql(node, statement, name=_name(name))
 
 
 def _read_pg_subscriptions(node: Connection[Any], fleet: Fleet) -> dict[str, str | None]:
@@ -555,7 +559,7 @@ def _read_pg_subscriptions(node: Connection[Any], fleet: Fleet) -> dict[str, str
 
 def _drop_slot(owner: Connection[Any], slot: str) -> None:
     """Drop a slot, terminating its WAL sender if that is still running."""
-    until = time.monotonic() + _REPLICATION_WAIT_SECONDS
+    deadline = time.monotonic() + _REPLICATION_WAIT_SECONDS
     while True:
         with suppress(psycopg.errors.InsufficientPrivilege), owner.transaction():
             owner.execute(_SQL.stop_sender, {"slot": slot})
@@ -563,7 +567,7 @@ def _drop_slot(owner: Connection[Any], slot: str) -> None:
         with suppress(psycopg.errors.ObjectInUse), owner.transaction():
             owner.execute(_SQL.drop_slot, {"slot": slot})
             return
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             raise ConflictError(
                 f"a server still uses the slot {slot}; stop it, or run on the owner as an"
                 f" administrator: GRANT pg_signal_backend TO {owner.info.user}"

@@ -27,11 +27,17 @@ def create_missed_deliveries(conn: Connection[Any], tenant: str | None = None) -
         return False
     with conn.transaction(), conn.cursor(row_factory=dict_row) as cur:
         conn.execute(_SQL.wait_for_fan_out, prepare=False)
-        late = cur.execute(_SQL.take_late, {"tenant": tenant}).fetchone()
-        if late is None:
+        late_subscription = cur.execute(_SQL.take_late, {"tenant": tenant}).fetchone()
+        if late_subscription is None:
             return False
         # Do not prepare the statement: the right index depends on the tenant.
-        ((made,),) = conn.execute(_SQL.make_up, late | {"maximum": BATCH_SIZE}, prepare=False)
-    if made:
-        log.warning("copies.made_up subscription=%s deliveries=%d", late["subscription_id"], made)
+        ((created_count,),) = conn.execute(
+            _SQL.make_up, late_subscription | {"maximum": BATCH_SIZE}, prepare=False
+        )
+    if created_count:
+        log.warning(
+            "copies.made_up subscription=%s deliveries=%d",
+            late_subscription["subscription_id"],
+            created_count,
+        )
     return True

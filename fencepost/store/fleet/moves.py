@@ -221,7 +221,7 @@ class TenantMover:
             stack.pop_all()
         return conn
 
-    def move(self, tenant: str, to: str) -> Iterator[TenantTransfer]:
+    def move(self, tenant: str, target: str) -> Iterator[TenantTransfer]:
         """Finish the tenant's interrupted move, if any, and take it to a node.
 
         Yields the transfer after each step, and nothing if the tenant is there already.
@@ -231,13 +231,13 @@ class TenantMover:
             ConflictError: the move is blocked; the message says by what.
             DatabaseUnavailableError: a node is unreachable, or its replication lags.
         """
-        self.fleet.named(to)
+        self.fleet.named(target)
         with self._hold_move_lock(tenant):
             for unfinished in list_moves(self.owner, tenant):
                 yield from self._finish_or_undo_move(unfinished)
             home = self._home_node_name(tenant)
-            if home != to:
-                transfer = TenantTransfer(self, tenant, home, to)
+            if home != target:
+                transfer = TenantTransfer(self, tenant, home, target)
                 transfer.check()
                 yield from self._run(transfer)
 
@@ -260,11 +260,11 @@ class TenantMover:
             lock.execute(_SQL.limit_lock)
             yield
 
-    def give_up(self, lost: str) -> None:
+    def give_up(self, lost_node: str) -> None:
         """Cancel the moves between the owner and a lost node, as the fleet may end with it."""
         owner = self.fleet.owner.name
         for move in list_moves(self.owner):
-            if {move.source, move.target} == {owner, lost}:
+            if {move.source, move.target} == {owner, lost_node}:
                 TenantTransfer(self, move.tenant, owner, owner).reopen_source()
                 self.owner.execute(_SQL.forget_move, {"tenant": move.tenant})
 
@@ -369,13 +369,13 @@ class TenantTransfer:
         if is_erasure_scan_running(self._to, self.tenant):
             raise ConflictError(f"node {self.target} is erasing tenant {self.tenant!r}; try again")
         if self.source == self._mover.fleet.owner.name:
-            for is_late in _poll_with_deadline(_BACKGROUND_WAIT_TIMEOUT):
-                older = fetch_value(owner, _SQL.find_unseen_producer, self.params)
-                if not older:
+            for is_timed_out in _poll_with_deadline(_BACKGROUND_WAIT_TIMEOUT):
+                old_transaction = fetch_value(owner, _SQL.find_unseen_producer, self.params)
+                if not old_transaction:
                     break
-                if is_late:
+                if is_timed_out:
                     raise ConflictError(
-                        f"a transaction on node {self.source} ({older}) is older than tenant"
+                        f"a transaction on node {self.source} ({old_transaction}) is older than tenant"
                         f" {self.tenant!r} and may publish for it; try again when it has ended"
                     )
 
@@ -424,10 +424,10 @@ class TenantTransfer:
         try:
             horizon = fetch_value(self._source_connection, _SQL.read_horizon)
             yield from self._copy_idempotency_keys()
-            earlier = horizon
+            previous_horizon = horizon
             horizon = fetch_value(self._source_connection, _SQL.read_horizon)
             with _move_step_transaction(self._to):
-                self._copy_new_idempotency_keys(earlier)
+                self._copy_new_idempotency_keys(previous_horizon)
             closed_at = None
             if not self.is_source_closed():
                 self._run_source_maintenance()
@@ -460,8 +460,8 @@ class TenantTransfer:
         is_full = True
         while is_full:
             with _move_step_transaction(self._source_connection) as source:
-                found = source.execute(_SQL.read_keys, self.params | {"after": after})
-                ((content, after, is_full),) = found
+                cursor = source.execute(_SQL.read_keys, self.params | {"after": after})
+                ((content, after, is_full),) = cursor
             if content is None:
                 return
             with _move_step_transaction(self._to) as target:
@@ -484,12 +484,12 @@ class TenantTransfer:
             self._set_tenant_state(source, "leaving")
             source.execute(_SQL.stop_sending, self.params)
             source.execute(_SQL.lock_outbox, self.params)
-            for is_late in _poll_with_deadline(CUTOVER_WAIT_TIMEOUT):
+            for is_timed_out in _poll_with_deadline(CUTOVER_WAIT_TIMEOUT):
                 events = fetch_column(source, _SQL.list_urgent, self.params)
                 packed_count = sum(map(self._pack_ready_events, self._divide(events)))
                 if packed_count == len(events):
                     return
-                if is_late:
+                if is_timed_out:
                     raise ConflictError(
                         f"an event of tenant {self.tenant!r} is still being sent, and an ordered"
                         " subscription for every tenant depends on it; try again"
@@ -505,10 +505,10 @@ class TenantTransfer:
             "arrivals": fetch_value(self._source_connection, _SQL.read_arrivals, self.params)
         }
         parts = {"arrivals": sql.SQL(_SQL.arrivals)}
-        for is_late in _poll_with_deadline(CUTOVER_WAIT_TIMEOUT):
+        for is_timed_out in _poll_with_deadline(CUTOVER_WAIT_TIMEOUT):
             if fetch_value(target, sql.SQL(_SQL.has_subscriptions).format(**parts), arrivals):
                 break
-            if is_late:
+            if is_timed_out:
                 raise _replication_lag_error(self.target)
         self._copy_new_idempotency_keys(horizon)
         target.execute(
@@ -571,11 +571,11 @@ class TenantTransfer:
         yield from self._send_packed_events(phase)
         while True:
             after = UUID(int=0)
-            found = 0
-            before = self.events
+            listed_count = 0
+            moved_before = self.events
             while rows := self._list_event_batch(query, after):
                 after = rows[-1][0]
-                found += len(rows)
+                listed_count += len(rows)
                 for events in self._divide([event for _, event in rows]):
                     with (
                         suppress(*_LOCK_ERRORS),
@@ -584,9 +584,9 @@ class TenantTransfer:
                         self._pack_ready_events(events)
                     yield phase
                     yield from self._send_packed_events(phase)
-            if not found:
+            if not listed_count:
                 return
-            if self.events == before:
+            if self.events == moved_before:
                 yield Phase.WAITING
                 threading.Event().wait(_POLL_SECONDS)
             self._run_source_maintenance()
@@ -662,17 +662,17 @@ class TenantTransfer:
     ) -> None:
         if content is None:
             return
-        part = _MOVE_RULE_BY_TABLE[table]
+        rule = _MOVE_RULE_BY_TABLE[table]
         columns = columns or self._columns_of(table)
         values = [
-            sql.SQL(part.values[name]) if name in part.values else sql.Identifier("r", name)
+            sql.SQL(rule.values[name]) if name in rule.values else sql.Identifier("r", name)
             for name in columns
         ]
         query = sql.SQL(_SQL.insert_rows).format(
             table=sql.Identifier(table),
             columns=sql.SQL(", ").join(map(sql.Identifier, columns)),
             values=sql.SQL(", ").join(values),
-            ending=sql.SQL(part.ending),
+            ending=sql.SQL(rule.ending),
         )
         conn.execute(query, {"content": content})
 
@@ -741,18 +741,18 @@ def _translate_database_errors() -> Iterator[None]:
 
 @contextmanager
 def _move_step_transaction(
-    conn: Connection[Any], patience: timedelta = _BACKGROUND_WAIT_TIMEOUT
+    conn: Connection[Any], lock_timeout: timedelta = _BACKGROUND_WAIT_TIMEOUT
 ) -> Iterator[Connection[Any]]:
     with conn.transaction():
-        conn.execute(_SQL.begin, {"patience": connections.format_postgres_duration(patience)})
+        conn.execute(_SQL.begin, {"patience": connections.format_postgres_duration(lock_timeout)})
         yield conn
 
 
 def _poll_with_deadline(limit: timedelta) -> Iterator[bool]:
     """Yield whether ``limit`` has passed, endlessly and with a short sleep in between."""
-    until = time.monotonic() + limit.total_seconds()
+    deadline = time.monotonic() + limit.total_seconds()
     while True:
-        yield time.monotonic() > until
+        yield time.monotonic() > deadline
         threading.Event().wait(_POLL_SECONDS / 5)
 
 

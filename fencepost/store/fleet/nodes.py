@@ -104,34 +104,40 @@ class NodeHealth:
     def problems(self) -> dict[Problem, str]:
         """The node's problems, worst first, each with a short description."""
         status, slot = self.status, self.slot
-        found = {} if status else {Problem.AWAY: "away"}
-        found |= self._replication_problem()
+        problems = {} if status else {Problem.AWAY: "away"}
+        problems |= self._replication_problem()
         if status and (stalled := status.stalled_moves):
             more = f" and {len(stalled) - 1:,} more" if len(stalled) > 1 else ""
-            found[Problem.MOVE_STALLED] = f"the move of tenant {stalled[0]!r}{more} was interrupted"
+            problems[Problem.MOVE_STALLED] = (
+                f"the move of tenant {stalled[0]!r}{more} was interrupted"
+            )
         if status and not status.workers:
-            found[Problem.NO_WORKERS] = "no workers"
+            problems[Problem.NO_WORKERS] = "no workers"
         max_wal_bytes = MAX_RETAINED_WAL_BYTES
         if slot and slot.spare_bytes:
             max_wal_bytes = min(max_wal_bytes, slot.spare_bytes)
         if slot and slot.wal_bytes > max_wal_bytes:
-            found[Problem.WAL_HELD] = f"holds {slot.wal_bytes / 1024**2:,.0f} MB of the owner's WAL"
-        return found
+            problems[Problem.WAL_HELD] = (
+                f"holds {slot.wal_bytes / 1024**2:,.0f} MB of the owner's WAL"
+            )
+        return problems
 
     def _replication_problem(self) -> dict[Problem, str]:
         status, slot = self.status, self.slot
-        held = (status and status.held_age) or 0
-        age = (status and status.mark_age) or 0
-        waits = ""
-        if held >= HELD_WORK_STALE_SECONDS:
-            waits = f", and webhooks have waited {format_duration(held * 1000)} for an edit"
+        held_seconds = (status and status.held_age) or 0
+        mark_age = (status and status.mark_age) or 0
+        hold_note = ""
+        if held_seconds >= HELD_WORK_STALE_SECONDS:
+            hold_note = (
+                f", and webhooks have waited {format_duration(held_seconds * 1000)} for an edit"
+            )
         if slot and slot.state in {"lost", "missing"}:
-            return {Problem.SLOT_LOST: f"replication slot is {slot.state}{waits}"}
+            return {Problem.SLOT_LOST: f"replication slot is {slot.state}{hold_note}"}
         # Only workers ask the owner for new replication marks, so on a node without workers an old
         # mark does not mean that replication lags.
         is_idle = status and not status.workers and slot and slot.state == "active"
-        if waits or (age >= REPLICATION_STALE_SECONDS and not is_idle):
-            return {Problem.STALE: f"copies are {format_duration(age * 1000)} old{waits}"}
+        if hold_note or (mark_age >= REPLICATION_STALE_SECONDS and not is_idle):
+            return {Problem.STALE: f"copies are {format_duration(mark_age * 1000)} old{hold_note}"}
         return {}
 
     @property
@@ -152,8 +158,8 @@ def read_status(conn: Connection[Any]) -> Status:
 def read_replication_slots(owner: Connection[Any], fleet: Fleet) -> dict[str, ReplicationSlot]:
     """Return the slot of every node but the owner, by node name."""
     slots = {node.name: replication_slot_name(node) for node in fleet if not node.is_owner}
-    found = fetch_all(owner, ReplicationSlot, _SQL.read_slots, {"slots": list(slots.values())})
-    return dict(zip(slots, found, strict=True))
+    rows = fetch_all(owner, ReplicationSlot, _SQL.read_slots, {"slots": list(slots.values())})
+    return dict(zip(slots, rows, strict=True))
 
 
 def read_resident_tenants(conn: Connection[Any]) -> list[ResidentTenant]:
@@ -163,16 +169,16 @@ def read_resident_tenants(conn: Connection[Any]) -> list[ResidentTenant]:
 
 def missing_triggers(conn: Connection[Any], node: Node) -> list[str]:
     """List the fleet triggers that are missing or disabled on a node, as ``table.trigger``."""
-    joining = load_sql_file("fleet/membership.sql")
-    script = joining.on_every_node
+    membership_sql = load_sql_file("fleet/membership.sql")
+    script = membership_sql.on_every_node
     if not node.is_owner:
-        script += joining.on_copies
-    wanted = {f"{table}.{name}" for name, table in _TRIGGER_DDL_PATTERN.findall(script)}
+        script += membership_sql.on_copies
+    expected = {f"{table}.{name}" for name, table in _TRIGGER_DDL_PATTERN.findall(script)}
     if node.is_owner:
-        wanted |= {f"{table}.webhook_fleet_note" for table in EDIT_TRACKED_TABLES}
+        expected |= {f"{table}.webhook_fleet_note" for table in EDIT_TRACKED_TABLES}
     else:
-        wanted |= {f"{table}.webhook_fleet_guard" for table in REPLICATED_TABLES}
-    return sorted(wanted.difference(list_fleet_triggers(conn)))
+        expected |= {f"{table}.webhook_fleet_guard" for table in REPLICATED_TABLES}
+    return sorted(expected.difference(list_fleet_triggers(conn)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,11 +206,11 @@ class NodeConnections:
 
     def wait_for_replication(self, mark: int, *, seconds: float) -> list[str]:
         """Wait for every node to receive a replication mark. Return the nodes that did not."""
-        until = time.monotonic() + seconds
+        deadline = time.monotonic() + seconds
         behind = set(self.away)
         for name, conn in self.conns.items():
             try:
-                if not wait_for_replication(conn, mark, seconds=until - time.monotonic()):
+                if not wait_for_replication(conn, mark, seconds=deadline - time.monotonic()):
                     behind.add(name)
             except psycopg.OperationalError:
                 behind.add(name)
@@ -234,7 +240,7 @@ def reach(
     away = {}
     with ExitStack() as stack:
 
-        def visit(node: Node) -> Connection[Any]:
+        def connect_and_verify(node: Node) -> Connection[Any]:
             if node.is_here:
                 return here
             conn = connect(node)
@@ -247,10 +253,10 @@ def reach(
             return conn
 
         with ThreadPoolExecutor() as pool:
-            visits = {node.name: pool.submit(visit, node) for node in fleet}
-        for name, visited in visits.items():
+            futures = {node.name: pool.submit(connect_and_verify, node) for node in fleet}
+        for name, future in futures.items():
             try:
-                conns[name] = visited.result()
+                conns[name] = future.result()
             except (FencepostError, psycopg.Error) as error:
                 away[name] = " ".join(str(error).split())
         yield NodeConnections(fleet, conns, away)

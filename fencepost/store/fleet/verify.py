@@ -38,35 +38,37 @@ _PER_NODE_COLUMNS: Final[Mapping[str, set[str]]] = {
 }
 
 
-def verify_fleet(reached: NodeConnections) -> list[Fault]:
+def verify_fleet(nodes: NodeConnections) -> list[Fault]:
     """Check the nodes that were reached against the owner, which must be among them.
 
     Nodes share no snapshot, so a fault counts only if it is found again after replication has
     caught up.
     """
-    faults = _find_faults(reached)
+    faults = _find_faults(nodes)
     if not faults:
         return []
-    again = set(map(repr, _find_faults(reached)))
-    return [fault for fault in faults if repr(fault) in again]
+    repeated_faults = set(map(repr, _find_faults(nodes)))
+    return [fault for fault in faults if repr(fault) in repeated_faults]
 
 
-def _find_faults(reached: NodeConnections) -> list[Fault]:
-    owner = reached.conns[reached.fleet.owner.name]
-    readers = {table: _make_row_hasher(owner, table) for table in REPLICATED_TABLES}
-    before = {table: read(owner) for table, read in readers.items()}
-    behind = reached.wait_for_replication(
+def _find_faults(nodes: NodeConnections) -> list[Fault]:
+    owner = nodes.conns[nodes.fleet.owner.name]
+    hashers = {table: _make_row_hasher(owner, table) for table in REPLICATED_TABLES}
+    owner_hashes = {table: hash_rows(owner) for table, hash_rows in hashers.items()}
+    behind = nodes.wait_for_replication(
         write_replication_mark(owner) or 0, seconds=REPLICATION_WAIT_SECONDS
     )
-    faults = list(_find_placement_faults(reached, behind))
-    for name, conn in reached.conns.items():
+    faults = list(_find_placement_faults(nodes, behind))
+    for name, conn in nodes.conns.items():
         if name in behind:
             faults.append(Fault("copies", {"node": name, "copy": "gets no changes"}))
         elif conn is not owner:
-            for table, read in readers.items():
+            for table, hash_rows in hashers.items():
                 faults += [
-                    Fault("copies", {"node": name, "table": table, "row": key, "copy": how})
-                    for key, how in _find_differing_rows(before[table], read, conn, owner)
+                    Fault("copies", {"node": name, "table": table, "row": key, "copy": difference})
+                    for key, difference in _find_differing_rows(
+                        owner_hashes[table], hash_rows, conn, owner
+                    )
                 ]
     return faults
 
@@ -92,18 +94,18 @@ def _make_row_hasher(owner: Connection[Any], table: str) -> _Reader:
 
 
 def _find_differing_rows(
-    before: Mapping[str, bytes], read: _Reader, conn: Connection[Any], owner: Connection[Any]
+    before: Mapping[str, bytes], hash_rows: _Reader, conn: Connection[Any], owner: Connection[Any]
 ) -> Iterator[tuple[str, str]]:
     """Yield the rows that differ between a node and the owner.
 
     Skip rows that were edited meanwhile, or whose change the node has yet to report to the owner.
     """
-    copies = read(conn)
+    copies = hash_rows(conn)
     if copies == before:
         return
-    reported = fetch_column(conn, _SQL.list_reported)
-    after = read(owner)
-    for key in sorted((before.keys() | copies.keys()) - set(reported)):
+    pending_report_ids = fetch_column(conn, _SQL.list_reported)
+    after = hash_rows(owner)
+    for key in sorted((before.keys() | copies.keys()) - set(pending_report_ids)):
         if before.get(key) == after.get(key) != copies.get(key):
             if key not in copies:
                 yield key, "missing"
@@ -113,31 +115,49 @@ def _find_differing_rows(
                 yield key, "extra"
 
 
-def _find_placement_faults(reached: NodeConnections, behind: list[str]) -> Iterator[Fault]:
-    owner = reached.fleet.owner.name
-    with_events = {
+def _find_placement_faults(nodes: NodeConnections, behind: list[str]) -> Iterator[Fault]:
+    owner = nodes.fleet.owner.name
+    tenants_with_events = {
         name: fetch_column(conn, _SQL.list_tenants_with_events)
-        for name, conn in reached.conns.items()
+        for name, conn in nodes.conns.items()
     }
-    places = dict(reached.conns[owner].execute(_SQL.list_places).fetchall())
-    residents = {name: read_resident_tenants(conn) for name, conn in reached.conns.items()}
-    moving = {one.tenant for there in residents.values() for one in there if one.is_moving}
-    for name, there in residents.items():
-        misplaced = _misplaced_tenants(name, there, places, is_behind=name in behind)
-        strays = {each for each in with_events[name] if places.get(each, owner) != name}
+    home_by_tenant = dict(nodes.conns[owner].execute(_SQL.list_places).fetchall())
+    residents = {name: read_resident_tenants(conn) for name, conn in nodes.conns.items()}
+    moving = {
+        one.tenant
+        for node_residents in residents.values()
+        for one in node_residents
+        if one.is_moving
+    }
+    for name, node_residents in residents.items():
+        misplaced = _misplaced_tenants(
+            name, node_residents, home_by_tenant, is_behind=name in behind
+        )
+        strays = {
+            each for each in tenants_with_events[name] if home_by_tenant.get(each, owner) != name
+        }
         for rule, tenants in (("residents", misplaced), ("strays", strays)):
             for tenant in sorted(tenants - moving):
                 yield Fault(
-                    rule, {"node": name, "tenant": tenant, "listed_on": places.get(tenant, owner)}
+                    rule,
+                    {
+                        "node": name,
+                        "tenant": tenant,
+                        "listed_on": home_by_tenant.get(tenant, owner),
+                    },
                 )
 
 
 def _misplaced_tenants(
-    node: str, residents: Sequence[ResidentTenant], places: Mapping[str, str], *, is_behind: bool
+    node: str,
+    residents: Sequence[ResidentTenant],
+    home_by_tenant: Mapping[str, str],
+    *,
+    is_behind: bool,
 ) -> set[str]:
     """Return the tenants for which a node and the owner disagree about where they live."""
     here = {one.tenant for one in residents if one.state == "here"}
-    listed = {tenant for tenant, place in places.items() if place == node}
+    listed = {tenant for tenant, place in home_by_tenant.items() if place == node}
     if is_behind:  # a lagging node may not know its new tenants yet
         return here - listed
     return here ^ listed

@@ -84,63 +84,73 @@ def _read_failing_subscriptions(conn: Connection[Any]) -> Sequence[Measurement]:
     ]
 
 
-def read_node_problems(reached: NodeConnections) -> Sequence[Measurement]:
+def read_node_problems(node_connections: NodeConnections) -> Sequence[Measurement]:
     """Return the problems of the fleet's nodes that this node is responsible for alerting on.
 
     New alerts are raised by the first node that is reachable and has workers, normally the owner.
     An open alert stays with the node that opened it.
     """
-    nodes = reached.read_health()
-    first = next((one.node for one in nodes if one.status and one.status.workers), None)
-    is_first = first is None or first.is_here
-    held_by: dict[tuple[str, UUID], set[str]] = {}
-    for name, conn in reached.conns.items():
+    nodes = node_connections.read_health()
+    first_working_node = next(
+        (health.node for health in nodes if health.status and health.status.workers), None
+    )
+    is_first = first_working_node is None or first_working_node.is_here
+    nodes_by_alert: dict[tuple[str, UUID], set[str]] = {}
+    for name, conn in node_connections.conns.items():
         with suppress(OperationalError):
             for alert in conn.execute(_SQL.list_about_nodes):
-                held_by.setdefault(alert, set()).add(name)
+                nodes_by_alert.setdefault(alert, set()).add(name)
     readings = []
-    for one in nodes:
-        for problem in one.problems:
+    for health in nodes:
+        for problem in health.problems:
             kind = AlertKind(f"node.{problem}")
-            holders = held_by.get((kind, one.node.id), set())
+            holders = nodes_by_alert.get((kind, health.node.id), set())
             # While the owner is unreachable, stale copies are expected and open no new alert.
             is_implied = problem is Problem.STALE and nodes[0].status is None
             should_open = is_first and not holders and not is_implied
-            if reached.fleet.here.name in holders or should_open:
+            if node_connections.fleet.here.name in holders or should_open:
                 readings.append(
-                    Measurement(kind, one.node.id, _node_problem_value(one, problem), one.node.name)
+                    Measurement(
+                        kind, health.node.id, _node_problem_value(health, problem), health.node.name
+                    )
                 )
     return readings
 
 
-def _node_problem_value(one: NodeHealth, problem: Problem) -> float:
-    if problem is Problem.WAL_HELD and one.slot:
-        return float(one.slot.wal_bytes)
-    if problem is Problem.STALE and one.status:
-        return one.status.mark_age or 0.0
+def _node_problem_value(health: NodeHealth, problem: Problem) -> float:
+    if problem is Problem.WAL_HELD and health.slot:
+        return float(health.slot.wal_bytes)
+    if problem is Problem.STALE and health.status:
+        return health.status.mark_age or 0.0
     return 0.0
 
 
-def open_and_close_alerts(conn: Connection[Any], wrong: Sequence[Measurement]) -> Sequence[Alert]:
+def open_and_close_alerts(
+    conn: Connection[Any], breaches: Sequence[Measurement]
+) -> Sequence[Alert]:
     """Update the alerts from all current readings, and return those that opened or closed.
 
     Call this in the transaction of ``try_lock_for_evaluation``. A period without workers can only
     be detected afterwards, so its alert opens and closes in the same call.
     """
-    gone = conn.execute(_SQL.workers_gone, _rule_query_params(AlertKind.WORKERS_GONE)).fetchone()
+    worker_gap = conn.execute(
+        _SQL.workers_gone, _rule_query_params(AlertKind.WORKERS_GONE)
+    ).fetchone()
     params = {
         "kinds": list(RULES),
         "opens_after": [rule.opens_after for rule in RULES.values()],
         "closes_after": [rule.closes_after for rule in RULES.values()],
-        "wrong_kinds": [reading.kind for reading in wrong],
-        "subscription_ids": [reading.subscription_id or ALL_SUBSCRIPTIONS_ID for reading in wrong],
-        "values": [float(reading.value) for reading in wrong],
-        "notes": [reading.note for reading in wrong],
-        "beginnings": [reading.since for reading in wrong],
+        "wrong_kinds": [reading.kind for reading in breaches],
+        "subscription_ids": [
+            reading.subscription_id or ALL_SUBSCRIPTIONS_ID for reading in breaches
+        ],
+        "values": [float(reading.value) for reading in breaches],
+        "notes": [reading.note for reading in breaches],
+        "beginnings": [reading.since for reading in breaches],
     }
     changed = _fetch_alerts(conn, _SQL.follow, params)
-    if gone is not None:
-        params = {"kind": AlertKind.WORKERS_GONE, "since": gone[0], "until": gone[1]}
+    if worker_gap is not None:
+        params = {"kind": AlertKind.WORKERS_GONE, "since": worker_gap[0], "until": worker_gap[1]}
         changed += _fetch_alerts(conn, _SQL.note_past, params)
     return changed
 
@@ -184,16 +194,16 @@ def _compose_rule_query(kind: AlertKind) -> sql.Composed:
 def _fetch_alerts(
     conn: Connection[Any], query: LiteralString, params: dict[str, Any]
 ) -> list[Alert]:
-    everything = sql.Literal(ALL_SUBSCRIPTIONS_ID)
-    columns = sql.SQL(_SQL.columns).format(everything=everything)
-    composed = sql.SQL(query).format(columns=columns, everything=everything)
+    all_subscriptions = sql.Literal(ALL_SUBSCRIPTIONS_ID)
+    columns = sql.SQL(_SQL.columns).format(everything=all_subscriptions)
+    composed = sql.SQL(query).format(columns=columns, everything=all_subscriptions)
     with conn.cursor(row_factory=kwargs_row(_alert_from_row)) as cur:
-        found = cur.execute(composed, params).fetchall()
+        rows = cur.execute(composed, params).fetchall()
     # Add no node names for a request that is bound to a tenant: tenants must not see them.
-    if not found or fetch_value(conn, _SQL.is_confined):
-        return found
-    here = fetch_value(conn, _SQL.read_this_node)
-    return [_with_node_name(alert, here) for alert in found]
+    if not rows or fetch_value(conn, _SQL.is_confined):
+        return rows
+    this_node = fetch_value(conn, _SQL.read_this_node)
+    return [_with_node_name(alert, this_node) for alert in rows]
 
 
 def _with_node_name(alert: Alert, this_node: str | None) -> Alert:

@@ -81,10 +81,10 @@ def read_diagnoses(
     that these subscriptions have none.
     """
     ids = list(subs)
-    found = dict[UUID, Diagnosis]()
+    diagnoses = dict[UUID, Diagnosis]()
     for first in range(0, len(ids), _BATCH_SIZE):
-        found |= _diagnose_batch(conn, ids[first : first + _BATCH_SIZE], may_wait=may_wait)
-    return found
+        diagnoses |= _diagnose_batch(conn, ids[first : first + _BATCH_SIZE], may_wait=may_wait)
+    return diagnoses
 
 
 def read_diagnoses_of_tenants(
@@ -108,45 +108,60 @@ def survey_subscription_health(
 ) -> UnhealthySubscriptions:
     """Find the unhealthy subscriptions. A request bound to a tenant must pass ``tenant``."""
     if tenant is not None:
-        own = [id_ for id_ in _subscription_ids_of_tenants(conn, [tenant]) if sub in {None, id_}]
-        return UnhealthySubscriptions(_only_unhealthy_diagnoses(read_diagnoses(conn, own)))
+        tenant_sub_ids = [
+            id_ for id_ in _subscription_ids_of_tenants(conn, [tenant]) if sub in {None, id_}
+        ]
+        return UnhealthySubscriptions(
+            _only_unhealthy_diagnoses(read_diagnoses(conn, tenant_sub_ids))
+        )
     if sub is not None:
         return UnhealthySubscriptions(_only_unhealthy_diagnoses(read_diagnoses(conn, [sub])))
-    suspects = fetch_column(conn, _compose_query(_SQL.list_suspects), _COMMON_QUERY_PARAMS)
-    examined = suspects[:maximum]
+    delayed_ids = fetch_column(conn, _compose_query(_SQL.list_suspects), _COMMON_QUERY_PARAMS)
+    examined = delayed_ids[:maximum]
     max_named = MAX_SUBSCRIPTIONS_NAMED if maximum else maximum
-    troubled = _diagnose_from_incidents(conn, suspects, named=max_named)
-    found = {**troubled.found, **_only_unhealthy_diagnoses(read_diagnoses(conn, examined))}
-    estimates = troubled.estimates
-    if others := len(suspects) - len(examined):
+    from_incidents = _diagnose_from_incidents(conn, delayed_ids, max_listed=max_named)
+    diagnoses = {
+        **from_incidents.found,
+        **_only_unhealthy_diagnoses(read_diagnoses(conn, examined)),
+    }
+    estimates = from_incidents.estimates
+    if unexamined_count := len(delayed_ids) - len(examined):
         sample = examined[-_BATCH_SIZE:]
-        counts = diagnosis.count_by_health_and_reason(found[id_] for id_ in sample if id_ in found)
-        estimates.update({word: round(n * others / len(sample)) for word, n in counts.items()})
-    return UnhealthySubscriptions(found, estimates)
+        counts = diagnosis.count_by_health_and_reason(
+            diagnoses[id_] for id_ in sample if id_ in diagnoses
+        )
+        estimates.update(
+            {word: round(n * unexamined_count / len(sample)) for word, n in counts.items()}
+        )
+    return UnhealthySubscriptions(diagnoses, estimates)
 
 
-def _only_unhealthy_diagnoses(found: Mapping[UUID, Diagnosis]) -> dict[UUID, Diagnosis]:
-    calm = {Health.HEALTHY, Health.PAUSED}
-    return {id_: each for id_, each in found.items() if each.health not in calm}
+def _only_unhealthy_diagnoses(diagnoses: Mapping[UUID, Diagnosis]) -> dict[UUID, Diagnosis]:
+    ok_statuses = {Health.HEALTHY, Health.PAUSED}
+    return {id_: each for id_, each in diagnoses.items() if each.health not in ok_statuses}
 
 
 def _diagnose_from_incidents(
-    conn: Connection[Any], suspects: Sequence[UUID], *, named: int | None
+    conn: Connection[Any], delayed_ids: Sequence[UUID], *, max_listed: int | None
 ) -> UnhealthySubscriptions:
     """Diagnose subscriptions from their incidents alone, except those that may be delayed."""
-    params = {"suspects": uuid_array(suspects), "named": named}
-    found = {}
-    counted = Counter[str]()
+    params = {"suspects": uuid_array(delayed_ids), "named": max_listed}
+    diagnoses = {}
+    unlisted_counts = Counter[str]()
     rows = conn.execute(_compose_query(_SQL.read_troubled), params, binary=True)
-    for others, id_, name, tenant, *trouble in rows:
-        one = diagnosis.diagnose(
-            SubscriptionFacts(_PLACEHOLDER_TIME, name, tenant, trouble=IncidentSummary(*trouble))
+    for unlisted_count, id_, name, tenant, *incident_columns in rows:
+        result = diagnosis.diagnose(
+            SubscriptionFacts(
+                _PLACEHOLDER_TIME, name, tenant, trouble=IncidentSummary(*incident_columns)
+            )
         )
-        if others:
-            counted.update(dict.fromkeys(diagnosis.count_by_health_and_reason([one]), others))
+        if unlisted_count:
+            unlisted_counts.update(
+                dict.fromkeys(diagnosis.count_by_health_and_reason([result]), unlisted_count)
+            )
         else:
-            found[id_] = one
-    return UnhealthySubscriptions(found, counted)
+            diagnoses[id_] = result
+    return UnhealthySubscriptions(diagnoses, unlisted_counts)
 
 
 def merge_surveys(parts: Sequence[UnhealthySubscriptions]) -> UnhealthySubscriptions:
@@ -160,10 +175,10 @@ def apply_owner_edits_to_survey(
 ) -> UnhealthySubscriptions:
     """Apply the owner's pauses, removals and names to a survey, as other nodes may lag behind."""
     names = dict(owner.execute(_SQL.name_active, {"subs": uuid_array(survey.found)}).fetchall())
-    found = {
+    diagnoses = {
         id_: replace(one, name=names[id_]) for id_, one in survey.found.items() if id_ in names
     }
-    return replace(survey, found=found)
+    return replace(survey, found=diagnoses)
 
 
 def is_awaiting_replication(conn: Connection[Any]) -> bool:
@@ -179,17 +194,17 @@ def count_subscriptions(conn: Connection[Any]) -> SubscriptionCounts:
 def record_release_reasons(conn: Connection[Any], releases: Sequence[ReleasedDelivery]) -> None:
     """Record why deliveries were released. Pass at most one per subscription and reason."""
 
-    def write(some: Sequence[ReleasedDelivery]) -> Sequence[ReleasedDelivery]:
+    def write_batch(batch: Sequence[ReleasedDelivery]) -> Sequence[ReleasedDelivery]:
         params = {
-            "ids": uuid_array(each.delivery_id for each in some),
-            "reasons": text_array(each.reason for each in some),
-            "messages": text_array(each.message for each in some),
+            "ids": uuid_array(each.delivery_id for each in batch),
+            "reasons": text_array(each.reason for each in batch),
+            "messages": text_array(each.message for each in batch),
         }
         conn.execute(_SQL.note_releases, _COMMON_QUERY_PARAMS | params)
-        return some
+        return batch
 
     # Ignore rows that the database refuses: the next release records the reason again.
-    write_batch_bisecting(conn, releases, write)
+    write_batch_bisecting(conn, releases, write_batch)
 
 
 def delete_old_release_reasons(conn: Connection[Any]) -> None:
@@ -205,8 +220,8 @@ def _read_wait_reasons(
     conn: Connection[Any], params: Mapping[str, Any]
 ) -> dict[UUID, list[Problem]]:
     waits = defaultdict(list)
-    for id_, code, *about in conn.execute(_compose_query(_SQL.read_waits), params).fetchall():
-        waits[id_].append(Problem(reason_for_code(code), *about))
+    for id_, code, *details in conn.execute(_compose_query(_SQL.read_waits), params).fetchall():
+        waits[id_].append(Problem(reason_for_code(code), *details))
     return waits
 
 
@@ -216,28 +231,28 @@ def _diagnose_batch(
     params = _COMMON_QUERY_PARAMS | {"subs": uuid_array(ids)}
     waits = _read_wait_reasons(conn, params) if may_wait else {}
     ((now, is_confined),) = conn.execute(_SQL.read_context)
-    signs = {}
+    facts_by_id = {}
     rows = conn.execute(
         _compose_query(_SQL.read_signs), params | {"waiting": uuid_array(waits)}
     ).fetchall()
-    for id_, name, tenant, pause, paused_at, has_delivered, *trouble in rows:
-        signs[id_] = SubscriptionFacts(
+    for id_, name, tenant, pause, paused_at, has_delivered, *incident_columns in rows:
+        facts_by_id[id_] = SubscriptionFacts(
             now,
             name,
             tenant,
             pause=Problem(reason_for_code(pause), paused_at) if pause else None,
-            trouble=IncidentSummary(*trouble) if trouble[0] else None,
+            trouble=IncidentSummary(*incident_columns) if incident_columns[0] else None,
             waits=waits.get(id_, ()),
             has_delivered=has_delivered,
         )
-    if len(signs) < len(ids) and fetch_value(conn, _SQL.has_absent):
+    if len(facts_by_id) < len(ids) and fetch_value(conn, _SQL.has_absent):
         for id_, tenant, since in conn.execute(_compose_query(_SQL.read_absent), params):
             behind = Problem(reason_for_code("node_behind"), since)
-            signs[id_] = SubscriptionFacts(now, str(id_), tenant, waits=[behind])
-    found = {id_: diagnosis.diagnose(each) for id_, each in signs.items()}
+            facts_by_id[id_] = SubscriptionFacts(now, str(id_), tenant, waits=[behind])
+    diagnoses = {id_: diagnosis.diagnose(each) for id_, each in facts_by_id.items()}
     if is_confined:
-        return {id_: each.for_customer() for id_, each in found.items()}
-    return found
+        return {id_: each.for_customer() for id_, each in diagnoses.items()}
+    return diagnoses
 
 
 @cache

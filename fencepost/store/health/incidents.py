@@ -98,14 +98,14 @@ def read_history(conn: Connection[Any], id_: UUID) -> list[HistoryStep]:
 
 def count_by_outcome(conn: Connection[Any], id_: UUID) -> AffectedDeliveryCounts:
     """Count an incident's deliveries by outcome, with the filters that its delivery lists use."""
-    parts = affected_delivery_filters(id_)
-    waiting = parts.pop("waiting")
+    filters = affected_delivery_filters(id_)
+    waiting = filters.pop("waiting")
     # Count queued and leased deliveries separately, because each kind has its own partial index.
-    parts["queued"] = replace(waiting, state=tuple(WAITING))
-    parts["held"] = replace(waiting, state=tuple(HELD))
+    filters["queued"] = replace(waiting, state=tuple(WAITING))
+    filters["held"] = replace(waiting, state=tuple(HELD))
     counts = {
         name: sql.SQL(_SQL.count).format(conditions=filter_to_sql(scope)[0])
-        for name, scope in parts.items()
+        for name, scope in filters.items()
     }
     _, filter_params = filter_to_sql(DeliveryFilter(incident=id_))
     params = filter_params | {"maximum": MAX_DELIVERIES_COUNTED + 1}

@@ -77,8 +77,8 @@ def _queue_items(
     conn: Connection[Any],
     tenant: str | None,
     recipients: Iterable[str],
-    news: Sequence[MailItem],
-    pace: RateLimit,
+    new_items: Sequence[MailItem],
+    rate_limit: RateLimit,
 ) -> None:
     """Add the items to each recipient's waiting message, or queue a new message."""
     waiting = {
@@ -86,7 +86,7 @@ def _queue_items(
     }
     for recipient in recipients:
         id_, items = waiting.get(recipient, (None, []))
-        items = messages.merge_mail_items(items, news)[-_MAX_ITEMS_PER_MESSAGE:]
+        items = messages.merge_mail_items(items, new_items)[-_MAX_ITEMS_PER_MESSAGE:]
         if id_:
             _set_message_items(conn, id_, items)
         elif items:
@@ -96,7 +96,7 @@ def _queue_items(
                 "items": json.dumps(items),
                 "is_bad": not all(item["is_good"] for item in items),
             }
-            conn.execute(_compose_sql(_SQL.add), params | pace._asdict())
+            conn.execute(_compose_sql(_SQL.add), params | rate_limit._asdict())
 
 
 def withdraw_queued_items(conn: Connection[Any], tenant: str, topic: str) -> None:
@@ -170,8 +170,8 @@ def was_any_attempted(conn: Connection[Any]) -> bool:
 
 def read_test_status(conn: Connection[Any], id_: UUID) -> MailStatus:
     """Return the status of a test message, or raise NotFoundError."""
-    if found := fetch_one(conn, MailStatus, _compose_sql(_SQL.read_test), {"id": id_}):
-        return found
+    if status := fetch_one(conn, MailStatus, _compose_sql(_SQL.read_test), {"id": id_}):
+        return status
     raise NotFoundError(f"There is no test message {id_}. No worker took it in time.")
 
 

@@ -84,22 +84,22 @@ def publish_notices(
 ) -> None:
     """Publish the notices that are events, to their recipient endpoints and to the operator."""
     if not conventions.endpoint_notices:
-        notices = [replace(one, recipients=()) for one in notices]
+        notices = [replace(notice, recipients=()) for notice in notices]
     _record_notified(conn, notices)
-    events = [one for one in notices if one.is_published_as_event]
+    events = [notice for notice in notices if notice.is_published_as_event]
     if not events:
         return
-    publish_own(conn, [one.as_operator_event for one in events], producer=producer)
+    publish_own(conn, [notice.as_operator_event for notice in events], producer=producer)
     batch = [
         producer.seal(
             NewEvent(
-                one.event_type,
-                encode(one.for_customer(conventions), JSON_CONTENT_TYPE),
+                notice.event_type,
+                encode(notice.for_customer(conventions), JSON_CONTENT_TYPE),
                 subscription=recipient,
             )
         )
-        for one in events
-        for recipient in one.recipients
+        for notice in events
+        for recipient in notice.recipients
     ]
     if batch:
         _insert_sealed_events(conn, batch, producer.node)
@@ -121,9 +121,11 @@ def _insert_sealed_events(conn: Connection[Any], batch: Sequence[Sealed], node: 
 def _record_notified(conn: Connection[Any], notices: Sequence[Notice]) -> None:
     now = read_database_time(conn)
     steps = [
-        HistoryStep(one.incident_id, now, _STEP_BY_NOTICE_KIND[one.kind], str(len(one.recipients)))
-        for one in notices
-        if one.incident_id and one.kind in _STEP_BY_NOTICE_KIND
+        HistoryStep(
+            notice.incident_id, now, _STEP_BY_NOTICE_KIND[notice.kind], str(len(notice.recipients))
+        )
+        for notice in notices
+        if notice.incident_id and notice.kind in _STEP_BY_NOTICE_KIND
     ]
     conn.execute(_SQL.note_told, {"ids": uuid_array(step.incident_id for step in steps)})
     add_incident_steps(conn, steps)
@@ -133,20 +135,22 @@ def mail_notices(
     conn: Connection[Any], notices: Sequence[Notice], operators: Sequence[str]
 ) -> None:
     """Queue notices as mail to tenants' contacts. Reminders without a tenant go to operators."""
-    causes = _read_failure_causes(conn, [one.incident_id for one in notices if one.incident_id])
+    causes = _read_failure_causes(
+        conn, [notice.incident_id for notice in notices if notice.incident_id]
+    )
     by_tenant: defaultdict[str, list[MailItem]] = defaultdict(list)
     reminders = []
-    for one in sorted(notices, key=lambda one: one.name):
-        cause = causes.get(one.incident_id, "")
-        if one.tenant is None:
-            if one.kind == "reminder":
-                reminders.append(describe_notice(one, cause, for_operator=True))
-        elif one.reason == "withdrawn":
+    for notice in sorted(notices, key=lambda notice: notice.name):
+        cause = causes.get(notice.incident_id, "")
+        if notice.tenant is None:
+            if notice.kind == "reminder":
+                reminders.append(describe_notice(notice, cause, for_operator=True))
+        elif notice.reason == "withdrawn":
             mail.withdraw_queued_items(
-                conn, one.tenant, notice_topic(one.subscription_id, one.kind)
+                conn, notice.tenant, notice_topic(notice.subscription_id, notice.kind)
             )
         else:
-            by_tenant[one.tenant].append(describe_notice(one, cause))
+            by_tenant[notice.tenant].append(describe_notice(notice, cause))
     for tenant, items in by_tenant.items():
         mail.queue_for_tenant(conn, tenant, items)
     if reminders:

@@ -110,9 +110,9 @@ def _read_outcomes(
         rows = cur.execute(_SQL.read_outcomes, params, prepare=False).fetchall()
     outcomes: dict[UUID, list[AttemptOutcome]] = {}
     for row in sorted(rows, key=lambda row: (row.at, row.cause is None)):
-        its_own = outcomes.setdefault(row.subscription_id, [])
+        endpoint_outcomes = outcomes.setdefault(row.subscription_id, [])
         if row.attempts:
-            its_own.append(row)
+            endpoint_outcomes.append(row)
     return outcomes
 
 
@@ -123,22 +123,22 @@ def _apply_outcomes(
     params = {"subs": uuid_array(outcomes)}
     with conn.cursor(row_factory=args_row(Endpoint), binary=True) as cur:
         endpoints = cur.execute(_compose_sql(_SQL.read_endpoints), params).fetchall()
-    found = fetch_incidents(conn, _compose_sql(_SQL.read_current), params)
-    current = {incident.subscription_id: incident for incident in found}
+    open_incidents = fetch_incidents(conn, _compose_sql(_SQL.read_current), params)
+    current = {incident.subscription_id: incident for incident in open_incidents}
     without_incident = {id_: outcomes[id_] for id_ in outcomes.keys() - current}
-    earlier = _read_earlier_successes(conn, without_incident)
+    earlier_successes = _read_earlier_successes(conn, without_incident)
     records = []
     for endpoint in endpoints:
-        its_own = outcomes[endpoint.id]
-        if not (now or its_own):
+        endpoint_outcomes = outcomes[endpoint.id]
+        if not (now or endpoint_outcomes):
             continue
         records += incidents.apply_attempt_outcomes(
             current.get(endpoint.id),
             endpoint,
-            its_own,
-            now=now or its_own[-1].at,
+            endpoint_outcomes,
+            now=now or endpoint_outcomes[-1].at,
             new_id=_new_incident_id,
-            earlier=earlier[endpoint.id],
+            earlier=earlier_successes[endpoint.id],
         )
     return records
 
@@ -147,15 +147,15 @@ def _read_earlier_successes(
     conn: Connection[Any], outcomes: Mapping[UUID, Sequence[AttemptOutcome]]
 ) -> defaultdict[UUID, list[MinuteCounts]]:
     """Return the successes per minute shortly before each subscription's first failure."""
-    first: dict[UUID, datetime] = {}
-    for id_, its_own in outcomes.items():
-        if failures := [outcome.at for outcome in its_own if outcome.cause]:
-            first[id_] = failures[0]
+    first_failure_at: dict[UUID, datetime] = {}
+    for id_, endpoint_outcomes in outcomes.items():
+        if failures := [outcome.at for outcome in endpoint_outcomes if outcome.cause]:
+            first_failure_at[id_] = failures[0]
     minutes = defaultdict(list)
-    if first:
+    if first_failure_at:
         params = {
-            "subs": uuid_array(first),
-            "times": timestamp_array(first.values()),
+            "subs": uuid_array(first_failure_at),
+            "times": timestamp_array(first_failure_at.values()),
             "recent": incidents.FAILURE_RATE_WINDOW,
         }
         for id_, start, delivered in conn.execute(_SQL.read_earlier_minutes, params):
@@ -168,12 +168,14 @@ def _new_incident_id(at: datetime) -> UUID:
 
 
 def _write(conn: Connection[Any], records: Sequence[Incident]) -> None:
-    if passed := [record.id for record in records if record.closed_at and not record.opened_at]:
-        conn.execute(_SQL.delete_records, {"ids": uuid_array(passed)})
-    if kept := [record for record in records if record.opened_at or not record.closed_at]:
-        rows = [{name: getattr(record, name) for name in COLUMN_NAMES} for record in kept]
+    if never_opened_ids := [
+        record.id for record in records if record.closed_at and not record.opened_at
+    ]:
+        conn.execute(_SQL.delete_records, {"ids": uuid_array(never_opened_ids)})
+    if to_save := [record for record in records if record.opened_at or not record.closed_at]:
+        rows = [{name: getattr(record, name) for name in COLUMN_NAMES} for record in to_save]
         conn.execute(_compose_sql(_SQL.write_records), {"records": json.dumps(rows, default=str)})
-        add_incident_steps(conn, [step for record in kept for step in record.steps])
+        add_incident_steps(conn, [step for record in to_save for step in record.steps])
 
 
 def add_incident_steps(conn: Connection[Any], steps: Collection[HistoryStep]) -> None:
@@ -218,8 +220,10 @@ def delete_old_incidents(conn: Connection[Any], *, keep: timedelta) -> None:
 
 @cache
 def _compose_sql(statement: LiteralString) -> sql.Composed:
-    changing = [name for name in COLUMN_NAMES if name not in _COLUMNS_NOT_UPDATED]
-    assignments = [sql.SQL("{0} = excluded.{0}").format(sql.Identifier(name)) for name in changing]
+    updated_columns = [name for name in COLUMN_NAMES if name not in _COLUMNS_NOT_UPDATED]
+    assignments = [
+        sql.SQL("{0} = excluded.{0}").format(sql.Identifier(name)) for name in updated_columns
+    ]
     return sql.SQL(statement).format(
         columns=sql.SQL(", ").join(map(sql.Identifier, COLUMN_NAMES)),
         assignments=sql.SQL(", ").join(assignments),

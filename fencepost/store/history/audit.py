@@ -41,7 +41,7 @@ def check_reason(reason: object | None) -> str | None:
     """Validate the optional one-line reason given for an action, or raise InvalidInputError."""
     if reason is None or reason == "":
         return None
-    return check_line(reason, field="reason", longest=MAX_REASON_LENGTH)
+    return check_line(reason, field="reason", max_length=MAX_REASON_LENGTH)
 
 
 def require_transaction(conn: Connection[Any]) -> None:
@@ -120,7 +120,10 @@ def list_actions(
         _SQL.since: scope.since,
         _SQL.until: scope.until,
     }
-    wanted = [_SQL.everything, *(each for each, value in conditions.items() if value is not None)]
+    active_conditions = [
+        _SQL.everything,
+        *(each for each, value in conditions.items() if value is not None),
+    ]
     return fetch_page(
         conn,
         sql.SQL(_SQL.list_actions),
@@ -132,7 +135,7 @@ def list_actions(
         limit=limit,
         after=after,
         before=before,
-        parts={"conditions": sql.SQL(" AND ").join(map(sql.SQL, wanted))},
+        parts={"conditions": sql.SQL(" AND ").join(map(sql.SQL, active_conditions))},
     )
 
 

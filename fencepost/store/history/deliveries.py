@@ -94,23 +94,23 @@ def list_deliveries(
     If no index covers the filter, a page scans at most ``scan_limit`` rows. See ``fetch_page``.
     """
     scope = resolve_relative_times(conn, scope)
-    each: Sequence[object] = ()
-    rest = scope
+    merged_values: Sequence[object] = ()
+    remaining_filter = scope
     parts = {"columns": _COLUMNS}
     if len(scope.sub) > 1:
-        each = scope.sub
-        rest = replace(scope, sub=())
+        merged_values = scope.sub
+        remaining_filter = replace(scope, sub=())
         parts |= {"column": sql.SQL("subscription_id"), "type": sql.SQL("uuid")}
     elif len(scope.tenant) > 1 and not scope.sub and not _is_selective_filter(scope):
-        each = scope.tenant
-        rest = replace(scope, tenant=())
+        merged_values = scope.tenant
+        remaining_filter = replace(scope, tenant=())
         parts |= {"column": sql.SQL("tenant"), "type": sql.SQL("text")}
-    conditions, params = filter_to_sql(rest)
-    statement = _SQL.list_deliveries_of_many if each else _SQL.list_deliveries
+    conditions, params = filter_to_sql(remaining_filter)
+    statement = _SQL.list_deliveries_of_many if merged_values else _SQL.list_deliveries
     return fetch_page(
         conn,
         sql.SQL(statement),
-        params | {"each": list(each)},
+        params | {"each": list(merged_values)},
         row_factory=kwargs_row(_delivery_from_row),
         position=scope.sort_key_of,
         limit=limit,
@@ -120,7 +120,7 @@ def list_deliveries(
         is_by_entry=scope.is_by_entry,
         is_oldest_first=is_oldest_first,
         parts={**parts, "conditions": conditions},
-        find_reach=partial(find_scan_end, conn, scope),
+        scan_end_finder=partial(find_scan_end, conn, scope),
     )
 
 
@@ -183,14 +183,14 @@ def seal_response(
     endpoint_keyring: Keyring, delivery_id: UUID, attempt: int, reply: AttemptResult
 ) -> bytes:
     """Encrypt the response to an attempt, as ``read_response`` expects it."""
-    kept = {
+    response = {
         "status": reply.status,
         "headers": reply.headers,
         "body": base64.b64encode(reply.body[:MAX_STORED_RESPONSE_BYTES]).decode(),
         "is_truncated": reply.body_truncated or len(reply.body) > MAX_STORED_RESPONSE_BYTES,
     }
     context = ("response", str(delivery_id), str(attempt))
-    return endpoint_keyring.seal(json.dumps(kept).encode(), context=context)
+    return endpoint_keyring.seal(json.dumps(response).encode(), context=context)
 
 
 def read_response(
@@ -240,13 +240,13 @@ def count_within_scan_limit(
     """Count the matching deliveries up to ``cap``, scanning only as far as a list's first page."""
     scope = resolve_relative_times(conn, scope)
     keyset, order = lists.first_page_clauses(is_by_entry=scope.is_by_entry)
-    reach = find_scan_end(conn, scope, keyset=keyset, order=order, place={})
-    if reach is None:
+    scan_end = find_scan_end(conn, scope, keyset=keyset, order=order, place={})
+    if scan_end is None:
         return CappedCount(count_capped(conn, scope, cap), is_whole=True)
     conditions, params = filter_to_sql(scope)
     bound = lists.scan_end_condition(is_by_entry=scope.is_by_entry, ascending=False)
     query = sql.SQL(_SQL.count_within).format(conditions=conditions, bound=bound, order=order)
-    params |= {"maximum": cap + 1, "reach_id": reach.id, "reach_at": reach.at}
+    params |= {"maximum": cap + 1, "reach_id": scan_end.id, "reach_at": scan_end.at}
     count = cast("int", fetch_value(conn, query, params))
     return CappedCount(count, is_whole=count > cap)
 
@@ -265,8 +265,8 @@ def replay_delivery(
     """
     require_transaction(conn)
     reason = check_reason(reason)
-    moves = sql.SQL(_SQL.replay_moves).format(guard=sql.SQL(_SQL.any_row))
-    query = sql.SQL(_SQL.replay_delivery).format(moves=moves)
+    replay_ctes = sql.SQL(_SQL.replay_moves).format(guard=sql.SQL(_SQL.any_row))
+    query = sql.SQL(_SQL.replay_delivery).format(moves=replay_ctes)
     params = {"id": delivery_id, "actor": actor, "reason": reason, "replay_id": None}
     with conn.cursor(row_factory=dict_row) as cur:
         row = cur.execute(query, params).fetchone()
@@ -312,8 +312,8 @@ def discard_delivery(
     """
     require_transaction(conn)
     reason = check_reason(reason)
-    moves = sql.SQL(_SQL.discard_moves).format(guard=sql.SQL(_SQL.any_row))
-    query = sql.SQL(_SQL.discard_delivery).format(moves=moves)
+    discard_ctes = sql.SQL(_SQL.discard_moves).format(guard=sql.SQL(_SQL.any_row))
+    query = sql.SQL(_SQL.discard_delivery).format(moves=discard_ctes)
     with conn.cursor(row_factory=dict_row) as cur:
         row = cur.execute(query, {"id": delivery_id} | discard_params(actor, reason)).fetchone()
     if row is None:
@@ -365,9 +365,11 @@ class SearchResults:
     @property
     def hits(self) -> Sequence[SearchHit]:
         """The exact matches if there are any, and otherwise the prefix and substring matches."""
-        known = {(hit.kind, hit.id) for hit in self.by_prefix}
-        inside = [hit for hit in (*self.in_names, *self.in_keys) if (hit.kind, hit.id) not in known]
-        return self.exact or [*self.by_prefix, *inside]
+        prefix_keys = {(hit.kind, hit.id) for hit in self.by_prefix}
+        substring_hits = [
+            hit for hit in (*self.in_names, *self.in_keys) if (hit.kind, hit.id) not in prefix_keys
+        ]
+        return self.exact or [*self.by_prefix, *substring_hits]
 
 
 def search_exact_or_prefix(
@@ -543,9 +545,11 @@ _UNINDEXED_FILTERS_OFF: Final[Mapping[str, Any]] = {
 def _needs_scan(scope: DeliveryFilter) -> bool:
     if _is_selective_filter(scope):
         return False
-    are_rare = State.DELIVERED not in scope.state and not lists.one_index_covers_states(scope.state)
+    are_states_rare = State.DELIVERED not in scope.state and not lists.one_index_covers_states(
+        scope.state
+    )
     return (
-        bool(scope.discarded or (scope.state and are_rare))
+        bool(scope.discarded or (scope.state and are_states_rare))
         or scope != replace(scope, **_UNINDEXED_FILTERS_OFF)
         or any(code.low <= lists.MAX_SUCCESS_STATUS for code in scope.code)
     )

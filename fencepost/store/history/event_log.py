@@ -67,8 +67,10 @@ def list_events(
 ) -> Page[LoggedEvent]:
     """Return a page of the log, newest first."""
     params: dict[str, Any] = {"tenant": scope.tenant, "since": scope.since, "until": scope.until}
-    given = {"tenant": _SQL.of_tenant, "since": _SQL.since, "until": _SQL.until}
-    conditions: list[sql.Composable] = [sql.SQL(given[name]) for name in given if params[name]]
+    fragments = {"tenant": _SQL.of_tenant, "since": _SQL.since, "until": _SQL.until}
+    conditions: list[sql.Composable] = [
+        sql.SQL(fragments[name]) for name in fragments if params[name]
+    ]
     if text := scope.q:
         of_tenant = _SQL.key_of_tenant if scope.tenant else _SQL.everything
         conditions.append(sql.SQL(_SQL.search).format(of_tenant=sql.SQL(of_tenant)))
@@ -78,16 +80,18 @@ def list_events(
         params["key"] = text if text.isascii() else None
         params["hashes"] = list(events.hash_ref(conn, keyring, text))
         params["waiting"] = events.find_in_outbox_by_ref(conn, keyring, text, scope.tenant)
-    indexed = sql.SQL(" AND ").join(conditions or [sql.SQL(_SQL.everything)])
-    wanted = indexed
+    indexed_conditions = sql.SQL(" AND ").join(conditions or [sql.SQL(_SQL.everything)])
+    all_conditions = indexed_conditions
     if scope.type:
         params["type"] = glob_to_sql_like(scope.type)
-        wanted = sql.SQL(_SQL.of_type).format(indexed=indexed)
+        all_conditions = sql.SQL(_SQL.of_type).format(indexed=indexed_conditions)
 
-    def find_reach(
+    def find_scan_end(
         *, keyset: sql.Composable, order: sql.Composable, place: Mapping[str, Any]
     ) -> KeysetPosition | None:
-        query = sql.SQL(_SQL.find_reach).format(conditions=indexed, keyset=keyset, order=order)
+        query = sql.SQL(_SQL.find_reach).format(
+            conditions=indexed_conditions, keyset=keyset, order=order
+        )
         return fetch_one(
             conn, KeysetPosition, query, {**params, **place, "reach": TYPE_FILTER_SCAN_LIMIT - 1}
         )
@@ -101,8 +105,8 @@ def list_events(
         limit=limit,
         after=after,
         before=before,
-        parts={"columns": events.COLUMNS, "conditions": wanted},
-        find_reach=find_reach if scope.type else None,
+        parts={"columns": events.COLUMNS, "conditions": all_conditions},
+        scan_end_finder=find_scan_end if scope.type else None,
     )
     return Page(load_event_details(conn, keyring, page.rows), page.next, page.prev)
 
@@ -127,7 +131,7 @@ def load_event_details(
     unsent = [one for one in rows if not (deliveries[one.id] or filtered[one.id])]
     reasons = _read_unsent_reasons(conn, unsent) if unsent else {}
 
-    def routing(event: Event) -> EventRoutingStatus:
+    def routing_status(event: Event) -> EventRoutingStatus:
         if deliveries[event.id]:
             return EventRoutingStatus.ROUTED
         if filtered[event.id]:
@@ -137,7 +141,9 @@ def load_event_details(
         return EventRoutingStatus(reasons[event.id])
 
     return [
-        LoggedEvent(one, refs.get(one.id, {}), deliveries[one.id], filtered[one.id], routing(one))
+        LoggedEvent(
+            one, refs.get(one.id, {}), deliveries[one.id], filtered[one.id], routing_status(one)
+        )
         for one in rows
     ]
 

@@ -172,8 +172,8 @@ class ProducerIdentifiers:
     @property
     def text(self) -> str:
         """The references as searchable ``name:value`` text, or else the key, or else empty."""
-        named = (f"{name}:{value}" for name, value in zip(self.names, self.refs, strict=True))
-        return ", ".join(named) or self.key or ""
+        pairs = (f"{name}:{value}" for name, value in zip(self.names, self.refs, strict=True))
+        return ", ".join(pairs) or self.key or ""
 
 
 def read_producer_identifiers(
@@ -295,13 +295,13 @@ def find_in_outbox_by_ref(
     conn: Connection[Any], keyring: Keyring, text: str, tenant: str | None
 ) -> list[UUID]:
     """Return the events with this reference, among the newest that await fan-out."""
-    found = []
+    event_ids = []
     params = {"maximum": MAX_OUTBOX_EVENTS_SEARCHED, "tenant": tenant}
     for row in fetch_all(conn, StoredRefs, _SQL.read_waiting_refs, params):
         with suppress(KeyUnavailableError, UndecryptableError):
             if _normalize_search_term(text) in _search_terms_of_refs(row.open(keyring)):
-                found.append(row.event_id)
-    return found
+                event_ids.append(row.event_id)
+    return event_ids
 
 
 def _search_terms_of_refs(refs: Mapping[str, str]) -> set[str]:

@@ -81,11 +81,15 @@ class PolledEvents:
         event = self.events[count - 1]
         return self._position_after(event.written_in, {event.written_in: event.id})
 
-    def _position_after(self, last: int, unfinished: dict[int, UUID]) -> Position:
+    def _position_after(self, last_xid: int, unfinished: dict[int, UUID]) -> Position:
         start = self.start
-        skipped = {xid: _NOTHING_READ_ID for xid in self.running if start.upto <= xid <= last}
-        kept = {xid: id_ for xid, id_ in start.pending.items() if xid > last or xid in self.running}
-        return replace(start, upto=max(start.upto, last + 1), pending=skipped | kept | unfinished)
+        skipped = {xid: _NOTHING_READ_ID for xid in self.running if start.upto <= xid <= last_xid}
+        still_pending = {
+            xid: id_ for xid, id_ in start.pending.items() if xid > last_xid or xid in self.running
+        }
+        return replace(
+            start, upto=max(start.upto, last_xid + 1), pending=skipped | still_pending | unfinished
+        )
 
 
 def read_new_events(
@@ -134,12 +138,12 @@ def _event_filter_params(
     sub: Subscription | None, tenant: str | None, event_types: Sequence[str] | None
 ) -> dict[str, object]:
     """Return the SQL parameters that select events by subscription, tenant and type."""
-    asked = [glob_to_sql_like(glob) for glob in event_types or ["*"]]
-    patterns = [glob_to_sql_like(glob) for glob in sub.event_types] if sub else asked
+    requested_patterns = [glob_to_sql_like(glob) for glob in event_types or ["*"]]
+    patterns = [glob_to_sql_like(glob) for glob in sub.event_types] if sub else requested_patterns
     return {
         "sub": sub and sub.id,
         "tenant": sub.tenant if sub else tenant,
         "patterns": patterns,
         "own_patterns": [pattern for pattern in patterns if pattern.startswith("fencepost.")],
-        "asked": asked,
+        "asked": requested_patterns,
     }

@@ -25,33 +25,35 @@ def find_start(conn: Connection[Any], sub: UUID, nodes: EachNodeReader | None = 
     The outage follows the last success before the latest failure, so it is still found after the
     receiver has recovered. Raises NotFoundError.
     """
-    each = nodes or sequential_node_reader(conn)
+    read_each_node = nodes or sequential_node_reader(conn)
     params: dict[str, object] = {"sub": sub, "sample": DELIVERY_SAMPLE_SIZE}
-    params["failure"] = latest(each(lambda node: fetch_value(node, _SQL.last_failure, params)))
-    node_rows = each(lambda node: node.execute(_SQL.last_success, params).fetchone())
+    params["failure"] = latest(
+        read_each_node(lambda node: fetch_value(node, _SQL.last_failure, params))
+    )
+    node_rows = read_each_node(lambda node: node.execute(_SQL.last_success, params).fetchone())
     rows = [row for row in node_rows if row]
     if not rows:
         raise NotFoundError("There is no such subscription.")
-    success = latest(at for at, _ in rows) or min(created_at for _, created_at in rows)
-    return min(each(lambda node: _find_backlog_start(node, params, success)))
+    last_success_at = latest(at for at, _ in rows) or min(created_at for _, created_at in rows)
+    return min(read_each_node(lambda node: _find_backlog_start(node, params, last_success_at)))
 
 
 def _find_backlog_start(
-    conn: Connection[Any], params: dict[str, object], success: datetime
+    conn: Connection[Any], params: dict[str, object], last_success_at: datetime
 ) -> datetime:
     # Deliveries that were still waiting at the last success may have failed later, so go back to
     # when the oldest of them was received.
-    edge = success
+    start = last_success_at
     is_first_sample = True
-    while earlier := fetch_value(
-        conn, _SQL.received_earlier, params | {"success": success, "edge": edge}
+    while oldest_created_at := fetch_value(
+        conn, _SQL.received_earlier, params | {"success": last_success_at, "edge": start}
     ):
-        edge = earlier
+        start = oldest_created_at
         if not is_first_sample:
             # The backlog is longer than one sample, so double the distance back from the success.
-            edge = max(_EPOCH, earlier - (success - earlier))
+            start = max(_EPOCH, oldest_created_at - (last_success_at - oldest_created_at))
         is_first_sample = False
-    return edge
+    return start
 
 
 def find_start_of_tenant(
@@ -63,8 +65,8 @@ def find_start_of_tenant(
     """
     params = {"tenant": tenant, "maximum": _MAX_SUBSCRIPTIONS_CHECKED}
     read_each_node = nodes or sequential_node_reader(conn)
-    suspects = read_each_node(lambda node: fetch_column(node, _SQL.suspects, params))
-    subs = {sub for some in suspects for sub in some}
+    ids_by_node = read_each_node(lambda node: fetch_column(node, _SQL.suspects, params))
+    subs = {sub for node_ids in ids_by_node for sub in node_ids}
     if not subs:
         raise InvalidInputError("from", "No delivery has failed. Choose another period.")
     return min(find_start(conn, sub, nodes) for sub in subs)

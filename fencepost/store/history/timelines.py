@@ -92,8 +92,8 @@ def read_detailed_delivery(
         is_tenant_paused=context.tenant_paused_reason is not None,
         excerpt=excerpt,
     )
-    tell = customer_wording.explain_delivery if context.is_bound else explain_delivery
-    return DetailedDelivery(delivery, timeline, context, tell(delivery, timeline, context))
+    explain = customer_wording.explain_delivery if context.is_bound else explain_delivery
+    return DetailedDelivery(delivery, timeline, context, explain(delivery, timeline, context))
 
 
 def _read_trail_page(

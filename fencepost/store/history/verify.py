@@ -94,9 +94,9 @@ class Fault:
     row: Mapping[str, Any]
 
 
-def verify_deliveries(conn: Connection[Any], stretch: IdBatch) -> list[Fault]:
+def verify_deliveries(conn: Connection[Any], batch: IdBatch) -> list[Fault]:
     """Check deliveries against their trails, and each trail row against the previous one."""
-    between = _SQL.all_between if stretch.is_whole else _SQL.some_between
+    between = _SQL.all_between if batch.is_whole else _SQL.some_between
     query = (
         _SQL.deliveries
         .replace("{trail_ids}", between.replace("{id}", "a.delivery_id"))
@@ -109,14 +109,14 @@ def verify_deliveries(conn: Connection[Any], stretch: IdBatch) -> list[Fault]:
         "finished": list(FINISHED),
         "moves": [">".join((origin, *move.rows)) for (origin, _), move in TRANSITIONS.items()],
     }
-    return _find_violations(conn, query, params | _batch_params(stretch))
+    return _find_violations(conn, query, params | _batch_params(batch))
 
 
 def verify_events(
-    conn: Connection[Any], stretch: IdBatch, *, grace: timedelta = GRACE_PERIOD
+    conn: Connection[Any], batch: IdBatch, *, grace: timedelta = GRACE_PERIOD
 ) -> list[Fault]:
     """Check that events have the deliveries they should have."""
-    between = _SQL.all_between if stretch.is_whole else _SQL.some_between
+    between = _SQL.all_between if batch.is_whole else _SQL.some_between
     event_ids = between.replace("{id}", "e.id")
     query = (
         _SQL.events
@@ -125,7 +125,7 @@ def verify_events(
         .replace("{event_ids_in_outbox}", between.replace("{id}", "o.event_id"))
         .replace("{event_ids_of_deliveries}", between.replace("{id}", "d.event_id"))
     )  # fmt: skip
-    params = _batch_params(stretch)
+    params = _batch_params(batch)
     types = fetch_column(conn, _SQL.kinds_of_events.replace("{event_ids}", event_ids), params)
     params |= {"types": types, "grace": grace}
     return _find_violations(conn, query, params)
@@ -149,8 +149,8 @@ def _union_of_rules_sql(subject: RuleTarget) -> LiteralString:
     )
 
 
-def _batch_params(stretch: IdBatch) -> dict[str, Any]:
-    return {"after": stretch.after, "last": stretch.last, "ids": list(stretch.ids)}
+def _batch_params(batch: IdBatch) -> dict[str, Any]:
+    return {"after": batch.after, "last": batch.last, "ids": list(batch.ids)}
 
 
 def _find_violations(
@@ -214,12 +214,12 @@ def verify(
     than ``maximum`` rows is sampled. The last argument is called after each batch, with the
     seconds that it took.
     """
-    judges: dict[str, _BatchCheck] = {
+    checks: dict[str, _BatchCheck] = {
         "deliveries": verify_deliveries,
         "events": partial(verify_events, grace=grace),
     }
     start = _MIN_UUID if since is None else uuid7(int(since.timestamp() * 1000), bytes(10))
-    estimates = {what: _estimate_row_count(conn, what, start) for what in judges}
+    estimates = {table: _estimate_row_count(conn, table, start) for table in checks}
     is_sample = since is None and maximum is not None and max(estimates.values()) > maximum
     coverage: Literal["all", "sample", "since"] = "all"
     if since:
@@ -227,25 +227,25 @@ def verify(
     elif is_sample:
         coverage = "sample"
     result = VerificationResult(coverage, estimates)
-    for what, judge in judges.items():
-        batcher = _Batcher(conn, judge, rest)
-        total = estimates[what]
-        stretches = batcher.through(_table_identifier(what), start)
+    for table, check in checks.items():
+        batcher = _Batcher(conn, check, rest)
+        total = estimates[table]
+        batches = batcher.through(_table_identifier(table), start)
         if is_sample and maximum is not None and total > maximum:
-            sample = sql.SQL(_SQL.some_ids).format(table=_table_identifier(what))
-            stretches = batcher.over(_fetch_ids(conn, sample, percent=100 * maximum / total))
+            sample = sql.SQL(_SQL.some_ids).format(table=_table_identifier(table))
+            batches = batcher.over(_fetch_ids(conn, sample, percent=100 * maximum / total))
             total = maximum
-        with watch(what, total) as show:
-            for stretch in stretches:
-                result.add(batcher.judge(stretch))
-                result.judged[what] += len(stretch.ids)
-                show(result.judged[what])
+        with watch(table, total) as show_progress:
+            for batch in batches:
+                result.add(batcher.judge(batch))
+                result.judged[table] += len(batch.ids)
+                show_progress(result.judged[table])
     if since is not None:
         batcher = _Batcher(conn, verify_deliveries, rest)
-        older = _fetch_ids(conn, sql.SQL(_SQL.older_that_moved), since=since, after=start)
-        for stretch in batcher.over(older):
-            result.add(batcher.judge(stretch))
-            result.judged["deliveries"] += len(stretch.ids)
+        older_ids = _fetch_ids(conn, sql.SQL(_SQL.older_that_moved), since=since, after=start)
+        for batch in batcher.over(older_ids):
+            result.add(batcher.judge(batch))
+            result.judged["deliveries"] += len(batch.ids)
     result.add(verify_global_rules(conn))
     return result
 
@@ -254,11 +254,11 @@ class _Batcher:
     """Runs checks in batches, sized so that each takes about ``_TARGET_BATCH_SECONDS``."""
 
     def __init__(
-        self, conn: Connection[Any], judge: _BatchCheck, rest: Callable[[float], object]
+        self, conn: Connection[Any], check: _BatchCheck, after_batch: Callable[[float], object]
     ) -> None:
         self._conn = conn
-        self._judge = judge
-        self._rest = rest
+        self._judge = check
+        self._rest = after_batch
         self._length = 100
 
     def through(self, table: sql.Identifier, after: UUID) -> Iterator[IdBatch]:
@@ -273,37 +273,37 @@ class _Batcher:
 
     def over(self, ids: Sequence[UUID]) -> Iterator[IdBatch]:
         """Yield batches of the given ids."""
-        at = 0
-        while batch := ids[at : at + self._length]:
+        offset = 0
+        while batch := ids[offset : offset + self._length]:
             yield IdBatch(UUID(int=batch[0].int - 1), batch[-1], batch, is_whole=False)
-            at += len(batch)
+            offset += len(batch)
 
-    def judge(self, stretch: IdBatch) -> list[Fault]:
+    def judge(self, batch: IdBatch) -> list[Fault]:
         """Check a batch, splitting it in half if the statement times out."""
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
-            faults = self._judge(self._conn, stretch)
+            faults = self._judge(self._conn, batch)
         except psycopg.errors.QueryCanceled:
-            middle = len(stretch.ids) // 2
+            middle = len(batch.ids) // 2
             self._length = middle
             if middle == 0:
                 raise
-            border = stretch.ids[middle - 1]
-            first = stretch._replace(last=border, ids=stretch.ids[:middle])
-            second = stretch._replace(after=border, ids=stretch.ids[middle:])
+            middle_id = batch.ids[middle - 1]
+            first = batch._replace(last=middle_id, ids=batch.ids[:middle])
+            second = batch._replace(after=middle_id, ids=batch.ids[middle:])
             return self.judge(first) + self.judge(second)
-        took = time.monotonic() - began
-        if len(stretch.ids) >= self._length:
-            fitting = self._length * min(2.0, _TARGET_BATCH_SECONDS / max(took, 1e-6))
-            self._length = max(1, min(_MAX_BATCH_SIZE, int(fitting)))
-        self._rest(took)
+        seconds = time.monotonic() - started_at
+        if len(batch.ids) >= self._length:
+            ideal_size = self._length * min(2.0, _TARGET_BATCH_SECONDS / max(seconds, 1e-6))
+            self._length = max(1, min(_MAX_BATCH_SIZE, int(ideal_size)))
+        self._rest(seconds)
         return faults
 
 
-def _estimate_row_count(conn: Connection[Any], what: str, after: UUID) -> int:
+def _estimate_row_count(conn: Connection[Any], table: str, after: UUID) -> int:
     """Estimate the number of rows above an id."""
     text = _SQL.estimate if after == _MIN_UUID else _SQL.estimate_after
-    query = sql.SQL(text).format(table=_table_identifier(what), after=sql.Literal(after))
+    query = sql.SQL(text).format(table=_table_identifier(table), after=sql.Literal(after))
     (plan,) = fetch_column(conn, query)
     return int(plan[0]["Plan"]["Plan Rows"])
 
@@ -315,5 +315,5 @@ def _fetch_ids(
         return cur.execute(query, params).fetchall()
 
 
-def _table_identifier(what: str) -> sql.Identifier:
-    return sql.Identifier(f"webhook_{what}")
+def _table_identifier(table: str) -> sql.Identifier:
+    return sql.Identifier(f"webhook_{table}")

@@ -53,25 +53,25 @@ def run_with_lock_retries(
 ) -> T:
     """Run ``work`` in a transaction that waits only briefly for locks, and retry it."""
 
-    def attempt() -> T:
+    def run_in_transaction() -> T:
         with conn.transaction():
             limit_lock_waits(conn)
             return work()
 
-    return retry(conn, attempt, patience)
+    return retry(conn, run_in_transaction, patience)
 
 
 def retry(conn: Connection[Any], attempt: Callable[[], T], patience: timedelta) -> T:
     """Retry ``attempt`` after lock timeouts, and raise BlockedError once ``patience`` is over."""
-    until = None
+    deadline = None
     while True:
         try:
             return attempt()
         except _LOCK_ERRORS as error:
             # Start the clock at the first lock timeout: an index build before it may take minutes.
-            if until is None:
-                until = time.monotonic() + patience.total_seconds()
-            if time.monotonic() >= until:
+            if deadline is None:
+                deadline = time.monotonic() + patience.total_seconds()
+            if time.monotonic() >= deadline:
                 raise BlockedError from error
         threading.Event().wait(_RETRY_DELAY_SECONDS)
         _interrupt_autovacuum(conn)

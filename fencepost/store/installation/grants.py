@@ -90,17 +90,15 @@ def restore_owners(
     misowned = list_with_wrong_owner(objects)
     # Change the version table's owner last, because list_objects uses that owner to tell
     # Fencepost's functions from the application's.
-    misowned.sort(
-        key=lambda each: (_OWNER_CHANGE_ORDER.index(each.kind), each.name == VERSION_TABLE)
-    )
+    misowned.sort(key=lambda obj: (_OWNER_CHANGE_ORDER.index(obj.kind), obj.name == VERSION_TABLE))
     if not misowned:
         return 0
     with conn.transaction():
-        for each in objects:
-            if each.owner != OWNER_ROLE and each.kind != "STATISTICS":
-                conn.execute(f"GRANT ALL ON {_grant_target_sql(each)} TO {OWNER_ROLE}".encode())
-    for each in misowned:
-        statement = f"ALTER {each.kind} {each.address} OWNER TO {OWNER_ROLE}".encode()
+        for obj in objects:
+            if obj.owner != OWNER_ROLE and obj.kind != "STATISTICS":
+                conn.execute(f"GRANT ALL ON {_grant_target_sql(obj)} TO {OWNER_ROLE}".encode())
+    for obj in misowned:
+        statement = f"ALTER {obj.kind} {obj.address} OWNER TO {OWNER_ROLE}".encode()
         ddl.run_with_lock_retries(conn, partial(conn.execute, statement), patience)
     return len(misowned)
 
@@ -128,12 +126,12 @@ def list_logins(
     conn: Connection[Any], schema: str, objects: Sequence[SchemaObject]
 ) -> list[LoginPrivileges]:
     """Return the logins that can use the schema, except superusers."""
-    ours = [each for each in objects if not each.is_for_tenants]
-    publishing = {"webhook_publish", "webhook_publish_json", "webhook_publish_sealed"}
+    main_objects = [each for each in objects if not each.is_for_tenants]
+    publish_functions = {"webhook_publish", "webhook_publish_json", "webhook_publish_sealed"}
     params = {
         "schema": schema,
-        "events": next(each.oid for each in ours if each.name == "webhook_events"),
-        "publishing": [each.oid for each in ours if each.name in publishing],
+        "events": next(each.oid for each in main_objects if each.name == "webhook_events"),
+        "publishing": [each.oid for each in main_objects if each.name in publish_functions],
     }
     return fetch_all(conn, LoginPrivileges, _SQL.list_logins, params)
 
@@ -149,17 +147,17 @@ def _read_grants_toml() -> dict[str, dict[str, str]]:
     return tomllib.loads((resource_path("migrations") / "grants.toml").read_text(encoding="utf-8"))
 
 
-def _declared_grants_on(on: SchemaObject) -> Iterator[Grant]:
+def _declared_grants_on(obj: SchemaObject) -> Iterator[Grant]:
     for section, privileges in _read_grants_toml().items():
-        if on.is_for_tenants != (section == _TENANT_VIEWS_SECTION):
+        if obj.is_for_tenants != (section == _TENANT_VIEWS_SECTION):
             continue
-        role = TENANT_ROLE if on.is_for_tenants else section
-        for privilege, columns in _PRIVILEGE_PATTERN.findall(privileges.get(on.name, "")):
+        role = TENANT_ROLE if obj.is_for_tenants else section
+        for privilege, columns in _PRIVILEGE_PATTERN.findall(privileges.get(obj.name, "")):
             if not columns:
-                yield Grant(on, role, privilege, None)
+                yield Grant(obj, role, privilege, None)
             for column in re.findall(r"\w+", columns):
-                if column in on.columns:  # skip columns that a later revision adds
-                    yield Grant(on, role, privilege, column)
+                if column in obj.columns:  # skip columns that a later revision adds
+                    yield Grant(obj, role, privilege, column)
 
 
 def _read_grants(conn: Connection[Any], objects: Sequence[SchemaObject]) -> Iterator[Grant]:
@@ -171,8 +169,8 @@ def _read_grants(conn: Connection[Any], objects: Sequence[SchemaObject]) -> Iter
         yield Grant(by_oid[oid], role, privilege, column)
 
 
-def _grant_target_sql(on: SchemaObject) -> str:
-    return f"{on.grant_keyword} {on.address}"
+def _grant_target_sql(obj: SchemaObject) -> str:
+    return f"{obj.grant_keyword} {obj.address}"
 
 
 def _grant_or_revoke(conn: Connection[Any], template: str, grants: Iterable[Grant]) -> None:
@@ -182,7 +180,7 @@ def _grant_or_revoke(conn: Connection[Any], template: str, grants: Iterable[Gran
         column = f" ({sql.Identifier(grant.column).as_string()})" if grant.column else ""
         privileges[_grant_target_sql(grant.on), grant.role].append(grant.privilege + column)
     statements = (
-        template.format(", ".join(listed), target, role)
-        for (target, role), listed in sorted(privileges.items())
+        template.format(", ".join(names), target, role)
+        for (target, role), names in sorted(privileges.items())
     )
     conn.execute("; ".join(statements).encode())

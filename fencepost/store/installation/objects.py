@@ -70,8 +70,8 @@ def list_name_clashes(
     """Return the application's tables and views whose names a pending revision needs."""
     needed_names = _names_at_revision(target, of_functions=False)
     current_names = _names_at_revision(current or "", of_functions=False)
-    new = needed_names - current_names
-    return fetch_column(conn, _SQL.list_clashes, {"schema": schema, "relations": list(new)})
+    new_names = needed_names - current_names
+    return fetch_column(conn, _SQL.list_clashes, {"schema": schema, "relations": list(new_names)})
 
 
 def _names_at_revision(revision: str, *, of_functions: bool) -> set[str]:

@@ -65,15 +65,15 @@ def prepare(conn: Connection[Any], schema: str) -> None:
     # Look up the login's name for use in GRANT. Granting to the keyword for the current user
     # crashes a Supabase server whose supautils is older than 3.2.3.
     ((login,),) = conn.execute("SELECT current_user::text").fetchall()
-    unmet = [
-        need for need in _setup_statements(conn, login, schema) if not _ensure_step_done(conn, need)
+    failed_steps = [
+        step for step in _setup_statements(conn, login, schema) if not _ensure_step_done(conn, step)
     ]
-    if any(need.is_required for need in unmet):
-        rights = "; ".join(dict.fromkeys(need.right for need in unmet if need.right))
-        statements = " ".join(f"{need.statement.as_string(conn)};" for need in unmet)
-        choices = _NO_CREATEROLE_ADVICE if "CREATEROLE" in rights else ""
+    if any(step.is_required for step in failed_steps):
+        rights = "; ".join(dict.fromkeys(step.right for step in failed_steps if step.right))
+        statements = " ".join(f"{step.statement.as_string(conn)};" for step in failed_steps)
+        advice = _NO_CREATEROLE_ADVICE if "CREATEROLE" in rights else ""
         raise SchemaError(
-            f"The login {login!r} may not prepare this database. It lacks: {rights}.{choices}"
+            f"The login {login!r} may not prepare this database. It lacks: {rights}.{advice}"
             " Use the owner's login (under systemd: systemctl start fencepost-migrate), or, if this"
             f" one is to migrate, have an administrator run this in the database"
             f" {conn.info.dbname!r} first: {statements}"
@@ -91,8 +91,8 @@ def _setup_statements(conn: Connection[Any], login: str, schema: str) -> Iterato
     """Yield the setup statements in order. Each is built only after the previous one was tried."""
     # Since PostgreSQL 16, CREATEROLE covers only the roles that the login created, and a role's
     # creator can grant it but cannot SET ROLE to it.
-    is_16 = conn.info.server_version >= 160000  # noqa: PLR2004 - libpq's number for version 16
-    can_set = "SET" if is_16 else "MEMBER"
+    is_16_or_later = conn.info.server_version >= 160000  # noqa: PLR2004 - libpq's number for version 16
+    membership_kind = "SET" if is_16_or_later else "MEMBER"
     roles = (*ROLES, TENANT_ROLE)
     existing = [role for role in roles if _has_row(conn, _ROLE_EXISTS_SQL, (role,))]
     for role in roles:
@@ -106,13 +106,13 @@ def _setup_statements(conn: Connection[Any], login: str, schema: str) -> Iterato
     memberships.append((TENANT_ROLE, "fencepost_dashboard"))
     for role, member in memberships:
         right = "CREATEROLE"
-        if is_16 and role in existing:
+        if is_16_or_later and role in existing:
             right = "ADMIN OPTION on the fencepost roles, which this server already has"
         yield _SetupStep(
             _sql_with_identifiers("GRANT {} TO {}", role, member),
             right,
             _IS_ROLE_MEMBER_SQL,
-            (member, role, can_set),
+            (member, role, membership_kind),
             # The other roles are granted only so that a small installation can use a single login.
             is_required=role in {OWNER_ROLE, TENANT_ROLE},
         )
@@ -135,11 +135,11 @@ def _setup_statements(conn: Connection[Any], login: str, schema: str) -> Iterato
             )
 
 
-def _ensure_step_done(conn: Connection[Any], need: _SetupStep) -> bool:
+def _ensure_step_done(conn: Connection[Any], step: _SetupStep) -> bool:
     """Run a statement if necessary, and check its effect: a refused GRANT may only warn."""
-    if need.is_repeated or not _has_row(conn, need.query, need.params):
-        _execute_ignoring_refusal(conn, need.statement)
-    return _has_row(conn, need.query, need.params)
+    if step.is_repeated or not _has_row(conn, step.query, step.params):
+        _execute_ignoring_refusal(conn, step.statement)
+    return _has_row(conn, step.query, step.params)
 
 
 def _execute_ignoring_refusal(conn: Connection[Any], statement: sql.Composed) -> None:

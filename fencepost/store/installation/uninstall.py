@@ -41,8 +41,8 @@ def count_activity(conn: Connection[Any]) -> ActivityCounts:
 
 def require_unused(conn: Connection[Any], schema: str) -> None:
     """Raise ConflictError if events wait, or if the application's functions publish."""
-    contents = count_activity(conn)
-    if contents.waiting_events or contents.waiting_deliveries:
+    activity = count_activity(conn)
+    if activity.waiting_events or activity.waiting_deliveries:
         raise ConflictError(
             "events are waiting to be sent; let a worker finish them, or lose them with --force"
         )
@@ -58,16 +58,16 @@ def drop_objects(
 ) -> None:
     """Drop all the objects or none, as the owner role."""
 
-    def drop() -> None:
+    def drop_all() -> None:
         if not is_forced:
             conn.execute(_SQL.stop_publishing)
             require_unused(conn, schema)
         for kind in DROP_ORDER:
-            listed = (one.address for one in objects if one.kind == kind and not one.is_identity)
-            conn.execute(f"DROP {kind} {', '.join(listed)}".encode())
+            addresses = (one.address for one in objects if one.kind == kind and not one.is_identity)
+            conn.execute(f"DROP {kind} {', '.join(addresses)}".encode())
 
     try:
-        ddl.run_with_lock_retries(conn, drop)
+        ddl.run_with_lock_retries(conn, drop_all)
     except errors.DependentObjectsStillExist as error:
         dependents = "; ".join((error.diag.message_detail or "").splitlines())
         raise ConflictError(
@@ -79,16 +79,16 @@ def drop_schemas_and_roles(conn: Connection[Any], schema: str) -> list[str]:
     """Drop the schemas if empty and the roles if unused. Return a message for each that is kept."""
     conn.execute("RESET ROLE")
     roles = sql.SQL(", ").join(map(sql.Identifier, ALL_ROLES))
-    kept = []
+    messages = []
     for name in (views_of(schema), schema):
         _try_execute(conn, "REVOKE ALL ON SCHEMA {} FROM {}", sql.Identifier(name), roles)
         if name == "public":
             continue
-        if why := _try_execute(conn, "DROP SCHEMA {}", sql.Identifier(name)):
-            kept.append(f"The schema {name} stays: {why}.")
-    if why := _try_execute(conn, "DROP ROLE {}", roles):
-        kept.append(f"The roles stay: {why}.")
-    return kept
+        if reason := _try_execute(conn, "DROP SCHEMA {}", sql.Identifier(name)):
+            messages.append(f"The schema {name} stays: {reason}.")
+    if reason := _try_execute(conn, "DROP ROLE {}", roles):
+        messages.append(f"The roles stay: {reason}.")
+    return messages
 
 
 def _try_execute(

@@ -29,11 +29,11 @@ class UncheckedEvent:
 
 
 def claim_unchecked_events(
-    conn: Connection[Any], batch: int, *, is_slow: bool
+    conn: Connection[Any], batch_size: int, *, is_slow: bool
 ) -> list[UncheckedEvent]:
     """Return the oldest unchecked events, and hide them from other workers for a minute."""
     return fetch_rows_fast(
-        conn, _SQL.take_checks, {"batch": batch, "is_slow": is_slow}, args_row(UncheckedEvent)
+        conn, _SQL.take_checks, {"batch": batch_size, "is_slow": is_slow}, args_row(UncheckedEvent)
     )
 
 
@@ -50,12 +50,12 @@ def read_schemas(conn: Connection[Any], event_types: Collection[str]) -> dict[st
 
 
 def finish_checks(
-    conn: Connection[Any], checked: Sequence[tuple[UncheckedEvent, str | None]]
+    conn: Connection[Any], results: Sequence[tuple[UncheckedEvent, str | None]]
 ) -> None:
     """Remove events from the queue, and store the message of each check that found a problem."""
     params = {
-        "ids": uuid_array(event.id for event, _ in checked),
-        "types": text_array(event.event_type for event, _ in checked),
-        "messages": text_array(message for _, message in checked),
+        "ids": uuid_array(event.id for event, _ in results),
+        "types": text_array(event.event_type for event, _ in results),
+        "messages": text_array(message for _, message in results),
     }
     conn.execute(_SQL.finish_checks, params)

@@ -86,8 +86,8 @@ def publish_http_batch(
         "traceparents": text_array([call.traceparent for call, _ in batch]),
     }
     result = _execute_via_libpq(conn, params)
-    places = (result.get_value(0, 1) or b"").split()
-    return result.get_value(0, 0) or b"", list(map(int, places))
+    published_indexes = (result.get_value(0, 1) or b"").split()
+    return result.get_value(0, 0) or b"", list(map(int, published_indexes))
 
 
 def _execute_via_libpq(conn: Connection[Any], params: Mapping[str, object]) -> PGresult:
@@ -136,9 +136,9 @@ def publish_test_event(
     subscription = lock_subscription(conn, subscription_id)
     if subscription.off_at:
         raise ConflictError("It is turned off, and gets no events.")
-    plain = conventions.for_customer(TEST_EVENT_TYPE)
+    customer_test_type = conventions.for_customer(TEST_EVENT_TYPE)
     is_default_type = event_type == TEST_EVENT_TYPE or (
-        event_type == plain and not get_event_types(conn, [plain])
+        event_type == customer_test_type and not get_event_types(conn, [customer_test_type])
     )
     if is_default_type:
         event_type = None
@@ -146,7 +146,7 @@ def publish_test_event(
     if event_type is not None:
         example = _read_example_payload(conn, event_type, subscription.tenant)
     notice = {
-        "type": event_type or plain,
+        "type": event_type or customer_test_type,
         "message": "This is a test. Nothing happened that you need to act on.",
         "subscription": {"id": str(subscription.id), "name": subscription.name},
     }
@@ -161,9 +161,9 @@ def publish_test_event(
 def _read_example_payload(conn: Connection[Any], event_type: str, tenant: str | None) -> object:
     require_text("event_type", event_type)
     check_event_type(event_type)
-    found = get_event_types(conn, [event_type])
-    if not found:
+    entries = get_event_types(conn, [event_type])
+    if not entries:
         raise InvalidInputError("event_type", f"the catalogue has no event type {event_type}")
     if conn.execute(_SQL.is_closed, {"tenant": tenant, "type": event_type}).fetchone():
         raise InvalidInputError("event_type", f"{event_type} is not open to tenant {tenant!r}")
-    return found[0].shown_example
+    return entries[0].shown_example

@@ -67,14 +67,14 @@ def prepare(
         "types": text_array(name for name in types if name.isascii()),
         "environment": environment,
     }
-    found = fetch_rows_fast(conn, _PREPARE_BATCH_SQL, params, tuple_row)
-    if not found:
+    results = fetch_rows_fast(conn, _PREPARE_BATCH_SQL, params, tuple_row)
+    if not results:
         raise LeaseLostError
-    now, max_bytes, require_sealed, done, homes, removals, schemas, is_fleet = found[0]
+    now, max_bytes, require_sealed, done_ids, homes, removals, schemas, is_fleet = results[0]
     return BatchContext(
         now=now,
         rules=ValidationRules(max_bytes, require_sealed, schemas or {}, codec),
-        done=set(done),
+        done=set(done_ids),
         homes=homes or {},
         removals=removals or {},
         is_fleet=is_fleet,
@@ -99,15 +99,19 @@ def store_fencing_token(conn: Connection[Any], lease: Lease) -> NodeSourceRecord
 
     Raises LeaseLostError if the node already has a higher token.
     """
-    mark = fetch_one(conn, NodeSourceRecord, _SQL.raise_token.format(server=_SQL.server), lease.key)
-    if mark is None:
+    source_state = fetch_one(
+        conn, NodeSourceRecord, _SQL.raise_token.format(server=_SQL.server), lease.key
+    )
+    if source_state is None:
         raise LeaseLostError
-    return mark
+    return source_state
 
 
-def resume_accepting_events(conn: Connection[Any], lease: Lease, mark: NodeSourceRecord) -> None:
+def resume_accepting_events(
+    conn: Connection[Any], lease: Lease, source_state: NodeSourceRecord
+) -> None:
     """Let a node accept events again, once the rows that it may have lost have been requeued."""
-    conn.execute(_SQL.confirm_server, lease.key | {"server": mark.server})
+    conn.execute(_SQL.confirm_server, lease.key | {"server": source_state.server})
 
 
 class AcceptedRow(NamedTuple):
@@ -137,24 +141,24 @@ def publish_rows(
 
     ``now`` must be on the same clock as ``Row.published``.
     """
-    events = [each.sealed.event for each in batch]
+    events = [accepted.sealed.event for accepted in batch]
     params = lease.key | {
         "node": SOURCE_NODE_PREFIX + lease.name,
-        "ids": uuid_array(each.sealed.id for each in batch),
+        "ids": uuid_array(accepted.sealed.id for accepted in batch),
         "event_types": text_array(event.event_type for event in events),
         "content_types": text_array(event.content_type for event in events),
         "keys": text_array(event.idempotency_key for event in events),
         "sizes": bigint_array(len(event.payload) for event in events),
-        "key_ids": text_array(each.sealed.key_id for each in batch),
-        "payloads": bytea_array(each.sealed.sealed for each in batch),
-        "macs": bytea_array(each.sealed.mac for each in batch),
+        "key_ids": text_array(accepted.sealed.key_id for accepted in batch),
+        "payloads": bytea_array(accepted.sealed.sealed for accepted in batch),
+        "macs": bytea_array(accepted.sealed.mac for accepted in batch),
         "tenants": text_array(event.tenant for event in events),
         "subscriptions": text_array(
             str(event.subscription) if event.subscription else None for event in events
         ),
-        "refs": bytea_array(each.sealed.refs for each in batch),
-        "ages": float_array(max(0.0, now - each.row.published) for each in batch),
-        "traceparents": text_array(each.traceparent for each in batch),
+        "refs": bytea_array(accepted.sealed.refs for accepted in batch),
+        "ages": float_array(max(0.0, now - accepted.row.published) for accepted in batch),
+        "traceparents": text_array(accepted.traceparent for accepted in batch),
     }
     results = fetch_rows_fast(conn, _PUBLISH_SQL, params, tuple_row)
     if not results:
@@ -166,10 +170,10 @@ def _refused_rows(
     batch: Sequence[AcceptedRow], results: Sequence[TupleRow], producer: Producer
 ) -> Iterator[tuple[Row, RefusedError]]:
     """Yield the rows that the database refused, or whose idempotency key is another event's."""
-    for _, place, is_alike, first_mac, refusal in results:
-        if place is None:
+    for _, position, is_alike, first_mac, refusal in results:
+        if position is None:
             continue
-        row, sealed, _ = batch[place - 1]
+        row, sealed, _ = batch[position - 1]
         if refusal is not None:
             yield row, RefusedError(RefusalCode.INVALID, refusal)
             continue

@@ -111,38 +111,40 @@ class Outbox:
                 "row-level security could hide rows from the login; run there:"
                 f" `ALTER TABLE {table} DISABLE ROW LEVEL SECURITY`, or give the login BYPASSRLS"
             )
-        if lacking := [name for name in _REQUIRED_COLUMNS if name not in columns]:
+        if missing_columns := [name for name in _REQUIRED_COLUMNS if name not in columns]:
             raise SourceError(
-                f"{table} lacks the columns {', '.join(lacking)}; see `fencepost source sql`"
+                f"{table} lacks the columns {', '.join(missing_columns)}; see `fencepost source sql`"
             )
 
-    def read_waiting(self, cursor: Cursor, reading: ReadParams) -> ReadResult:
+    def read_waiting(self, cursor: Cursor, read_params: ReadParams) -> ReadResult:
         """Read the oldest rows that have not been relayed."""
         return self._read(
             _SQL.waiting,
-            reading,
+            read_params,
             start=cursor.start,
             transactions=_array_literal(cursor.floors),
             floors=_array_literal(cursor.floors.values()),
         )
 
     def read_relayed_before(
-        self, reading: ReadParams, *, after: int, before: datetime
+        self, read_params: ReadParams, *, after: int, before: datetime
     ) -> ReadResult:
         """Read the oldest rows that were relayed before ``before`` and are still kept."""
-        return self._read(_SQL.expired, reading, after=after, before=before)
+        return self._read(_SQL.expired, read_params, after=after, before=before)
 
-    def measure(self, first: int, caught_up: ClockReadings | None) -> tuple[int, float]:
+    def measure(self, first_id: int, caught_up: ClockReadings | None) -> tuple[int, float]:
         """Return how many rows wait from the given id on, and the oldest one's age in seconds."""
-        ((count, span, oldest, now),) = self._run(
-            _SQL.measure, first=first, limit=MAX_EXACT_BACKLOG_COUNT + 1
+        ((count, id_span, oldest, now),) = self._run(
+            _SQL.measure, first=first_id, limit=MAX_EXACT_BACKLOG_COUNT + 1
         )
         if not count:
             return 0, 0.0
-        read = ClockReadings(self._clock(), now)
-        waited = read.ours - times.estimate_publish_time(oldest, read=read, caught_up=caught_up)
-        backlog = count if count <= MAX_EXACT_BACKLOG_COUNT else span
-        return backlog, waited
+        clocks = ClockReadings(self._clock(), now)
+        oldest_age = clocks.ours - times.estimate_publish_time(
+            oldest, read=clocks, caught_up=caught_up
+        )
+        backlog = count if count <= MAX_EXACT_BACKLOG_COUNT else id_span
+        return backlog, oldest_age
 
     def delete(self, rows: Sequence[Row]) -> None:
         """Delete outbox rows that Fencepost has durably stored, as events or as refused rows."""
@@ -161,14 +163,14 @@ class Outbox:
 
         Return the last id that was scanned (None at the table's end) and the number requeued.
         """
-        ((last, count),) = self._run(
+        ((last_id, count),) = self._run(
             _SQL.unmark, since=since, after=after, limit=_REQUEUE_BATCH_ROWS
         )
-        return last, count
+        return last_id, count
 
-    def delete_relayed_before(self, *, after: int, forgotten: datetime) -> int:
+    def delete_relayed_before(self, *, after: int, cutoff: datetime) -> int:
         """Delete a batch of the rows relayed before the given time, and return their number."""
-        params = {"after": after, "forgotten": forgotten, "limit": BATCH_ROWS}
+        params = {"after": after, "forgotten": cutoff, "limit": BATCH_ROWS}
         return len(self._run(_SQL.delete_forgotten, **params))
 
     def read_oversized(self, reading: ReadParams, id_: int) -> ReadResult:
@@ -179,27 +181,33 @@ class Outbox:
         """Delete rows that were too large to copy."""
         self._run(_SQL.delete_left, ids=_array_literal(ids))
 
-    def _read(self, rows: LiteralString, reading: ReadParams, **params: object) -> ReadResult:
+    def _read(
+        self, rows_sql: LiteralString, read_params: ReadParams, **params: object
+    ) -> ReadResult:
         began = self._clock()
-        found = self._run(
-            _SQL.read.replace("{rows}", rows),
-            held=list(reading.held),
+        results = self._run(
+            _SQL.read.replace("{rows}", rows_sql),
+            held=list(read_params.held),
             limit=BATCH_ROWS,
             max_bytes=BATCH_BYTES,
-            max_row_bytes=reading.max_row_bytes,
+            max_row_bytes=read_params.max_row_bytes,
             encoding=self._encoding,
             **params,
         )
-        ended = ClockReadings(self._clock(), found[0][1])
-        snapshot = next(columns[0] for columns in found if columns[0])
+        ended = ClockReadings(self._clock(), results[0][1])
+        snapshot = next(columns[0] for columns in results if columns[0])
         open_transactions = [int(xid) for xid in snapshot.split(":")[2].split(",") if xid]
-        read = [self._row(columns, ended, reading) for columns in found if columns[2] is not None]
-        read.sort(key=lambda row: row.id)
-        is_full = len(read) == BATCH_ROWS or sum(row.size for row in read) >= BATCH_BYTES
-        return ReadResult(read, open_transactions, is_full, began, ended)
+        batch = [
+            self._row(columns, ended, read_params) for columns in results if columns[2] is not None
+        ]
+        batch.sort(key=lambda row: row.id)
+        is_full = len(batch) == BATCH_ROWS or sum(row.size for row in batch) >= BATCH_BYTES
+        return ReadResult(batch, open_transactions, is_full, began, ended)
 
-    def _row(self, columns: Sequence[Any], read: ClockReadings, reading: ReadParams) -> Row:
-        _, _, id_, stored_id, stamp, size, subscription, binary, encrypted, text, *texts = columns
+    def _row(self, columns: Sequence[Any], clocks: ClockReadings, read_params: ReadParams) -> Row:
+        _, _, id_, stored_id, published_at, size, subscription, binary, encrypted, text, *texts = (
+            columns
+        )
         event_type, tenant, content_type, key, refs, traceparent = (
             None if raw is None else raw.decode(self._codec, "surrogateescape") for raw in texts
         )
@@ -208,8 +216,10 @@ class Outbox:
         return Row(
             id=id_,
             stored_id=stored_id,
-            event_id=_event_id_for_row(stored_id, id_, stamp),
-            published=times.estimate_publish_time(stamp, read=read, caught_up=reading.caught_up),
+            event_id=_event_id_for_row(stored_id, id_, published_at),
+            published=times.estimate_publish_time(
+                published_at, read=clocks, caught_up=read_params.caught_up
+            ),
             event_type=event_type or "",
             tenant=tenant,
             content_type=content_type,
@@ -221,7 +231,7 @@ class Outbox:
             binary_payload=binary,
             encrypted=encrypted,
             size=size,
-            is_left=size > reading.max_row_bytes,
+            is_left=size > read_params.max_row_bytes,
         )
 
     def _run(self, statement: str, **params: object) -> list[Any]:
@@ -233,12 +243,12 @@ class Outbox:
             return cur.fetchall() if cur.description else []
 
 
-def _event_id_for_row(stored_id: UUID, row_id: int, stamp: float) -> UUID:
+def _event_id_for_row(stored_id: UUID, row_id: int, published_at: float) -> UUID:
     """Return the row's id if it is a UUIDv7, as events need. Otherwise derive a stable UUIDv7."""
     if stored_id.version == _UUID_VERSION:
         return stored_id
     digest = hashlib.sha256(f"{stored_id} {row_id}".encode()).digest()
-    return uuid7(int(min(max(stamp * 1000, 0), _MAX_UUID7_MILLISECONDS)), digest[:10])
+    return uuid7(int(min(max(published_at * 1000, 0), _MAX_UUID7_MILLISECONDS)), digest[:10])
 
 
 def _row_id_params(rows: Sequence[Row]) -> Mapping[str, str]:

@@ -50,7 +50,7 @@ def store_refused_rows(
 ) -> None:
     """Store refused rows, or raise LeaseLostError. ``now`` is on the clock of ``Row.published``."""
 
-    def seal(row: Row, code: RefusalCode) -> bytes | None:
+    def seal_row_if_kept(row: Row, code: RefusalCode) -> bytes | None:
         is_kept = not row.is_left and code is not RefusalCode.TENANT_REMOVED
         return rows.seal_refused_row(row, keyring) if is_kept else None
 
@@ -60,7 +60,7 @@ def store_refused_rows(
         "event_types": text_array(rows.event_type_if_valid(row) for row, _ in refused),
         "codes": text_array(error.code for _, error in refused),
         "reasons": text_array(escape_to_one_line(str(error)) for _, error in refused),
-        "sealed": bytea_array(seal(row, error.code) for row, error in refused),
+        "sealed": bytea_array(seal_row_if_kept(row, error.code) for row, error in refused),
         "left_row_ids": bigint_array(row.id if row.is_left else None for row, _ in refused),
         "ages": float_array(max(0.0, now - row.published) for row, _ in refused),
     }
@@ -73,17 +73,17 @@ def read_rows_to_retry(
 ) -> list[Row]:
     """Return the oldest refused rows that await a retry. Undecryptable rows are refused again."""
     params = lease.key | {"limit": BATCH_ROWS, "max_bytes": BATCH_BYTES}
-    opened = []
+    decrypted_rows = []
     for id_, sealed, age in conn.execute(_SQL.list_retrying, params, binary=True).fetchall():
         try:
-            opened.append(
+            decrypted_rows.append(
                 rows.unseal_refused_row(sealed, keyring, event_id=id_, published=now - age)
             )
         except (KeyUnavailableError, UndecryptableError) as error:
-            is_missing = isinstance(error, KeyUnavailableError)
-            code = RefusalCode.KEY_MISSING if is_missing else RefusalCode.UNDECRYPTABLE
+            is_key_missing = isinstance(error, KeyUnavailableError)
+            code = RefusalCode.KEY_MISSING if is_key_missing else RefusalCode.UNDECRYPTABLE
             conn.execute(_SQL.give_up_retry, {"id": id_, "code": code.value, "reason": str(error)})
-    return opened
+    return decrypted_rows
 
 
 class OversizedRow(NamedTuple):
@@ -164,35 +164,37 @@ def list_refusals(
 
 def explain_missing_event(conn: Connection[Any], event_id: UUID) -> str | None:
     """Explain why an event does not exist, if the relay refused its row. Otherwise return None."""
-    found = conn.execute(_SQL.find, {"id": event_id}).fetchone()
-    if found is None:
+    refusal = conn.execute(_SQL.find, {"id": event_id}).fetchone()
+    if refusal is None:
         return None
-    source, reason, is_discarded = found
+    source, reason, is_discarded = refusal
     fate = "refused and discarded" if is_discarded else "refused"
     return f"Its row in source {source} was {fate}: {reason}."
 
 
-def retry(conn: Connection[Any], source: Source, choice: RowSelection, *, actor: str) -> int:
+def retry(conn: Connection[Any], source: Source, selection: RowSelection, *, actor: str) -> int:
     """Mark refused rows for the relay to try again, and return their number."""
-    return _retry_or_discard(conn, source, choice, "retry", actor)
+    return _retry_or_discard(conn, source, selection, "retry", actor)
 
 
-def discard_rows(conn: Connection[Any], source: Source, choice: RowSelection, *, actor: str) -> int:
+def discard_rows(
+    conn: Connection[Any], source: Source, selection: RowSelection, *, actor: str
+) -> int:
     """Discard refused rows, deleting their content for good, and return their number."""
-    return _retry_or_discard(conn, source, choice, "discard", actor)
+    return _retry_or_discard(conn, source, selection, "discard", actor)
 
 
 def _retry_or_discard(
-    conn: Connection[Any], source: Source, choice: RowSelection, verb: str, actor: str
+    conn: Connection[Any], source: Source, selection: RowSelection, verb: str, actor: str
 ) -> int:
     require_transaction(conn)
     statement = getattr(_SQL, verb).format(chosen=_SQL.chosen)
-    count = conn.execute(statement, {"source_id": source.id, **asdict(choice)}).rowcount
-    if choice.ids is not None and count < len(set(choice.ids)):
+    count = conn.execute(statement, {"source_id": source.id, **asdict(selection)}).rowcount
+    if selection.ids is not None and count < len(set(selection.ids)):
         raise NotFoundError(f"Source {source.name} has no such refused row; nothing was changed.")
-    params = {"code": choice.code, "rows": [str(id_) for id_ in choice.ids or ()]}
-    given = {name: value for name, value in params.items() if value}
-    audit_source_action(conn, actor, verb, source, params=given, affected=count)
+    params = {"code": selection.code, "rows": [str(id_) for id_ in selection.ids or ()]}
+    audit_params = {name: value for name, value in params.items() if value}
+    audit_source_action(conn, actor, verb, source, params=audit_params, affected=count)
     return count
 
 
@@ -201,10 +203,10 @@ def reveal_refused_row(
 ) -> Row:
     """Return a refused row as it was written, and log the access. Raises like ``Keyring.open``."""
     require_transaction(conn)
-    found = conn.execute(_SQL.read_sealed, {"id": id_, "source_id": source.id}).fetchone()
-    if found is None:
+    refusal = conn.execute(_SQL.read_sealed, {"id": id_, "source_id": source.id}).fetchone()
+    if refusal is None:
         raise NotFoundError(f"Source {source.name} has no refused row {id_}.")
-    sealed, reason = found
+    sealed, reason = refusal
     if sealed is None:
         raise ConflictError(reason)
     row = rows.unseal_refused_row(sealed, keyring, event_id=id_)

@@ -31,13 +31,13 @@ def list_sources(conn: Connection[Any]) -> Sequence[Source]:
 
 def get_source(conn: Connection[Any], name: str) -> Source:
     """Return a source, or raise NotFoundError."""
-    shown = escape_to_one_line(name)[:60]
-    found = None
+    escaped_name = escape_to_one_line(name)[:60]
+    source = None
     if name.isascii():
-        found = fetch_one(conn, Source, _SQL.list_sources, {"name": shown})
-    if found is None:
-        raise NotFoundError(f"There is no source {shown!r}; see: fencepost source list")
-    return found
+        source = fetch_one(conn, Source, _SQL.list_sources, {"name": escaped_name})
+    if source is None:
+        raise NotFoundError(f"There is no source {escaped_name!r}; see: fencepost source list")
+    return source
 
 
 def read_source_settings(conn: Connection[Any], keyring: Keyring, source: Source) -> SourceSpec:
@@ -210,16 +210,16 @@ def take_lease(
 
 
 def renew_lease(
-    conn: Connection[Any], held: Lease, report: RelayStatus, *, lease: timedelta
+    conn: Connection[Any], source_lease: Lease, status: RelayStatus, *, lease: timedelta
 ) -> bool:
     """Store the relay's status and renew the source's lease. Return False if the lease is lost."""
     params = {
         "lease": lease,
-        "problems": text_array([report.problem and escape_to_one_line(report.problem)]),
-        "backlog": report.backlog,
-        "lag": report.lag,
-        "read_ago": report.read_ago,
-        "caught_up_ago": report.caught_up_ago,
-        "caught_up_by_source": report.caught_up_by_source,
+        "problems": text_array([status.problem and escape_to_one_line(status.problem)]),
+        "backlog": status.backlog,
+        "lag": status.lag,
+        "read_ago": status.read_ago,
+        "caught_up_ago": status.caught_up_ago,
+        "caught_up_by_source": status.caught_up_by_source,
     }
-    return bool(conn.execute(_SQL.renew, held.key | params).rowcount)
+    return bool(conn.execute(_SQL.renew, source_lease.key | params).rowcount)

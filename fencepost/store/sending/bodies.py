@@ -75,30 +75,32 @@ def read_expression_contexts(
 
 
 def store_bodies(
-    conn: Connection[Any], keyring: Keyring, made: Sequence[tuple[ClaimedDelivery, TransformedBody]]
+    conn: Connection[Any],
+    keyring: Keyring,
+    bodies: Sequence[tuple[ClaimedDelivery, TransformedBody]],
 ) -> tuple[set[UUID], dict[UUID, psycopg.Error]]:
     """Store transformed bodies. Return the delivery ids that succeeded, and the errors by id.
 
     A delivery that is in neither result is locked, or has lost its lease.
     """
-    if not made:
+    if not bodies:
         return set(), {}
 
-    def write(some: Sequence[tuple[ClaimedDelivery, TransformedBody]]) -> list[UUID]:
-        leases = [claimed.lease for claimed, _ in some]
+    def write_batch(batch: Sequence[tuple[ClaimedDelivery, TransformedBody]]) -> list[UUID]:
+        leases = [claimed.lease for claimed, _ in batch]
         params = {
             "ids": uuid_array(lease.delivery_id for lease in leases),
             "workers": text_array(lease.worker_id for lease in leases),
             "tokens": bigint_array(lease.fencing_token for lease in leases),
-            "content_types": text_array(body.content_type for _, body in some),
+            "content_types": text_array(body.content_type for _, body in batch),
             "sealed": bytea_array(
                 keyring.seal(body.data, context=("body", str(claimed.lease.delivery_id)))
-                for claimed, body in some
+                for claimed, body in batch
             ),
         }
         return fetch_rows_fast(conn, _SQL.store_bodies, params, scalar_row)
 
-    stored, refused = write_batch_bisecting(conn, made, write)
+    stored, refused = write_batch_bisecting(conn, bodies, write_batch)
     return set(stored), {claimed.lease.delivery_id: error for (claimed, _), error in refused}
 
 
@@ -170,17 +172,17 @@ def try_expressions_on_samples(
     This needs no database connection.
     """
     trials: list[ExpressionTrial] = []
-    until = time.monotonic() + TRIAL_TIMEOUT_SECONDS
-    for one in samples:
-        if isinstance(one, ExpressionTrial):
-            trials.append(one)
-        elif trials and time.monotonic() > until:
-            about = one.id, one.event_type, one.created_at
+    deadline = time.monotonic() + TRIAL_TIMEOUT_SECONDS
+    for sample in samples:
+        if isinstance(sample, ExpressionTrial):
+            trials.append(sample)
+        elif trials and time.monotonic() > deadline:
+            event_fields = sample.id, sample.event_type, sample.created_at
             trials.append(
-                ExpressionTrial(*about, "not_tried", "the events before it took too long")
+                ExpressionTrial(*event_fields, "not_tried", "the events before it took too long")
             )
         else:
-            trials.append(try_expressions_on_event(one, options, owner=owner))
+            trials.append(try_expressions_on_event(sample, options, owner=owner))
     return trials
 
 
@@ -204,46 +206,48 @@ def read_sample_events(
         "searched": MAX_EVENTS_SEARCHED,
         "limit": min(limit, MAX_TRIAL_EVENTS),
     }
-    trials: list[InputEvent | ExpressionTrial] = []
+    samples: list[InputEvent | ExpressionTrial] = []
     rows = conn.execute(query, params).fetchall()
-    stored = read_stored_refs(conn, [row[0] for row in rows])
-    for id_, type_, whose, at, content_type, sealed in rows:
+    stored_refs = read_stored_refs(conn, [row[0] for row in rows])
+    for id_, type_, event_tenant, created_at, content_type, sealed in rows:
         try:
-            refs = stored[id_].open(keyring) if id_ in stored else {}
+            refs = stored_refs[id_].open(keyring) if id_ in stored_refs else {}
             payload = keyring.open_payload(
                 sealed, event_id=id_, content_type=content_type, event_type=type_
             )
         except (KeyUnavailableError, UndecryptableError):
-            trials.append(
-                ExpressionTrial(id_, type_, at, "not_tried", "its payload cannot be decrypted")
+            samples.append(
+                ExpressionTrial(
+                    id_, type_, created_at, "not_tried", "its payload cannot be decrypted"
+                )
             )
         else:
-            trials.append(InputEvent(id_, type_, whose, at, payload, refs))
-    return trials
+            samples.append(InputEvent(id_, type_, event_tenant, created_at, payload, refs))
+    return samples
 
 
 def try_expressions_on_event(
-    subject: InputEvent,
+    input_event: InputEvent,
     options: SendingOptions,
     *,
     owner: str,
 ) -> ExpressionTrial:
     """Apply a filter and a transformation to one event, as a worker would."""
-    event = subject.id, subject.event_type, subject.created_at
-    jobs = [Job("filter", options.filter, subject, owner)] if options.filter else []
+    event_fields = input_event.id, input_event.event_type, input_event.created_at
+    jobs = [Job("filter", options.filter, input_event, owner)] if options.filter else []
     if options.transform:
         text = chat.transform_expression(options.transform)
-        jobs.append(Job("transform", text, subject, owner, options.transform_content_type))
+        jobs.append(Job("transform", text, input_event, owner, options.transform_content_type))
     for job, result in zip(jobs, lanes.shared.run(jobs), strict=True):
         match result:
             case Rejected(condition):
-                return ExpressionTrial(*event, "filtered", condition)
+                return ExpressionTrial(*event_fields, "filtered", condition)
             case Failed(message):
-                return ExpressionTrial(*event, f"{job.purpose}_failed", message)
-            case Postponed(why):
-                return ExpressionTrial(*event, "not_tried", why)
+                return ExpressionTrial(*event_fields, f"{job.purpose}_failed", message)
+            case Postponed(reason):
+                return ExpressionTrial(*event_fields, "not_tried", reason)
             case TransformedBody():
-                return ExpressionTrial(*event, "sent", body=result)
+                return ExpressionTrial(*event_fields, "sent", body=result)
             case _:
                 pass
-    return ExpressionTrial(*event, "sent")
+    return ExpressionTrial(*event_fields, "sent")

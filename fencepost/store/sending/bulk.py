@@ -98,18 +98,20 @@ B = TypeVar("B", bound=BulkAction)
 @cache
 def column_list_sql(kind: type[BulkAction], table: str | None = None) -> sql.Composed:
     """Return the SELECT list for a replay or discard, optionally qualified by a table name."""
-    of_table = () if table is None else (table,)
-    column = partial(sql.Identifier, *of_table)
-    if_own = partial(sql.SQL(_SQL.if_own).format, id=column("id"), started_at=column("started_at"))
-    hidden = {
+    qualifier = () if table is None else (table,)
+    column = partial(sql.Identifier, *qualifier)
+    mask_unless_own = partial(
+        sql.SQL(_SQL.if_own).format, id=column("id"), started_at=column("started_at")
+    )
+    masked_columns = {
         "failure": sql.SQL(_SQL.failure).format(column("failure")),
-        "reason": if_own(column=column("reason"), other=None, name=sql.SQL("reason")),
-        "started_by": if_own(
+        "reason": mask_unless_own(column=column("reason"), other=None, name=sql.SQL("reason")),
+        "started_by": mask_unless_own(
             column=column("started_by"), other="an operator", name=sql.SQL("started_by")
         ),
     }
     names = (each.name for each in fields(kind) if each.name != "portions")
-    return sql.SQL(", ").join(hidden.get(name, column(name)) for name in names)
+    return sql.SQL(", ").join(masked_columns.get(name, column(name)) for name in names)
 
 
 def get_action(conn: Connection[Any], kind: type[B], id_: UUID) -> B:
@@ -187,9 +189,9 @@ def draft(
     conditions, params = _filter_to_sql(scope, period)
     if original is not None:
         conditions = sql.SQL(_SQL.unmoved_since_original).format(conditions=conditions)
-    failed = {FAILED_SINCE_KEY: period} if period else {}
+    period_filter = {FAILED_SINCE_KEY: period} if period else {}
     params |= {
-        "filter": Jsonb(scope.to_json() | failed),
+        "filter": Jsonb(scope.to_json() | period_filter),
         "reason": check_reason(reason),
         "actor": actor,
         "original": original,
@@ -200,11 +202,11 @@ def draft(
 
 def _check_workers_support_filter(conn: Connection[Any], scope: DeliveryFilter) -> None:
     for name in scope.to_params():
-        since = PARAMETERS[name].since
-        if not since:
+        required_revision = PARAMETERS[name].since
+        if not required_revision:
             continue
         oldest_revision = fetch_value(conn, _SQL.read_oldest_worker)
-        if oldest_revision and since > oldest_revision:
+        if oldest_revision and required_revision > oldest_revision:
             raise ConflictError(
                 f"A worker that is still running does not know the filter {name}."
                 " Select by subscription and time until all workers are upgraded."
@@ -219,8 +221,8 @@ def _store_draft(
     portion_of: UUID | None,
     **parts: sql.Composable,
 ) -> B:
-    life = DRAFT_LIFETIME if portion_of is None else timedelta(0)
-    params = {**params, "portion_of": portion_of, "life": life}
+    lifetime = DRAFT_LIFETIME if portion_of is None else timedelta(0)
+    params = {**params, "portion_of": portion_of, "life": lifetime}
     (action,) = _query_actions(conn, kind, statement, params, **parts)
     if portion_of is None:
         audit_action(conn, action, "draft", actor=params["actor"], affected=0)
@@ -249,20 +251,20 @@ def _filter_to_sql(
     return conditions, params | {FAILED_SINCE_KEY: since, "published_before": scope.until}
 
 
-def time_from_filter(stored: Mapping[str, list[str]], name: str) -> datetime | None:
+def time_from_filter(stored_filter: Mapping[str, list[str]], name: str) -> datetime | None:
     """Return a time from a bulk action's filter."""
-    return datetime.fromisoformat(stored[name][0]) if name in stored else None
+    return datetime.fromisoformat(stored_filter[name][0]) if name in stored_filter else None
 
 
 def parse_past_time(conn: Connection[Any], name: str, text: str) -> datetime:
     """Parse a timestamp or a relative time, or raise InvalidInputError if it is in the future."""
     now = read_database_time(conn)
-    given = parse_time_bound(name, text)
-    if isinstance(given, timedelta):
-        return now - given
-    if given is None or given > now:
+    bound = parse_time_bound(name, text)
+    if isinstance(bound, timedelta):
+        return now - bound
+    if bound is None or bound > now:
         raise InvalidInputError(name, f"{name} must not be in the future")
-    return given
+    return bound
 
 
 def _strip_plaintext_reference(conn: Connection[Any], scope: DeliveryFilter) -> DeliveryFilter:
@@ -312,14 +314,14 @@ def start(
     """
     terms["reason"] = check_reason(reason)
     action = lock_action(conn, kind, id_)
-    given: dict[str, Any] = {name: each for name, each in terms.items() if each is not None}
-    given |= dict.fromkeys(cleared)
-    wanted = replace(action, **given)
+    overrides: dict[str, Any] = {name: each for name, each in terms.items() if each is not None}
+    overrides |= dict.fromkeys(cleared)
+    requested_action = replace(action, **overrides)
     whole = whole or action
     if confirm is not None and confirm != whole.eligible:
         raise InvalidInputError("confirm", f"confirm must be {whole.eligible}, the eligible count")
     if action.state != "DRAFT":
-        if wanted != action or action.state == "CANCELLED":
+        if requested_action != action or action.state == "CANCELLED":
             raise ConflictError(f"{_action_label(action)} is {action.state}; draft a new one.")
         return action
     if min(action.expires_at, whole.expires_at) <= read_database_time(conn):
@@ -329,14 +331,18 @@ def start(
             f"The draft {id_} has nothing to {kind.thing}: of {whole.matched} deliveries that"
             " match its filter none is eligible."
         )
-    if wanted.reason is None:
+    if requested_action.reason is None:
         raise InvalidInputError("reason", f"reason is required: say why you {kind.thing} these")
     _check_tenant_not_moving(conn, action)
-    started = _update_action(conn, action, _SQL.start, {"state": "RUNNING", **given}, actor=actor)
+    started = _update_action(
+        conn, action, _SQL.start, {"state": "RUNNING", **overrides}, actor=actor
+    )
     # Fill in started_by and reason: queries hide both from a tenant until the start is audited.
-    started = replace(started, started_by=actor, reason=wanted.reason)
-    logged = replace(started, filter=whole.filter, eligible=whole.eligible, nodes=whole.nodes)
-    audit_action(conn, logged, "start", actor=actor, affected=whole.eligible)
+    started = replace(started, started_by=actor, reason=requested_action.reason)
+    audited_action = replace(
+        started, filter=whole.filter, eligible=whole.eligible, nodes=whole.nodes
+    )
+    audit_action(conn, audited_action, "start", actor=actor, affected=whole.eligible)
     return started
 
 
@@ -352,9 +358,9 @@ def pause_resume_or_cancel(
     action = lock_action(conn, kind, id_)
     if action.state == values["state"]:
         return action
-    moved = _update_action(conn, action, _SQL.move, values, from_states=from_states)
-    audit_action(conn, moved, verb, actor=actor, affected=moved.remaining)
-    return moved
+    updated_action = _update_action(conn, action, _SQL.move, values, from_states=from_states)
+    audit_action(conn, updated_action, verb, actor=actor, affected=updated_action.remaining)
+    return updated_action
 
 
 def unchanged_since_draft_sql(kind: type[BulkAction]) -> sql.Composed:
@@ -369,12 +375,12 @@ def unchanged_since_draft_sql(kind: type[BulkAction]) -> sql.Composed:
 
 def run_batch(
     conn: Connection[Any],
-    run: B,
+    action: B,
     statement: LiteralString,
     params: Mapping[str, object],
     *,
-    picked: sql.Composable,
-    moves: sql.Composable,
+    select_sql: sql.Composable,
+    update_sql: sql.Composable,
 ) -> B:
     """Run a batch of a locked bulk action. If some deliveries make the batch fail, set them aside.
 
@@ -386,49 +392,52 @@ def run_batch(
         psycopg.Error: the batch failed, and no delivery is to blame.
     """
     query = sql.SQL(statement).format(
-        columns=column_list_sql(type(run), "r"), picked=picked, moves=moves
+        columns=column_list_sql(type(action), "r"), picked=select_sql, moves=update_sql
     )
     try:
-        with conn.transaction(), conn.cursor(row_factory=class_row(type(run))) as cur:
-            after = cur.execute(query, params).fetchone()
-            if after is None:
-                raise ConflictError(f"{_action_label(run)} is not running any more.")
-            return after
+        with conn.transaction(), conn.cursor(row_factory=class_row(type(action))) as cur:
+            updated_action = cur.execute(query, params).fetchone()
+            if updated_action is None:
+                raise ConflictError(f"{_action_label(action)} is not running any more.")
+            return updated_action
     except psycopg.errors.QueryCanceled:
         raise
     except psycopg.Error as error:
         if refused_rows.is_server_or_network_error(conn, error):
             raise
-        if not _skip_refused_deliveries(conn, run, params, picked, moves):
+        if not _skip_refused_deliveries(conn, action, params, select_sql, update_sql):
             raise
-    return run
+    return action
 
 
 def _skip_refused_deliveries(
     conn: Connection[Any],
-    run: BulkAction,
+    action: BulkAction,
     params: Mapping[str, object],
-    picked: sql.Composable,
-    moves: sql.Composable,
+    select_sql: sql.Composable,
+    update_sql: sql.Composable,
 ) -> bool:
     """Record the locked and refused deliveries of a batch, and return whether there are any."""
-    trial = sql.SQL(_SQL.try_moves).format(moves=moves)
+    trial = sql.SQL(_SQL.try_moves).format(moves=update_sql)
     with conn.transaction(force_rollback=True), conn.cursor(row_factory=scalar_row) as cur:
-        skipped_count = cur.execute(_SQL.count_set_aside, {"id": run.id}).fetchone() or 0
+        skipped_count = cur.execute(_SQL.count_set_aside, {"id": action.id}).fetchone() or 0
         if skipped_count >= MAX_SKIPPED_DELIVERIES:
             return False
         refused_rows.limit_lock_waits(conn)
-        ids = cur.execute(sql.SQL(_SQL.read_picked).format(picked=picked), params).fetchall()
-        free = cur.execute(_SQL.lock_free, {"ids": ids}).fetchall()
+        ids = cur.execute(sql.SQL(_SQL.read_picked).format(picked=select_sql), params).fetchall()
+        unlocked_ids = cur.execute(_SQL.lock_free, {"ids": ids}).fetchall()
         _, failed = refused_rows.write_batch_bisecting(
-            conn, free, lambda part: cur.execute(trial, {**params, "ids": list(part)}).fetchall()
+            conn,
+            unlocked_ids,
+            lambda part: cur.execute(trial, {**params, "ids": list(part)}).fetchall(),
         )
-    locked = list(set(ids) - set(free))
+    locked_ids = list(set(ids) - set(unlocked_ids))
     errors = {id_: error for id_, error in failed if not refused_rows.is_transient(error)}
-    errors |= dict.fromkeys(locked, psycopg.Error("locked by another session"))
-    refused_rows.record_refused_rows(conn, cast("refused_rows.Step", run.thing), errors)
+    errors |= dict.fromkeys(locked_ids, psycopg.Error("locked by another session"))
+    refused_rows.record_refused_rows(conn, cast("refused_rows.Step", action.thing), errors)
     conn.execute(
-        _SQL.pass_over, {"id": run.id, "step": run.thing, "ids": list(errors), "locked": locked}
+        _SQL.pass_over,
+        {"id": action.id, "step": action.thing, "ids": list(errors), "locked": locked_ids},
     )
     return bool(errors)
 
@@ -447,7 +456,7 @@ def _fetch_action(conn: Connection[Any], kind: type[B], id_: UUID, statement: Li
 
 def _update_action(
     conn: Connection[Any],
-    was: B,
+    action: B,
     statement: LiteralString,
     values: Mapping[str, object],
     **params: object,
@@ -455,17 +464,17 @@ def _update_action(
     assignments = sql.SQL(", ").join(
         sql.SQL("{} = {}").format(sql.Identifier(name), sql.Placeholder(name)) for name in values
     )
-    params |= {"id": was.id, **values}
-    for changed in _query_actions(conn, type(was), statement, params, values=assignments):
-        return changed
-    raise wrong_state_error(was)
+    params |= {"id": action.id, **values}
+    for updated_action in _query_actions(conn, type(action), statement, params, values=assignments):
+        return updated_action
+    raise wrong_state_error(action)
 
 
 def wrong_state_error(action: BulkAction) -> ConflictError:
     """Return the error for a start, pause, resume or cancel that the action's state forbids."""
     state = "still a draft" if action.state == "DRAFT" else action.state.lower()
-    rest = " Start a new one for the rest." if action.state == "CANCELLED" else ""
-    return ConflictError(f"Nothing was changed, because this {action.thing} is {state}.{rest}")
+    advice = " Start a new one for the rest." if action.state == "CANCELLED" else ""
+    return ConflictError(f"Nothing was changed, because this {action.thing} is {state}.{advice}")
 
 
 def _query_actions(
@@ -589,11 +598,11 @@ def redraft_replay(
     Raises:
         ConflictError: the replay is running, paused or done.
     """
-    was = get_action(conn, Replay, replay_id)
-    check_can_redraft(was)
-    if MISSED_SINCE_KEY in was.filter:
-        return redraft_backfill(conn, was, actor=actor)
-    scope = _delivery_filter_of(was)
+    original = get_action(conn, Replay, replay_id)
+    check_can_redraft(original)
+    if MISSED_SINCE_KEY in original.filter:
+        return redraft_backfill(conn, original, actor=actor)
+    scope = _delivery_filter_of(original)
     if without_delivered and State.DELIVERED in scope.state:
         states: tuple[State, ...] = tuple(
             state for state in scope.state if state is not State.DELIVERED
@@ -604,7 +613,7 @@ def redraft_replay(
         if is_ambiguous:
             states = (State.RECEIVED, *states)
         scope = replace(scope, state=states)
-    is_first_draft = was.started_at is None and not is_redraft(was)
+    is_first_draft = original.started_at is None and not is_redraft(original)
     needs_new_snapshot = without_delivered and is_first_draft
     return draft(
         conn,
@@ -612,12 +621,12 @@ def redraft_replay(
         _SQL.draft_replay,
         scope,
         actor=actor,
-        reason=was.reason,
-        failed_since=time_from_filter(was.filter, FAILED_SINCE_KEY),
-        original=None if needs_new_snapshot else was.id,
+        reason=original.reason,
+        failed_since=time_from_filter(original.filter, FAILED_SINCE_KEY),
+        original=None if needs_new_snapshot else original.id,
         portion_of=portion_of,
-        rate=was.rate_per_second,
-        is_newest_first=was.is_newest_first,
+        rate=original.rate_per_second,
+        is_newest_first=original.is_newest_first,
         with_discarded=bool(scope.discarded),
     )
 
@@ -739,25 +748,25 @@ def requeue_batch(conn: Connection[Any], replay: Replay, limit: int | None = Non
     limit = limit or _batch_size(replay, part)
     if MISSED_SINCE_KEY in replay.filter:
         return _backfill_batch(conn, replay, part, limit)
-    of_part = {"replay_id": replay.id, "subscription_id": part.subscription_id}
-    if conn.execute(_SQL.rewind_replay, of_part).rowcount:
+    part_params = {"replay_id": replay.id, "subscription_id": part.subscription_id}
+    if conn.execute(_SQL.rewind_replay, part_params).rowcount:
         part = replace(part, last_at=None, last_id=None)
     scope = _delivery_filter_of(replay)
     period = replay.filter.get(FAILED_SINCE_KEY, ())
     conditions, params = _filter_to_sql(scope, period)
     # With a failed_since period, bound the scan by all conditions. It can then use the indexes of
     # failed deliveries, instead of reading everything that was delivered.
-    stretch = conditions if period else filter_to_sql(_indexed_part_of_filter(scope))[0]
+    scan_conditions = conditions if period else filter_to_sql(_indexed_part_of_filter(scope))[0]
     guard = unchanged_since_draft_sql(Replay)
-    picked = sql.SQL(_SQL.pick_to_replay).format(
+    select_sql = sql.SQL(_SQL.pick_to_replay).format(
         conditions=conditions,
-        stretch=stretch,
+        stretch=scan_conditions,
         keyset=sql.SQL(_keyset_condition(replay, part, scope)),
         order=sql.SQL(_order_by_sql(replay, scope)),
         guard=guard,
     )
     params |= {
-        **of_part,
+        **part_params,
         "key_at": part.last_at,
         "key_id": part.last_id,
         "actor": replay.started_by,
@@ -766,9 +775,9 @@ def requeue_batch(conn: Connection[Any], replay: Replay, limit: int | None = Non
         "limit": limit,
         "looks": max(limit, MAX_BATCH_SIZE),
     }
-    moves = sql.SQL(_DELIVERIES_SQL.replay_moves).format(guard=guard)
+    update_sql = sql.SQL(_DELIVERIES_SQL.replay_moves).format(guard=guard)
     statement = f"{_SQL.requeue_batch}\n{_SQL.advance}"
-    return run_batch(conn, replay, statement, params, picked=picked, moves=moves)
+    return run_batch(conn, replay, statement, params, select_sql=select_sql, update_sql=update_sql)
 
 
 def _batch_size(replay: Replay, part: _SubscriptionCursor) -> int:
@@ -840,29 +849,37 @@ def draft_backfill(
     sub = get_subscription(conn, subscription_id)
     if until is not None and until < since:
         raise InvalidInputError("until", "the end of the period is before its start")
-    stored = {
+    stored_filter = {
         "sub": [str(sub.id)],
         "type": list(sub.event_types),
         MISSED_SINCE_KEY: format_time_bound(since),
         "to": format_time_bound(until or read_database_time(conn)),
     }
-    return _draft_backfill(conn, sub, stored, reason, rate, actor=actor, portion_of=portion_of)
+    return _draft_backfill(
+        conn, sub, stored_filter, reason, rate, actor=actor, portion_of=portion_of
+    )
 
 
 def redraft_backfill(
-    conn: Connection[Any], was: Replay, *, actor: str, portion_of: UUID | None = None
+    conn: Connection[Any], original: Replay, *, actor: str, portion_of: UUID | None = None
 ) -> Replay:
     """Draft a backfill of what an earlier one has not sent, with its period, reason and rate."""
-    sub = get_subscription(conn, UUID(was.filter["sub"][0]))
+    sub = get_subscription(conn, UUID(original.filter["sub"][0]))
     return _draft_backfill(
-        conn, sub, was.filter, was.reason, was.rate_per_second, actor=actor, portion_of=portion_of
+        conn,
+        sub,
+        original.filter,
+        original.reason,
+        original.rate_per_second,
+        actor=actor,
+        portion_of=portion_of,
     )
 
 
 def _draft_backfill(
     conn: Connection[Any],
     sub: Subscription,
-    stored: Mapping[str, list[str]],
+    stored_filter: Mapping[str, list[str]],
     reason: str | None,
     rate: float | None,
     *,
@@ -870,24 +887,26 @@ def _draft_backfill(
     portion_of: UUID | None,
 ) -> Replay:
     require_transaction(conn)
-    params = _backfill_parameters(sub, stored) | {
-        "filter": Jsonb(stored),
+    params = _backfill_parameters(sub, stored_filter) | {
+        "filter": Jsonb(stored_filter),
         "reason": check_reason(reason),
         "rate": check_replay_rate(rate),
         "actor": actor,
     }
-    wanted = sql.SQL(_SQL.wanted).format(range=sql.SQL(_SQL.backfill_range))
-    return _store_draft(conn, Replay, _SQL.draft_backfill, params, portion_of, wanted=wanted)
+    events_sql = sql.SQL(_SQL.wanted).format(range=sql.SQL(_SQL.backfill_range))
+    return _store_draft(conn, Replay, _SQL.draft_backfill, params, portion_of, wanted=events_sql)
 
 
-def _backfill_parameters(sub: Subscription, stored: Mapping[str, list[str]]) -> dict[str, object]:
+def _backfill_parameters(
+    sub: Subscription, stored_filter: Mapping[str, list[str]]
+) -> dict[str, object]:
     return {
         "subscription_id": sub.id,
         "tenant": sub.tenant,
         "patterns": [glob_to_sql_like(glob) for glob in sub.event_types],
-        "drafted_patterns": [glob_to_sql_like(glob) for glob in stored["type"]],
-        "since": time_from_filter(stored, MISSED_SINCE_KEY),
-        "until": time_from_filter(stored, "to"),
+        "drafted_patterns": [glob_to_sql_like(glob) for glob in stored_filter["type"]],
+        "since": time_from_filter(stored_filter, MISSED_SINCE_KEY),
+        "until": time_from_filter(stored_filter, "to"),
     }
 
 
@@ -915,8 +934,8 @@ def _backfill_batch(
             sub = get_subscription(conn, part.subscription_id, with_removed=True)
             params |= _backfill_parameters(sub, replay.filter)
             # Do not prepare the statement: the right index depends on the tenant.
-            (after,) = cur.execute(query, params, prepare=False)
-            return after
+            (updated_replay,) = cur.execute(query, params, prepare=False)
+            return updated_replay
     except psycopg.errors.LockNotAvailable:
         conn.execute(_SQL.postpone_backfill, params)
         return replay
@@ -960,12 +979,14 @@ def discard_batch(
     """
     conditions, params = filter_to_sql(_delivery_filter_of(discard))
     guard = unchanged_since_draft_sql(Discard)
-    picked = sql.SQL(_SQL.pick_to_discard).format(conditions=conditions, guard=guard)
-    moves = sql.SQL(_DELIVERIES_SQL.discard_moves).format(guard=guard)
+    select_sql = sql.SQL(_SQL.pick_to_discard).format(conditions=conditions, guard=guard)
+    update_sql = sql.SQL(_DELIVERIES_SQL.discard_moves).format(guard=guard)
     params |= {"discard_id": discard.id, "limit": limit}
     params |= discard_params(discard.started_by, discard.reason)
     conn.execute(_SQL.rewind_discard, params)
-    return run_batch(conn, discard, _SQL.discard_batch, params, picked=picked, moves=moves)
+    return run_batch(
+        conn, discard, _SQL.discard_batch, params, select_sql=select_sql, update_sql=update_sql
+    )
 
 
 # A node's portion of a bulk action in a fleet. The caller writes one audit log entry for all nodes.
@@ -989,13 +1010,13 @@ def record_node_counts(
 ) -> B:
     """Store each node's eligible count in this node's portion, which can then be started."""
     params = {"id": portion.id, "nodes": Jsonb(nodes), "life": DRAFT_LIFETIME}
-    (joined,) = _query_actions(conn, type(portion), _SQL.join_portion, params)
+    (updated_portion,) = _query_actions(conn, type(portion), _SQL.join_portion, params)
     if fractions:
         conn.execute(
             _SQL.set_fractions,
             {"id": portion.id, "subs": list(fractions), "fractions": list(fractions.values())},
         )
-    return joined
+    return updated_portion
 
 
 def start_on_this_node(conn: Connection[Any], started: BulkAction) -> bool:
@@ -1054,10 +1075,14 @@ def _check_tenant_not_moving(conn: Connection[Any], action: BulkAction) -> None:
     covers = _covers_tenant_sql(type(action), sql.Identifier("m", "tenant"))
     query = sql.SQL(_SQL.find_moving).format(table=_table_identifier(type(action)), covers=covers)
     if tenant := fetch_value(conn, query, {"id": action.id}):
-        whose = f"tenant {tenant}" if action.tenant is None else "this account"
-        raise ConflictError(f"The deliveries of {whose} are being moved; try again after that.")
+        tenant_label = f"tenant {tenant}" if action.tenant is None else "this account"
+        raise ConflictError(
+            f"The deliveries of {tenant_label} are being moved; try again after that."
+        )
 
 
 def _covers_tenant_sql(kind: type[BulkAction], tenant: sql.Composable) -> sql.Composed:
-    has = _SQL.replay_has_subscription if kind is Replay else _SQL.discard_has_subscription
-    return sql.SQL(_SQL.covers).format(tenant=tenant, has_subscription=sql.SQL(has))
+    has_subscription = (
+        _SQL.replay_has_subscription if kind is Replay else _SQL.discard_has_subscription
+    )
+    return sql.SQL(_SQL.covers).format(tenant=tenant, has_subscription=sql.SQL(has_subscription))

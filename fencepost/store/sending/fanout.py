@@ -110,7 +110,7 @@ class NewlySealedPayload:
 
 
 def rows_within_delivery_limit(
-    conn: Connection[Any], rows: Sequence[OutboxRow], *, maximum: int
+    conn: Connection[Any], rows: Sequence[OutboxRow], *, max_deliveries: int
 ) -> list[OutboxRow]:
     """Return the oldest rows whose deliveries fit within the limit, but at least one row.
 
@@ -119,34 +119,36 @@ def rows_within_delivery_limit(
     """
     if len(rows) <= 1:
         return list(rows)
-    sizes = _count_deliveries(conn, rows)
+    delivery_counts = _count_deliveries(conn, rows)
     if any(row.tenant for row in rows) and not _needs_global_order(conn):
-        rows = _interleave_tenants(rows, sizes)
-    fitting = takewhile(lambda total: total <= maximum, accumulate(sizes[row.id] for row in rows))
-    read = accumulate(row.size if row.needs_large_payload else 0 for row in rows)
-    count_by_deliveries = sum(1 for _ in fitting)
-    count_by_bytes = sum(total <= MAX_BATCH_BYTES for total in read)
+        rows = _interleave_tenants(rows, delivery_counts)
+    totals_within_limit = takewhile(
+        lambda total: total <= max_deliveries, accumulate(delivery_counts[row.id] for row in rows)
+    )
+    byte_totals = accumulate(row.size if row.needs_large_payload else 0 for row in rows)
+    count_by_deliveries = sum(1 for _ in totals_within_limit)
+    count_by_bytes = sum(total <= MAX_BATCH_BYTES for total in byte_totals)
     count = min(count_by_deliveries, count_by_bytes)
     return sorted(rows[: max(1, count)], key=lambda row: row.id)
 
 
 def load_large_payloads(conn: Connection[Any], rows: Sequence[OutboxRow]) -> Sequence[OutboxRow]:
     """Read the large payloads that the fan-out needs, and drop rows that another worker took."""
-    large = {row.event_id: row for row in rows if row.needs_large_payload}
-    if not large:
+    large_rows = {row.event_id: row for row in rows if row.needs_large_payload}
+    if not large_rows:
         return rows
-    taken = set()  # events that another worker has fanned out since the rows were read
+    taken_event_ids = set()  # events that another worker has fanned out since the rows were read
     for id_, payload, stored in fetch_rows_fast(
-        conn, _SQL.read_payloads, {"ids": uuid_array(large)}, tuple_row
+        conn, _SQL.read_payloads, {"ids": uuid_array(large_rows)}, tuple_row
     ):
-        row = large[id_]
+        row = large_rows[id_]
         if row.payload is None:
             row.stored = stored
         elif payload is None:
-            taken.add(id_)
+            taken_event_ids.add(id_)
         else:
             row.payload = payload
-    return [row for row in rows if row.event_id not in taken]
+    return [row for row in rows if row.event_id not in taken_event_ids]
 
 
 def _count_deliveries(conn: Connection[Any], rows: Sequence[OutboxRow]) -> dict[int, int]:
@@ -166,23 +168,29 @@ def _query_by_type_and_tenant(
     conn: Connection[Any], query: LiteralString, rows: Sequence[OutboxRow]
 ) -> list[tuple[tuple[str, str | None], Sequence[Any]]]:
     """Run a query once per (event type, tenant), and pair each result row with that key."""
-    newest = {(row.event_type, row.tenant): row.event_id for row in rows if not row.is_for_one}
-    kinds = list(newest)
-    found = fetch_rows_fast(conn, query, {"ids": uuid_array(newest.values())}, tuple_row)
-    return [(kinds[place - 1], rest) for place, *rest in found]
+    newest_event_ids = {
+        (row.event_type, row.tenant): row.event_id for row in rows if not row.is_for_one
+    }
+    keys = list(newest_event_ids)
+    results = fetch_rows_fast(
+        conn, query, {"ids": uuid_array(newest_event_ids.values())}, tuple_row
+    )
+    return [(keys[place - 1], rest) for place, *rest in results]
 
 
-def _interleave_tenants(rows: Sequence[OutboxRow], sizes: dict[int, int]) -> list[OutboxRow]:
+def _interleave_tenants(
+    rows: Sequence[OutboxRow], delivery_counts: dict[int, int]
+) -> list[OutboxRow]:
     """Interleave tenants by running delivery count. The oldest row stays first, so none starves."""
     totals = Counter[str | None]()
-    turns = {}
+    running_totals = {}
     for row in rows:
         is_first = row.tenant not in totals
-        totals[row.tenant] += sizes[row.id]
+        totals[row.tenant] += delivery_counts[row.id]
         if is_first or totals[row.tenant] <= MAX_DELIVERIES_PER_TENANT:
-            turns[row.id] = totals[row.tenant]
-    others = (row for row in rows[1:] if row.id in turns)
-    return [rows[0], *sorted(others, key=lambda row: turns[row.id])]
+            running_totals[row.id] = totals[row.tenant]
+    later_rows = (row for row in rows[1:] if row.id in running_totals)
+    return [rows[0], *sorted(later_rows, key=lambda row: running_totals[row.id])]
 
 
 def _needs_global_order(conn: Connection[Any]) -> bool:
@@ -197,14 +205,14 @@ def try_lock_fan_out(conn: Connection[Any]) -> bool:
 
 
 def read_outbox(
-    conn: Connection[Any], batch: int, *, max_bytes: int | None = None, lock: bool = False
+    conn: Connection[Any], max_rows: int, *, max_bytes: int | None = None, lock: bool = False
 ) -> list[OutboxRow]:
     """Return the oldest outbox rows, except those that are held or set aside after an error.
 
     A payload above ``max_bytes`` is left for ``load_large_payloads``. With ``lock``, rows that
     another session has locked are skipped. That preserves the order only under the fan-out lock.
     """
-    params = {"batch": batch, "max_bytes": max_bytes}
+    params = {"batch": max_rows, "max_bytes": max_bytes}
     return fetch_rows_fast(
         conn, _outbox_rows_sql(_SQL.oldest, lock=lock), params, args_row(OutboxRow)
     )
@@ -229,8 +237,8 @@ def add_other_tenants_rows(
     About as many rows are added as ``oldest`` has. Return all rows in publishing order, and the
     tenant to pass as ``after`` in the next call. Pass "" in the first call.
     """
-    found = conn.execute(_SQL.waiting_tenants, {"after": after, "maximum": TENANTS_PER_BATCH})
-    tenants = [tenant for (tenant,) in found]
+    tenant_rows = conn.execute(_SQL.waiting_tenants, {"after": after, "maximum": TENANTS_PER_BATCH})
+    tenants = [tenant for (tenant,) in tenant_rows]
     if not tenants or _needs_global_order(conn):
         return oldest, ""
     params = {
@@ -239,10 +247,10 @@ def add_other_tenants_rows(
         "max_bytes": max_bytes,
         "known": bigint_array(row.id for row in oldest),
     }
-    others = fetch_rows_fast(
+    added_rows = fetch_rows_fast(
         conn, _outbox_rows_sql(_SQL.turns, lock=lock), params, args_row(OutboxRow)
     )
-    rows = sorted([*oldest, *others], key=lambda row: row.id)
+    rows = sorted([*oldest, *added_rows], key=lambda row: row.id)
     next_after = tenants[-1] if len(tenants) == TENANTS_PER_BATCH else ""
     return rows, next_after
 
@@ -268,9 +276,13 @@ def list_filters_by_event(
 ) -> list[tuple[OutboxRow, list[SubscriptionFilter]]]:
     """Return the events that match a subscription with a filter, each with those filters."""
     filters = defaultdict(list)
-    for kind, one in _query_by_type_and_tenant(conn, _SQL.list_filters, rows):
-        filters[kind].append(SubscriptionFilter(*one))
-    return [(row, found) for row in rows if (found := filters.get((row.event_type, row.tenant)))]
+    for kind, columns in _query_by_type_and_tenant(conn, _SQL.list_filters, rows):
+        filters[kind].append(SubscriptionFilter(*columns))
+    return [
+        (row, event_filters)
+        for row in rows
+        if (event_filters := filters.get((row.event_type, row.tenant)))
+    ]
 
 
 @dataclass(frozen=True, slots=True)
@@ -288,21 +300,26 @@ class LeaseAllowance:
 
     def parameters(self) -> dict[str, object]:
         """Return the leasing arguments of the SQL function ``webhook_fan_out``."""
-        room = self.room
-        rooms = {id_: share for id_, share in room.shares.items() if share < room.share}
-        rooms.update(list(room.shares.items())[-_MAX_SUBSCRIPTION_SHARES:])
-        rooms |= {id_: room.shares.get(id_, room.share) - held for id_, held in room.held.items()}
+        capacity = self.room
+        slots_by_subscription = {
+            id_: share for id_, share in capacity.shares.items() if share < capacity.share
+        }
+        slots_by_subscription.update(list(capacity.shares.items())[-_MAX_SUBSCRIPTION_SHARES:])
+        slots_by_subscription |= {
+            id_: capacity.shares.get(id_, capacity.share) - held
+            for id_, held in capacity.held.items()
+        }
         return {
             "max_deliveries": MAX_DELIVERIES_PER_TENANT if self.is_bounded else None,
             "lease": self.lease,
             "environment": self.environment,
-            "slots": room.slots,
-            "room": room.share,
-            "subscriptions": uuid_array(rooms),
-            "rooms": bigint_array(rooms.values()),
-            "tenant_room": room.slots if room.tenant_room is None else room.tenant_room,
-            "tenants": text_array(room.tenant_rooms),
-            "tenant_rooms": bigint_array(room.tenant_rooms.values()),
+            "slots": capacity.slots,
+            "room": capacity.share,
+            "subscriptions": uuid_array(slots_by_subscription),
+            "rooms": bigint_array(slots_by_subscription.values()),
+            "tenant_room": capacity.slots if capacity.tenant_room is None else capacity.tenant_room,
+            "tenants": text_array(capacity.tenant_rooms),
+            "tenant_rooms": bigint_array(capacity.tenant_rooms.values()),
         }
 
 
@@ -364,20 +381,20 @@ def _parse_fan_out_result(
     worker_id: str,
 ) -> FanOutResult:
     """Parse the result of ``fan_out``: each row has the totals, followed by at most one lease."""
-    made = FanOutResult(*results[0][:4])
+    fan_out_result = FanOutResult(*results[0][:4])
     leases = sorted((result[4:-1] for result in results if result[4]), key=itemgetter(1))
     for id_, place, subscription, attempts, tenant, version in leases:
         row, sealed = rows[place - 1]
         lease = Lease(id_, worker_id, _FIRST_FENCING_TOKEN)
-        made.claimed.append(
+        fan_out_result.claimed.append(
             ClaimedDelivery(
                 lease, row.event_id, row.event_type, subscription, 0, 0, attempts, None,
                 is_suspect=False, tenant=tenant,
             )
         )  # fmt: skip
-        made.endpoint_versions[subscription] = version
-        made.payloads[row.event_id] = _payload_to_send(row, sealed)
-    return made
+        fan_out_result.endpoint_versions[subscription] = version
+        fan_out_result.payloads[row.event_id] = _payload_to_send(row, sealed)
+    return fan_out_result
 
 
 def _payload_to_send(row: OutboxRow, sealed: NewlySealedPayload | None) -> SealedPayload:

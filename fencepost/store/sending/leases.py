@@ -221,36 +221,36 @@ def claim_due_deliveries(
         "revision": head_revision(),
         "environment": environment,
         "turn": turn,
-        **_cursor_parameters(cursor, is_common_full=has_tenants and room.common_room == 0),
+        **_cursor_parameters(cursor, is_tenantless_full=has_tenants and room.common_room == 0),
         **_capacity_parameters(room),
         **_subscription_tenant_params(room, live or {}),
     }
 
-    def claim(only: Sequence[UUID] | None) -> tuple[dict[str, Any], list[TupleRow]]:
+    def run_claim(only_ids: Sequence[UUID] | None) -> tuple[dict[str, Any], list[TupleRow]]:
         nonlocal has_tenants
         statement = _CLAIM_WITH_TENANTS_SQL if has_tenants else _CLAIM_SQL
-        params["only"] = None if only is None else uuid_array(only)
+        params["only"] = None if only_ids is None else uuid_array(only_ids)
         with RawCursor(conn, row_factory=tuple_row) as cur:
             rows = cur.execute(*to_positional_params(statement, params), binary=True).fetchall()
             summary_index = [row[0] is None for row in rows].index(True)
             summary = dict_row(cur)(rows.pop(summary_index))
         if summary["has_tenants"] and not has_tenants:
             has_tenants = True
-            return claim(only)
+            return run_claim(only_ids)
         return summary, rows
 
     try:
-        summary, rows = claim(None)
-        unsearched = summary.get("may_have_more")
+        summary, rows = run_claim(None)
+        unsearched_tenants = summary.get("may_have_more")
         # The worker sleeps after an empty claim, so first finish searching the tenants that may
         # have more due deliveries. If they all have open requests, leave that to the next claims:
         # a full search of a thousand hanging endpoints would slow down every claim.
-        if not rows and unsearched:
-            if room.tenant_rooms.keys() >= set(unsearched):
+        if not rows and unsearched_tenants:
+            if room.tenant_rooms.keys() >= set(unsearched_tenants):
                 summary["due_in"] = 0.0
             else:
                 params["depth"] = _NO_SUBSCRIPTION_LIMIT
-                summary, rows = claim(None)
+                summary, rows = run_claim(None)
         return _parse_claim_result((summary, rows), worker_id, room, cursor, visits)
     except psycopg.Error as error:
         if (
@@ -258,64 +258,64 @@ def claim_due_deliveries(
             or conn.info.transaction_status != TransactionStatus.IDLE
         ):
             raise
-        trial, _ = claim(())
-        picked: dict[UUID, UUID] = dict(trial["picked"])
-        if not picked:
+        dry_run_summary, _ = run_claim(())
+        subscription_by_delivery: dict[UUID, UUID] = dict(dry_run_summary["picked"])
+        if not subscription_by_delivery:
             raise
-    accepted = _skip_refused_deliveries(conn, list(picked), claim)
-    claims = _parse_claim_result(claim(accepted), worker_id, room, cursor, visits)
+    accepted = _skip_refused_deliveries(conn, list(subscription_by_delivery), run_claim)
+    claim_result = _parse_claim_result(run_claim(accepted), worker_id, room, cursor, visits)
     # Deliveries that the database refused used up their subscription's turn, and more may be due
     # behind them. So advance the cursor, and have the worker claim again at once.
-    if tenant := trial.get("picked_tenant"):
-        after_subscription, _ = _split_cursor(claims.cursor)
-        return replace(claims, cursor=_join_cursor(after_subscription, tenant), due_in=0.0)
-    return replace(claims, cursor=max(picked.values()), due_in=0.0)
+    if tenant := dry_run_summary.get("picked_tenant"):
+        after_subscription, _ = _split_cursor(claim_result.cursor)
+        return replace(claim_result, cursor=_join_cursor(after_subscription, tenant), due_in=0.0)
+    return replace(claim_result, cursor=max(subscription_by_delivery.values()), due_in=0.0)
 
 
-def _cursor_parameters(cursor: Cursor, *, is_common_full: bool) -> dict[str, object]:
+def _cursor_parameters(cursor: Cursor, *, is_tenantless_full: bool) -> dict[str, object]:
     """Return the claim's two cursor parameters.
 
     Subscriptions without a tenant are skipped if they have no free slots, or if it is the tenants'
     turn.
     """
     after, after_tenant = _split_cursor(cursor)
-    skips_common = is_common_full or after_tenant is not None
-    if skips_common:
+    skips_tenantless = is_tenantless_full or after_tenant is not None
+    if skips_tenantless:
         after = _MAX_UUID
     return {"cursor": after, "tenant_cursor": after_tenant or ""}
 
 
-def _capacity_parameters(room: FreeCapacity) -> dict[str, object]:
-    has_little_room = room.tenant_room and room.tenant_room <= _SUBSCRIPTIONS_PER_TENANT
+def _capacity_parameters(capacity: FreeCapacity) -> dict[str, object]:
+    has_little_room = capacity.tenant_room and capacity.tenant_room <= _SUBSCRIPTIONS_PER_TENANT
     return {
-        "slots": room.slots,
-        "share": room.share,
-        "free": room.free,
-        "common_room": room.common_room,
-        "tenant_room": room.slots if room.tenant_room is None else room.tenant_room,
+        "slots": capacity.slots,
+        "share": capacity.share,
+        "free": capacity.free,
+        "common_room": capacity.common_room,
+        "tenant_room": capacity.slots if capacity.tenant_room is None else capacity.tenant_room,
         "depth": _SUBSCRIPTIONS_PER_TENANT // 2 if has_little_room else _SUBSCRIPTIONS_PER_TENANT,
-        "takes_replays": room.takes_replays,
-        "suspects": crashes.MAX_SUSPECTS_PER_CLAIM if room.may_take_suspect else 0,
+        "takes_replays": capacity.takes_replays,
+        "suspects": crashes.MAX_SUSPECTS_PER_CLAIM if capacity.may_take_suspect else 0,
         "suspect_from": crashes.EXPIRIES_UNTIL_SUSPECT,
-        "slots_full_at": room.slots_full_at,
+        "slots_full_at": capacity.slots_full_at,
     }
 
 
 def _subscription_tenant_params(
-    room: FreeCapacity, live: Mapping[UUID, BacklogEnd]
+    capacity: FreeCapacity, backlog_ends: Mapping[UUID, BacklogEnd]
 ) -> dict[str, object]:
     """Return the worker's state per subscription and per tenant, as parallel array parameters."""
-    waited = dict(room.waited)
-    of_tenants = _tenant_parameters(room, waited)
-    known = list({**room.held, **room.shares, **live})
+    waited = dict(capacity.waited)
+    tenant_params = _tenant_parameters(capacity, waited)
+    subscription_ids = list({**capacity.held, **capacity.shares, **backlog_ends})
     # Subscriptions that appear only in ``waited`` come last, so that the other arrays can be
     # shorter: unnest pads them with NULL.
-    waits = [waited.pop(id_, (None, None)) for id_ in known] + list(waited.values())
-    starts = [live.get(id_) for id_ in known] if live else []
-    return of_tenants | {
-        "known_subscriptions": uuid_array([*known, *cast("Iterable[UUID]", waited)]),
-        "known_held": bigint_array(room.held.get(id_, 0) for id_ in known),
-        "known_shares": bigint_array(room.shares.get(id_) for id_ in known),
+    waits = [waited.pop(id_, (None, None)) for id_ in subscription_ids] + list(waited.values())
+    starts = [backlog_ends.get(id_) for id_ in subscription_ids] if backlog_ends else []
+    return tenant_params | {
+        "known_subscriptions": uuid_array([*subscription_ids, *cast("Iterable[UUID]", waited)]),
+        "known_held": bigint_array(capacity.held.get(id_, 0) for id_ in subscription_ids),
+        "known_shares": bigint_array(capacity.shares.get(id_) for id_ in subscription_ids),
         "known_waited_for": text_array(reason for reason, _ in waits),
         "known_waited_at": timestamp_array(at for _, at in waits),
         "known_live_at": timestamp_array(start.due_at if start else None for start in starts),
@@ -324,14 +324,14 @@ def _subscription_tenant_params(
 
 
 def _tenant_parameters(
-    room: FreeCapacity, waited: dict[Party, tuple[str, datetime]]
+    capacity: FreeCapacity, waited: dict[Party, tuple[str, datetime]]
 ) -> dict[str, object]:
     """Return the per-tenant array parameters, and remove the tenants from ``waited``."""
-    tenants = list({*room.tenant_rooms, *(party for party in waited if isinstance(party, str))})
+    tenants = list({*capacity.tenant_rooms, *(party for party in waited if isinstance(party, str))})
     waits = [waited.pop(tenant, (None, None)) for tenant in tenants]
     return {
         "known_tenants": text_array(tenants),
-        "tenant_rooms": bigint_array(room.tenant_rooms.get(tenant) for tenant in tenants),
+        "tenant_rooms": bigint_array(capacity.tenant_rooms.get(tenant) for tenant in tenants),
         "tenant_waited_for": text_array(reason for reason, _ in waits),
         "tenant_waited_at": timestamp_array(at for _, at in waits),
     }
@@ -364,13 +364,13 @@ def _skip_refused_deliveries(
     Each trial claim is rolled back, so that an error half-way leaves no orphaned lease.
     """
 
-    def try_out(some: Sequence[UUID]) -> Sequence[UUID]:
+    def dry_run_claim(batch: Sequence[UUID]) -> Sequence[UUID]:
         with conn.transaction(force_rollback=True):
-            claim(some)
+            claim(batch)
             conn.execute("SET CONSTRAINTS ALL IMMEDIATE")
-        return some
+        return batch
 
-    accepted, refused = write_batch_bisecting(conn, ids, try_out)
+    accepted, refused = write_batch_bisecting(conn, ids, dry_run_claim)
     record_refused_rows(conn, "claim", dict(refused))
     return accepted
 
@@ -396,7 +396,7 @@ def _advance_cursor(
     served: Mapping[int, Party],
     *,
     is_full: bool,
-    is_common_full: bool,
+    is_tenantless_full: bool,
     visits: int,
 ) -> Cursor:
     """Return where the next claim starts.
@@ -405,21 +405,25 @@ def _advance_cursor(
     The subscriptions without a tenant are treated like one more tenant: once any of them is served,
     every tenant gets a turn before they continue, at the subscription where they stopped.
     """
-    last = served[max(served)] if served else None
-    if is_full and (last is None or not summary["has_tenants"]):
-        return last or cursor
-    is_over = summary["visited"] < visits
+    last_served = served[max(served)] if served else None
+    if is_full and (last_served is None or not summary["has_tenants"]):
+        return last_served or cursor
+    is_pass_complete = summary["visited"] < visits
     if not summary["has_tenants"]:
-        return START_CURSOR if is_over else summary["last"]
+        return START_CURSOR if is_pass_complete else summary["last"]
     after, tenant = _split_cursor(cursor)
-    common = max((party for party in served.values() if isinstance(party, UUID)), default=None)
+    last_tenantless = max(
+        (party for party in served.values() if isinstance(party, UUID)), default=None
+    )
     if tenant is None:
-        is_cut_short = is_common_full or (is_full and last == common)
-        after = _next_cursor_without_tenant(after, common, summary, is_cut_short=is_cut_short)
+        is_cut_short = is_tenantless_full or (is_full and last_served == last_tenantless)
+        after = _next_cursor_without_tenant(
+            after, last_tenantless, summary, is_cut_short=is_cut_short
+        )
     if is_full:
-        last_tenant = last if isinstance(last, str) else ""
+        last_tenant = last_served if isinstance(last_served, str) else ""
         return _join_cursor(after, last_tenant)
-    if is_over or not (common or summary["is_walk_over"]):
+    if is_pass_complete or not (last_tenantless or summary["is_walk_over"]):
         return after
     return _join_cursor(after, summary["last_tenant"])
 
@@ -439,7 +443,7 @@ def _next_cursor_without_tenant(
 def _parse_claim_result(
     result: tuple[Mapping[str, Any], Sequence[TupleRow]],
     worker_id: str,
-    room: FreeCapacity,
+    capacity: FreeCapacity,
     cursor: Cursor,
     visits: int,
 ) -> ClaimResult:
@@ -449,22 +453,22 @@ def _parse_claim_result(
     served: dict[int, Party] = {}
     for row in rows:
         id_, token, turn, is_late = row[:4]
-        one = ClaimedDelivery(Lease(id_, worker_id, token), *row[4:14])
-        claimed.append(one)
+        delivery = ClaimedDelivery(Lease(id_, worker_id, token), *row[4:14])
+        claimed.append(delivery)
         if is_late:
             # The key is an int, because hashing a UUID is slow.
-            behind[one.subscription_id.int] = one.subscription_id
+            behind[delivery.subscription_id.int] = delivery.subscription_id
         # Suspects are leased out of turn, so they must not advance the claim's cursor.
-        if not one.is_suspect:
-            served[turn] = one.tenant or one.subscription_id
-    is_full = len(claimed) == room.slots
-    is_common_full = False
+        if not delivery.is_suspect:
+            served[turn] = delivery.tenant or delivery.subscription_id
+    is_full = len(claimed) == capacity.slots
+    is_tenantless_full = False
     if summary["has_tenants"]:
-        claimed_without_tenant = sum(one.tenant is None for one in claimed)
-        is_common_full = claimed_without_tenant == room.common_room
+        claimed_without_tenant = sum(delivery.tenant is None for delivery in claimed)
+        is_tenantless_full = claimed_without_tenant == capacity.common_room
     # Whether the claim ran out of slots, so that its further visits were wasted. If only the
     # subscriptions without a tenant are full, visits that went on to the tenants were not wasted.
-    is_used_up = is_full or (is_common_full and not summary["is_walk_over"])
+    is_used_up = is_full or (is_tenantless_full and not summary["is_walk_over"])
     kept_back = dict(zip(summary["subscriptions"] or (), summary["reasons"] or (), strict=True))
     kept_back.update(
         zip(summary.get("tenants") or (), summary.get("tenant_reasons") or (), strict=True)
@@ -474,7 +478,12 @@ def _parse_claim_result(
         now=summary["now"],
         visited=summary["visited"],
         cursor=_advance_cursor(
-            cursor, summary, served, is_full=is_full, is_common_full=is_common_full, visits=visits
+            cursor,
+            summary,
+            served,
+            is_full=is_full,
+            is_tenantless_full=is_tenantless_full,
+            visits=visits,
         ),
         kept_back=kept_back,
         ready_in=summary["ready_in"],
@@ -536,24 +545,27 @@ def record_attempt_starts(
     recorded.
     """
 
-    def write(query: LiteralString, some: Sequence[Attempt]) -> list[AttemptStartResult]:
-        numbers: dict[tuple[object, ...], int] = {}
-        endpoints = [numbers.setdefault(one[1:], len(numbers) + 1) for one in some]
+    def write_batch(query: LiteralString, batch: Sequence[Attempt]) -> list[AttemptStartResult]:
+        index_by_endpoint: dict[tuple[object, ...], int] = {}
+        endpoints = [
+            index_by_endpoint.setdefault(attempt[1:], len(index_by_endpoint) + 1)
+            for attempt in batch
+        ]
         params = {
             "worker_id": worker_id,
             "lease": lease,
-            "ids": uuid_array([one[0].delivery_id for one in some]),
-            "tokens": bigint_array([one[0].fencing_token for one in some]),
+            "ids": uuid_array([attempt[0].delivery_id for attempt in batch]),
+            "tokens": bigint_array([attempt[0].fencing_token for attempt in batch]),
             "endpoints": bigint_array(endpoints),
-            "details": jsonb_array(_attempt_detail(*target) for target in numbers),
+            "details": jsonb_array(_attempt_detail(*target) for target in index_by_endpoint),
         }
         return fetch_rows_fast(conn, query, params, args_row(AttemptStartResult))
 
-    rows, refused = write_batch_bisecting(conn, attempts, partial(write, _SQL.attempt_many))
+    rows, refused = write_batch_bisecting(conn, attempts, partial(write_batch, _SQL.attempt_many))
     missed: list[AttemptStartResult] = []
     if len(rows) + len(refused) < len(attempts):
         missed, unchecked = write_batch_bisecting(
-            conn, attempts, partial(write, _SQL.check_attempts)
+            conn, attempts, partial(write_batch, _SQL.check_attempts)
         )
         refused += unchecked
     if refused:
@@ -592,8 +604,10 @@ def _select_leases(
     """Run a statement on leases and return those that it selects."""
     params["ids"] = uuid_array(held.delivery_id for held in leases)
     params["tokens"] = bigint_array(held.fencing_token for held in leases)
-    named = set(conn.execute(query, params).fetchall())
-    return frozenset(held for held in leases if (held.delivery_id, held.fencing_token) in named)
+    selected_keys = set(conn.execute(query, params).fetchall())
+    return frozenset(
+        held for held in leases if (held.delivery_id, held.fencing_token) in selected_keys
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -633,7 +647,7 @@ def reap_expired(
     conn: Connection[Any],
     *,
     worker_id: str,
-    kept: Collection[Lease] = (),
+    exempt_leases: Collection[Lease] = (),
     silence: timedelta = timedelta(),
     batch: int = 200,
     rng: Random | None = None,
@@ -645,8 +659,8 @@ def reap_expired(
     """
     params = {
         "worker_id": worker_id,
-        "kept_ids": uuid_array(lease.delivery_id for lease in kept),
-        "kept_tokens": bigint_array(lease.fencing_token for lease in kept),
+        "kept_ids": uuid_array(lease.delivery_id for lease in exempt_leases),
+        "kept_tokens": bigint_array(lease.fencing_token for lease in exempt_leases),
         "silence": silence,
         "batch": batch,
     }
@@ -655,17 +669,17 @@ def reap_expired(
         return []
     jitter = rng or Random()  # noqa: S311 - no secret
 
-    def reap(some: Sequence[_ExpiredLease]) -> list[ReclaimedDelivery]:
-        verdicts = {
+    def reclaim_batch(batch: Sequence[_ExpiredLease]) -> list[ReclaimedDelivery]:
+        reclaim_params = {
             "worker_id": worker_id,
             "suspect_from": crashes.EXPIRIES_UNTIL_SUSPECT,
-            "ids": uuid_array(one.id for one in some),
-            "tokens": bigint_array(one.token for one in some),
-            "delays": float_array(one.delay(jitter) for one in some),
+            "ids": uuid_array(one.id for one in batch),
+            "tokens": bigint_array(one.token for one in batch),
+            "delays": float_array(one.delay(jitter) for one in batch),
         }
-        return fetch_rows_fast(conn, _SQL.reap_expired, verdicts, args_row(ReclaimedDelivery))
+        return fetch_rows_fast(conn, _SQL.reap_expired, reclaim_params, args_row(ReclaimedDelivery))
 
-    reaped, refused = write_batch_bisecting(conn, expired, reap)
+    reaped, refused = write_batch_bisecting(conn, expired, reclaim_batch)
     record_refused_rows(conn, "reap", {one.id: error for one, error in refused})
     return reaped
 

@@ -132,9 +132,9 @@ def write_batch_bisecting(
     Raises:
         psycopg.Error: the server is unavailable, or the statement fails even without rows.
     """
-    is_nested = conn.info.transaction_status != TransactionStatus.IDLE
+    is_in_transaction = conn.info.transaction_status != TransactionStatus.IDLE
     try:
-        savepoint = conn.transaction() if is_nested else nullcontext()
+        savepoint = conn.transaction() if is_in_transaction else nullcontext()
         with savepoint:
             return list(write(rows)), []
     except psycopg.Error as error:
@@ -144,13 +144,13 @@ def write_batch_bisecting(
     _write_sub_batch(conn, (), write)
     if len(rows) == 1:
         return [], [(rows[0], first_error)]
-    done: list[Done] = []
+    results: list[Done] = []
     refused: list[tuple[Row, psycopg.Error]] = []
     parts = _split_in_half(rows)
     while parts:
         part = parts.pop()
         try:
-            done += _write_sub_batch(conn, part, write)
+            results += _write_sub_batch(conn, part, write)
         except psycopg.Error as error:
             if is_server_or_network_error(conn, error):
                 raise
@@ -158,7 +158,7 @@ def write_batch_bisecting(
                 refused.append((part[0], error))
             else:
                 parts += _split_in_half(part)
-    return done, refused
+    return results, refused
 
 
 def record_refused_rows(
@@ -177,7 +177,7 @@ def record_refused_rows(
     }
     conn.execute(_SQL.note_refused, params)
     for reason in dict.fromkeys(reasons.values()):
-        ids = [id_ for id_, each in reasons.items() if each == reason]
+        ids = [id_ for id_, row_reason in reasons.items() if row_reason == reason]
         log.error("row.refused step=%s count=%d first=%s error=%r", step, len(ids), ids[0], reason)
 
 

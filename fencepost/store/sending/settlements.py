@@ -111,37 +111,45 @@ def record_lease_outcomes(
         "latencies": bigint_array([item.latency_ms for item in settlements]),
         "details": Jsonb([item.detail for item in settlements], queries.to_json),
     }
-    (numbers,) = fetch_rows_fast(conn, _SQL.deliver_many, params, scalar_row)
-    settled = [SettleResult(lease.delivery_id, lease.fencing_token) for lease in leases]
-    if len(numbers) < len(leases):
-        written = {leases[n] for n in numbers}
+    (written_indexes,) = fetch_rows_fast(conn, _SQL.deliver_many, params, scalar_row)
+    results = [SettleResult(lease.delivery_id, lease.fencing_token) for lease in leases]
+    if len(written_indexes) < len(leases):
+        written = {leases[n] for n in written_indexes}
         missed = {n: item for n, item in enumerate(settlements) if item.lease not in written}
         missed_results = _write_lease_outcomes(conn, [*missed.values()], worker_id)
         for n, row in zip(missed, missed_results, strict=True):
-            settled[n] = row
-    return settled
+            results[n] = row
+    return results
 
 
-def _is_plain_success(item: LeaseOutcome) -> bool:
-    return (item.state, item.cause, item.response, item.message) == _PLAIN_SUCCESS_FIELDS
+def _is_plain_success(outcome: LeaseOutcome) -> bool:
+    return (
+        outcome.state,
+        outcome.cause,
+        outcome.response,
+        outcome.message,
+    ) == _PLAIN_SUCCESS_FIELDS
 
 
 def _write_lease_outcomes(
     conn: Connection[Any], settlements: Sequence[LeaseOutcome], worker_id: str
 ) -> list[SettleResult]:
-    moves = [move(item.state, item.cause) for item in settlements]
-    facts = (step.rows[0] if isinstance(step.rows[0], Fact) else None for step in moves)
+    transitions = [move(item.state, item.cause) for item in settlements]
+    facts = (
+        transition.rows[0] if isinstance(transition.rows[0], Fact) else None
+        for transition in transitions
+    )
     delays = (None if item.delay is None else item.delay.total_seconds() for item in settlements)
     intended_writes = (
-        "heartbeat" if item.was_aborted else step.to
-        for item, step in zip(settlements, moves, strict=True)
+        "heartbeat" if item.was_aborted else transition.to
+        for item, transition in zip(settlements, transitions, strict=True)
     )
     params = {
         "worker_id": worker_id,
         "ids": uuid_array(item.lease.delivery_id for item in settlements),
         "tokens": bigint_array(item.lease.fencing_token for item in settlements),
         "from_states": text_array(item.state for item in settlements),
-        "to_states": text_array(step.to for step in moves),
+        "to_states": text_array(transition.to for transition in transitions),
         "facts": text_array(facts),
         "is_outcomes": bool_array(item.cause in _ATTEMPT_OUTCOME_CAUSES for item in settlements),
         "delays": float_array(delays),
@@ -161,13 +169,13 @@ def _write_lease_outcomes(
     return [by_lease[item.lease.delivery_id, item.lease.fencing_token] for item in settlements]
 
 
-def _trail_row_detail(item: LeaseOutcome) -> Mapping[str, object]:
+def _trail_row_detail(outcome: LeaseOutcome) -> Mapping[str, object]:
     detail: dict[str, object] = {}
-    if item.error is not None:
-        detail["class"] = detail["code"] = item.error
-    if item.cause is Cause.RELEASE:
-        detail["reason"] = item.reason
-    return {**detail, **item.detail} if detail else item.detail
+    if outcome.error is not None:
+        detail["class"] = detail["code"] = outcome.error
+    if outcome.cause is Cause.RELEASE:
+        detail["reason"] = outcome.reason
+    return {**detail, **outcome.detail} if detail else outcome.detail
 
 
 def pause_after_410_gone(
@@ -179,15 +187,15 @@ def pause_after_410_gone(
         return set(rows.fetchall())
 
 
-def record_missing_keys(conn: Connection[Any], whys: Mapping[UUID, str]) -> None:
+def record_missing_keys(conn: Connection[Any], reasons: Mapping[UUID, str]) -> None:
     """Record, for each delivery that could not be sent, which encryption key is missing."""
 
-    def write(ids: Sequence[UUID]) -> Sequence[UUID]:
-        conn.execute(_SQL.note_keyless, {"ids": list(ids), "whys": [whys[id_] for id_ in ids]})
+    def write_batch(ids: Sequence[UUID]) -> Sequence[UUID]:
+        conn.execute(_SQL.note_keyless, {"ids": list(ids), "whys": [reasons[id_] for id_ in ids]})
         return ids
 
     # Ignore any record that the database refuses: the delivery's trail also names the missing key.
-    write_batch_bisecting(conn, list(whys), write)
+    write_batch_bisecting(conn, list(reasons), write_batch)
 
 
 def read_missing_keys(conn: Connection[Any]) -> Sequence[DeliveriesMissingKey]:

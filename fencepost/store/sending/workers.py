@@ -84,12 +84,12 @@ class FailingJob(NamedTuple):
     worker_id: str
 
 
-def record_heartbeat(conn: Connection[Any], what: Beat) -> Sequence[str]:
+def record_heartbeat(conn: Connection[Any], report: Beat) -> Sequence[str]:
     """Record a worker's heartbeat, and return the environments that the database belongs to."""
-    params = asdict(what) | {
+    params = asdict(report) | {
         "revision": head_revision(),
-        "conventions": Jsonb(what.conventions),
-        "failing_jobs": Jsonb(what.failing_jobs),
+        "conventions": Jsonb(report.conventions),
+        "failing_jobs": Jsonb(report.failing_jobs),
     }
     return fetch_value(conn, _SQL.beat, params) or ()
 
@@ -145,8 +145,13 @@ def write_slowdowns(
 ) -> None:
     """Record which subscriptions a worker has slowed down, and delete those not in ``current``."""
     rows = [
-        {"id": str(id_), "age": now - one.since, "share": one.share, **one.failure._asdict()}
-        for id_, one in changed.items()
+        {
+            "id": str(id_),
+            "age": now - report.since,
+            "share": report.share,
+            **report.failure._asdict(),
+        }
+        for id_, report in changed.items()
     ]
     params = {"changed": Jsonb(rows), "current": uuid_array(current), "worker_id": worker_id}
     conn.execute(_SQL.write_slowdowns, params)
@@ -157,8 +162,8 @@ def read_slowdowns(
 ) -> dict[UUID, EndpointSlowdown]:
     """Return the slowdown of each given subscription that a running worker has slowed down."""
     params = {"ids": uuid_array(subscription_ids), "silence": WORKER_HEARTBEAT_TIMEOUT}
-    found = fetch_all(conn, EndpointSlowdown, _SQL.read_slowdowns, params)
-    return {slowdown.subscription_id: slowdown for slowdown in found}
+    slowdowns = fetch_all(conn, EndpointSlowdown, _SQL.read_slowdowns, params)
+    return {slowdown.subscription_id: slowdown for slowdown in slowdowns}
 
 
 def delete_stale_workers(conn: Connection[Any], *, after: timedelta = timedelta(days=7)) -> None:

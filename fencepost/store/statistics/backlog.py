@@ -139,15 +139,15 @@ class DueDeliveryCount:
     def merged(cls, parts: Sequence[Sequence[DueDeliveryCount]]) -> Sequence[DueDeliveryCount]:
         """Add up several nodes' counts by subscription, largest first."""
 
-        def add(same: Sequence[DueDeliveryCount]) -> DueDeliveryCount:
-            since = min(each.since for each in same)
+        def sum_node_counts(node_counts: Sequence[DueDeliveryCount]) -> DueDeliveryCount:
+            since = min(each.since for each in node_counts)
             return replace(
-                same[0],
+                node_counts[0],
                 since=since,
-                **_sum_capped_fields(same, ("count",), COUNT_CAP_PER_SUBSCRIPTION),
+                **_sum_capped_fields(node_counts, ("count",), COUNT_CAP_PER_SUBSCRIPTION),
             )
 
-        rows = merge_by_key(add, ({row.id: row for row in part} for part in parts))
+        rows = merge_by_key(sum_node_counts, ({row.id: row for row in part} for part in parts))
         return sorted(rows.values(), key=lambda row: (-row.count, row.since, row.id))
 
 
@@ -180,12 +180,12 @@ class SubscriptionHealth:
     @classmethod
     def merged(cls, parts: Sequence[SubscriptionHealth]) -> SubscriptionHealth:
         """Merge one subscription's health from several nodes. A pause on any node counts."""
-        answered = [(part.at, place) for place, part in enumerate(parts) if part.at]
+        response_times = [(part.at, place) for place, part in enumerate(parts) if part.at]
         streaks = []
         for part in parts:
             last_success_at = None if part.failing_since else part.at
             streaks.append(FailureStreak(part.id, part.failing_since, last_success_at, part.at))
-        latest_index = max(answered)[1] if answered else 0
+        latest_index = max(response_times)[1] if response_times else 0
         return replace(
             parts[latest_index],
             paused_at=earliest(part.paused_at for part in parts),
@@ -207,14 +207,14 @@ class FailureStreak:
     def merged(cls, parts: Sequence[FailureStreak]) -> FailureStreak:
         """Merge the streaks from several nodes. A success on any node ends earlier failures."""
 
-        def since(part: FailureStreak) -> datetime | None:
+        def failing_since_on_node(part: FailureStreak) -> datetime | None:
             success = latest(other.last_success_at for other in parts if other is not part)
             is_over = success and part.last_failure_at and part.last_failure_at < success
             return None if is_over else latest((part.failing_since, success))
 
         return cls(
             parts[0].id,
-            earliest(since(part) for part in parts if part.failing_since),
+            earliest(failing_since_on_node(part) for part in parts if part.failing_since),
             latest(part.last_success_at for part in parts),
             latest(part.last_failure_at for part in parts),
         )
@@ -275,16 +275,16 @@ def read_backlog(
     """Return the backlog. Counts stop one above ``cap``, by default ``MAX_ROWS_COUNTED``."""
     maximum = (cap or MAX_ROWS_COUNTED) + 1
     condition = _SQL.everything if sub is None else _SQL.of_one
-    scope = by_time = sql.SQL(condition).format()
+    scope = time_index_scope = sql.SQL(condition).format()
     lanes = sql.SQL(_SQL.busy_lanes)
     lane = sql.SQL("lane")
     if tenant is not None:
         lanes = sql.SQL(_SQL.tenant_lanes)
         lane = sql.SQL("tenant")
-        by_time = sql.SQL(_SQL.of_tenant).format(scope=scope)
+        time_index_scope = sql.SQL(_SQL.of_tenant).format(scope=scope)
         scope = sql.SQL(_SQL.of_many).format()
     query = sql.SQL(_SQL.read_backlog).format(
-        lanes=lanes.format(scope=scope), scope=scope, lane=lane, by_time=by_time
+        lanes=lanes.format(scope=scope), scope=scope, lane=lane, by_time=time_index_scope
     )
     params = {
         "sub": sub,
@@ -300,17 +300,18 @@ def read_backlog(
 
 def count_or_estimate_backlog(conn: Connection[Any]) -> Backlog:
     """Return the whole backlog, without dead letters. Above ``MAX_EXACT_COUNT`` it is estimated."""
-    counted = read_backlog(conn, counts_dead=False, cap=MAX_EXACT_COUNT)
-    capped = [name for name in DELIVERY_PHASES if getattr(counted, name) > MAX_EXACT_COUNT]
-    if not capped:
-        return counted
+    backlog = read_backlog(conn, counts_dead=False, cap=MAX_EXACT_COUNT)
+    capped_fields = [name for name in DELIVERY_PHASES if getattr(backlog, name) > MAX_EXACT_COUNT]
+    if not capped_fields:
+        return backlog
     percent = cast("float", fetch_value(conn, _SQL.sample_percent, {"pages": SAMPLED_TABLE_PAGES}))
     with conn.cursor(row_factory=dict_row) as cur:
         (sample,) = cur.execute(_SQL.sample_backlog, {"percent": percent})
-    sizes: dict[str, Any] = {
-        name: max(MAX_EXACT_COUNT + 1, round(int(sample[name]) * 100 / percent)) for name in capped
+    estimates: dict[str, Any] = {
+        name: max(MAX_EXACT_COUNT + 1, round(int(sample[name]) * 100 / percent))
+        for name in capped_fields
     }
-    return replace(counted, **sizes)
+    return replace(backlog, **estimates)
 
 
 def read_subscription_backlogs(
@@ -395,16 +396,21 @@ def count_fenced_writes(
         "maximum": COUNT_CAP_PER_SUBSCRIPTION + 1,
         "lately": RECENT_PERIOD,
     }
-    found = cast("FencedWriteCount", fetch_one(conn, FencedWriteCount, _SQL.count_fenced, params))
+    fenced_writes = cast(
+        "FencedWriteCount", fetch_one(conn, FencedWriteCount, _SQL.count_fenced, params)
+    )
     # The query caps all fenced writes before it filters them. If that cap was reached, the filtered
     # count may be too low, so consult the rollups too.
     if (sub or tenant) and count_fenced_writes(conn).count > COUNT_CAP_PER_SUBSCRIPTION:
         now = read_database_time(conn)
-        rolled = read_figures(
+        rollup_count = read_figures(
             conn, TimeWindow(now - RECENT_PERIOD, now), sub, of=COUNTERS_ONLY, tenant=tenant
         ).fenced
-        return replace(found, count=min(max(found.count, rolled), COUNT_CAP_PER_SUBSCRIPTION + 1))
-    return found
+        return replace(
+            fenced_writes,
+            count=min(max(fenced_writes.count, rollup_count), COUNT_CAP_PER_SUBSCRIPTION + 1),
+        )
+    return fenced_writes
 
 
 def count_by_http_status(
@@ -460,18 +466,18 @@ def read_dead_letter_groups(
     """
     scope = replace(lists.resolve_relative_times(conn, scope), state=(State.DLQ,), discarded=False)
     as_of = None
-    is_all = True
+    is_complete_count = True
     conditions, params = _cached_count_conditions(scope)
     if _can_use_cached_counts(scope):
         as_of = _read_cached_count_time(conn, conditions, params)
-    newest = None
+    truncated_at = None
     if as_of is None:
         conditions, params = lists.filter_to_sql(scope)
         keyset, order = lists.first_page_clauses(is_by_entry=True)
-        reach = find_scan_end(conn, scope, keyset=keyset, order=order, place={})
-        if reach is not None:
-            newest = scan_limit(scope)
-            params |= {"reach_id": reach.id, "reach_at": reach.at}
+        scan_end = find_scan_end(conn, scope, keyset=keyset, order=order, place={})
+        if scan_end is not None:
+            truncated_at = scan_limit(scope)
+            params |= {"reach_id": scan_end.id, "reach_at": scan_end.at}
             bound = lists.scan_end_condition(is_by_entry=True, ascending=False)
             conditions = sql.SQL("{} AND {}").format(conditions, bound)
     statement = _SQL.of_latest if as_of is None else _SQL.of_tally
@@ -484,7 +490,7 @@ def read_dead_letter_groups(
         }
         rows = cur.execute(query, params, binary=True).fetchall()
         for row in rows:
-            is_all = row.pop("is_all")
+            is_complete_count = row.pop("is_all")
         ids = [row["sample_id"] for row in rows[:maximum]]
         samples = {
             row.pop("id"): row for row in cur.execute(_SQL.describe, {"ids": ids}).fetchall()
@@ -494,11 +500,15 @@ def read_dead_letter_groups(
         for row in rows[:maximum]
         if row["sample_id"] in samples  # drop a group whose example delivery was just deleted
     ]
-    newest = newest if is_all else MAX_DLQ_COUNTED_LIVE
+    truncated_at = truncated_at if is_complete_count else MAX_DLQ_COUNTED_LIVE
     columns = itemgetter(*(field.name for field in fields(FailureTally)))
-    counted = [FailureTally(*columns(row)) for row in rows[:tallies]]
+    failure_tallies = [FailureTally(*columns(row)) for row in rows[:tallies]]
     return DeadGroups(
-        groups, as_of=as_of, newest=newest, is_cut=len(rows) > maximum, tallies=counted
+        groups,
+        as_of=as_of,
+        newest=truncated_at,
+        is_cut=len(rows) > maximum,
+        tallies=failure_tallies,
     )
 
 
@@ -508,26 +518,39 @@ def read_failure_causes(conn: Connection[Any], scope: DeliveryFilter, dead: Dead
         lists.resolve_relative_times(conn, scope), state=(State.RETRIED,), discarded=None
     )
     conditions, params = lists.filter_to_sql(scope)
-    one_of_each = DeliveryFilter(
+    indexed_filter = DeliveryFilter(
         sub=scope.sub if len(scope.sub) == 1 else (),
         tenant=scope.tenant if len(scope.tenant) == 1 else (),
     )
     query = sql.SQL(_SQL.count_retrying).format(
-        indexed=lists.filter_to_sql(one_of_each)[0], conditions=conditions
+        indexed=lists.filter_to_sql(indexed_filter)[0], conditions=conditions
     )
     rows = conn.execute(query, params | {"newest": MAX_FAILURES_SEARCHED}).fetchall()
-    oldest = uuid_array(id_ for *_, id_, _ in rows if id_)
-    began = dict(conn.execute(_SQL.read_first_attempts, {"ids": oldest}).fetchall())
+    oldest_ids = uuid_array(id_ for *_, id_, _ in rows if id_)
+    first_attempt_times = dict(
+        conn.execute(_SQL.read_first_attempts, {"ids": oldest_ids}).fetchall()
+    )
     retrying = [
-        FailureTally(sub, error, status, count, min(first_at, began.get(id_, first_at)), last_at)
+        FailureTally(
+            sub,
+            error,
+            status,
+            count,
+            min(first_at, first_attempt_times.get(id_, first_at)),
+            last_at,
+        )
         for sub, error, status, count, first_at, last_at, id_, _ in rows
     ]
-    subs = {each.subscription_id for each in (*dead.tallies, *retrying)}
-    about = conn.execute(_SQL.list_origins, {"subs": uuid_array(subs)}, binary=True).fetchall()
-    origins = {id_: origin for id_, origin, _ in about}
-    removed = {id_ for id_, _, is_removed in about if is_removed}
-    is_all_dead = not (dead.as_of or dead.newest) and len(dead.tallies) < MAX_DLQ_GROUPS_MERGED
-    is_exact = is_all_dead and all(row[-1] for row in rows)
+    subs = {tally.subscription_id for tally in (*dead.tallies, *retrying)}
+    origin_rows = conn.execute(
+        _SQL.list_origins, {"subs": uuid_array(subs)}, binary=True
+    ).fetchall()
+    origins = {id_: origin for id_, origin, _ in origin_rows}
+    removed = {id_ for id_, _, is_removed in origin_rows if is_removed}
+    is_dlq_count_exact = (
+        not (dead.as_of or dead.newest) and len(dead.tallies) < MAX_DLQ_GROUPS_MERGED
+    )
+    is_exact = is_dlq_count_exact and all(row[-1] for row in rows)
     return Causes(
         causes_from_tallies(dead.tallies, retrying, origins, removed)[:MAX_DLQ_GROUPS], is_exact
     )
@@ -563,8 +586,11 @@ def _can_use_cached_counts(scope: DeliveryFilter) -> bool:
 
 def _cached_count_conditions(scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
     """Translate a delivery filter to SQL conditions on the cached counts of dead letter groups."""
-    wanted = {_SQL.of_sub: scope.sub, _SQL.of_err: scope.err, _SQL.of_code: scope.code}
-    conditions = [_SQL.everything, *(each for each, values in wanted.items() if values)]
+    values_by_condition = {_SQL.of_sub: scope.sub, _SQL.of_err: scope.err, _SQL.of_code: scope.code}
+    conditions = [
+        _SQL.everything,
+        *(condition for condition, values in values_by_condition.items() if values),
+    ]
     params = {
         "f_sub": list(scope.sub),
         "f_err": [str(error) for error in scope.stored_error_classes],

@@ -118,8 +118,8 @@ def read_figures(
     tenant: str | None = None,
 ) -> Figures:
     """Return the counters and duration histograms of a time window."""
-    runs = _rollup_params(conn, read_rollup_ids(conn, sub, tenant), window)
-    return _query_figures(conn, _SQL.together, runs, of).get(True, Figures())
+    params = _rollup_params(conn, read_rollup_ids(conn, sub, tenant), window)
+    return _query_figures(conn, _SQL.together, params, of).get(True, Figures())
 
 
 def read_subscription_figures(
@@ -131,10 +131,10 @@ def read_subscription_figures(
     tenant: str | None = None,
 ) -> Mapping[UUID, Figures]:
     """Return a time window's statistics for each of the subscriptions, including idle ones."""
-    wanted = list(subs)
-    runs = _rollup_params(conn, _query_rollup_ids(conn, wanted, tenant), window)
-    sums = _query_figures(conn, _SQL.by_subscription, runs, of)
-    return {sub: sums.get(sub, Figures()) for sub in wanted}
+    subscription_ids = list(subs)
+    params = _rollup_params(conn, _query_rollup_ids(conn, subscription_ids, tenant), window)
+    sums = _query_figures(conn, _SQL.by_subscription, params, of)
+    return {sub: sums.get(sub, Figures()) for sub in subscription_ids}
 
 
 def read_time_series(
@@ -158,21 +158,21 @@ def read_time_series(
         if length == HOUR or (not step % length and figures.floor(begins_at, length) == begins_at)
     ]
     sources = read_rollup_ids(conn, sub, tenant)
-    runs = _rollup_params(conn, sources, window, lengths)
-    sums = _query_figures(conn, _SQL.by_time, runs | {"step": step, "begins_at": begins_at}, of)
-    whole = Figures.added_up(sums.values())
+    params = _rollup_params(conn, sources, window, lengths)
+    sums = _query_figures(conn, _SQL.by_time, params | {"step": step, "begins_at": begins_at}, of)
+    total = Figures.added_up(sums.values())
     step_count = -((begins_at - window.until) // step)  # ceiling division
-    begins = (begins_at + n * step for n in range(step_count))
-    return TimeSeries(whole, [(at, sums.get(at, Figures())) for at in begins])
+    step_starts = (begins_at + n * step for n in range(step_count))
+    return TimeSeries(total, [(at, sums.get(at, Figures())) for at in step_starts])
 
 
 def read_subscription_series(
     conn: Connection[Any], window: TimeWindow, step: timedelta, subs: Iterable[UUID], *, tenant: str
 ) -> Mapping[tuple[UUID, int], Figures]:
     """Return the counters of a tenant's subscriptions by id and step number, except empty steps."""
-    runs = _rollup_params(conn, _query_rollup_ids(conn, list(subs), tenant), window, (HOUR,))
+    params = _rollup_params(conn, _query_rollup_ids(conn, list(subs), tenant), window, (HOUR,))
     steps = {"begins_at": window.since, "seconds": step.total_seconds()}
-    sums = _query_figures(conn, _SQL.by_subscription_and_time, runs | steps, COUNTERS_ONLY)
+    sums = _query_figures(conn, _SQL.by_subscription_and_time, params | steps, COUNTERS_ONLY)
     series: dict[tuple[UUID, int], Figures] = {}
     for key, counters in sums.items():
         subscription_id, step_number = key.split()
@@ -208,37 +208,37 @@ def _rollup_params(
     # Sums of days and weeks cannot be split, so use hours if a subscription joined its tenant
     # within the window.
     if last - first > figures.DAY and not any(at and at > since for at in sources.values()):
-        reach = read_rollup_coverage(conn, sources)
-        summed_upto = reach.summed_upto
-        since = max(since, reach.kept_from or since)
-        until = max(until, reach.kept_from or until)
-    runs = [PeriodRange(MINUTE, figures.floor(first, MINUTE), last)]
+        coverage = read_rollup_coverage(conn, sources)
+        summed_upto = coverage.summed_upto
+        since = max(since, coverage.kept_from or since)
+        until = max(until, coverage.kept_from or until)
+    ranges = [PeriodRange(MINUTE, figures.floor(first, MINUTE), last)]
     has_half_hour_sums = HALF_HOUR in lengths and list(sources) == [ALL_SUBSCRIPTIONS_ID]
     if has_half_hour_sums and last - first > 2 * HOUR:
-        runs = _use_half_hour_rollups(conn, runs[0])
+        ranges = _use_half_hour_rollups(conn, ranges[0])
     whole_hours = [length for length in lengths if length >= HOUR]
-    summed = min(max(since, summed_upto), until)
-    runs += [
-        *figures.split_into_periods(since, summed, whole_hours),
-        PeriodRange(HOUR, summed, until),
+    sums_end = min(max(since, summed_upto), until)
+    ranges += [
+        *figures.split_into_periods(since, sums_end, whole_hours),
+        PeriodRange(HOUR, sums_end, until),
     ]
     return {
         "subs": uuid_array(sources),
         "counted_from": timestamp_array(sources.values()),
-        "minutes": [run.length // MINUTE for run in runs],
-        "since": [run.since for run in runs],
-        "until": [run.until for run in runs],
+        "minutes": [run.length // MINUTE for run in ranges],
+        "since": [run.since for run in ranges],
+        "until": [run.until for run in ranges],
     }
 
 
 def _use_half_hour_rollups(conn: Connection[Any], minutes: PeriodRange) -> list[PeriodRange]:
     """Replace the middle of a range of minute rollups with half-hour sums, where those exist."""
-    summed = cast(
+    summed_range = cast(
         "TimeWindow",
         fetch_one(conn, TimeWindow, _SQL.read_halves, {"kept": MINUTE_ROLLUP_RETENTION}),
     )
-    first = max(summed.since, figures.round_up_to_period(minutes.since, HALF_HOUR))
-    last = min(summed.until, figures.floor(minutes.until, HALF_HOUR))
+    first = max(summed_range.since, figures.round_up_to_period(minutes.since, HALF_HOUR))
+    last = min(summed_range.until, figures.floor(minutes.until, HALF_HOUR))
     if first >= last:
         return [minutes]
     halves = PeriodRange(HALF_HOUR, first, last)
@@ -251,8 +251,8 @@ def _compose_sql(
 ) -> bytes:
     rows = sql.SQL(load_sql_file("statistics/rollups.sql").rows).format(columns=sql.SQL(columns))
     parts = {"runs": _SQL.runs, "sums": _SQL.sums, "key": key, "cells": cells}
-    named = {name: sql.SQL(part) for name, part in parts.items()}
-    return sql.SQL(text).format(rows=rows, **named).as_bytes()
+    fragments = {name: sql.SQL(part) for name, part in parts.items()}
+    return sql.SQL(text).format(rows=rows, **fragments).as_bytes()
 
 
 def _query_figures(
@@ -312,7 +312,7 @@ def read_stats(
 
 
 def add_up_stats(
-    each: EachNodeReader, window: TimeWindow, sub: UUID | None, tenant: str | None
+    on_each_node: EachNodeReader, window: TimeWindow, sub: UUID | None, tenant: str | None
 ) -> Stats:
     """Add up a window's statistics from several nodes. The result is as of the slowest node.
 
@@ -320,10 +320,10 @@ def add_up_stats(
     while their rollups stay. A node whose rollups begin later had no deliveries before then.
     """
     spans, times = zip(
-        *each(lambda conn: _find_rolled_up_hours(conn, window, sub, tenant)), strict=True
+        *on_each_node(lambda conn: _find_rolled_up_hours(conn, window, sub, tenant)), strict=True
     )
     hours = TimeWindow(min(span.since for span in spans), min(span.until for span in spans))
-    parts = each(
+    parts = on_each_node(
         lambda conn: (
             _count_deliveries_by_state(conn, window, hours, sub, tenant),
             read_figures(conn, window, sub, tenant=tenant),
@@ -338,13 +338,13 @@ def _find_rolled_up_hours(
 ) -> tuple[TimeWindow, datetime]:
     """Return a window's whole hours that have rollups, and how current the rollups are."""
     sources = read_rollup_ids(conn, sub, tenant)
-    reach = read_rollup_coverage(conn, sources)
-    begun_at = max([reach.begun_at, *filter(None, sources.values())])
+    coverage = read_rollup_coverage(conn, sources)
+    begun_at = max([coverage.begun_at, *filter(None, sources.values())])
     # Hourly rollups outlive their deliveries by up to a day and an hour.
-    kept_from = (reach.kept_from or reach.begun_at) + MINUTE_ROLLUP_RETENTION + HOUR
+    kept_from = (coverage.kept_from or coverage.begun_at) + MINUTE_ROLLUP_RETENTION + HOUR
     since = figures.round_up_to_period(max(window.since, begun_at, kept_from), HOUR)
-    until = figures.floor(min(window.until, reach.as_of - _MAX_TRANSACTION_DURATION), HOUR)
-    return TimeWindow(since, until), reach.as_of
+    until = figures.floor(min(window.until, coverage.as_of - _MAX_TRANSACTION_DURATION), HOUR)
+    return TimeWindow(since, until), coverage.as_of
 
 
 def _count_deliveries_by_state(
@@ -366,21 +366,25 @@ def _count_deliveries_by_state(
     conditions, params = filter_to_sql(scope)
     within = sql.SQL(_SQL.within).format(conditions=conditions)
 
-    def read(query: LiteralString, part: TimeWindow, scope: sql.Composed = within) -> list[Any]:
+    def run_count_query(
+        query: LiteralString, part: TimeWindow, scope: sql.Composed = within
+    ) -> list[Any]:
         bounds = {"since": part.since, "until": part.until}
         return conn.execute(sql.SQL(query).format(scope=scope), params | bounds).fetchall()
 
-    def by_state(rows: Iterable[tuple[str, int]]) -> Counter[State]:
+    def to_state_counter(rows: Iterable[tuple[str, int]]) -> Counter[State]:
         return Counter({State(state): count for state, count in rows})
 
     middle = TimeWindow(figures.round_up_to_period(window.since, MINUTE), hours.until)
     if middle.since >= middle.until:
-        return by_state(read(_SQL.count_made, window, conditions))
-    counts = by_state(read(_SQL.count_undelivered, middle))
-    ((made,),) = read(_SQL.count_all, TimeWindow(middle.since, min(hours.since, hours.until)))
+        return to_state_counter(run_count_query(_SQL.count_made, window, conditions))
+    counts = to_state_counter(run_count_query(_SQL.count_undelivered, middle))
+    ((total,),) = run_count_query(
+        _SQL.count_all, TimeWindow(middle.since, min(hours.since, hours.until))
+    )
     if hours.since < hours.until:
-        made += read_figures(conn, hours, sub, of=COUNTERS_ONLY, tenant=tenant).received
-    counts[State.DELIVERED] = made - counts.total()
+        total += read_figures(conn, hours, sub, of=COUNTERS_ONLY, tenant=tenant).received
+    counts[State.DELIVERED] = total - counts.total()
     for part in (TimeWindow(window.since, middle.since), TimeWindow(middle.until, window.until)):
-        counts.update(by_state(read(_SQL.count_made, part, conditions)))
+        counts.update(to_state_counter(run_count_query(_SQL.count_made, part, conditions)))
     return counts

@@ -126,20 +126,26 @@ def roll_up(conn: Connection[Any], *, transactions: int) -> RollupResult:
 
     Also record the types of newly published events.
     """
-    at = read_progress(conn)
+    progress = read_progress(conn)
     # Force index scans. Planner statistics are stale during a backlog, and a plan made for an empty
     # trail would scan the whole table.
     conn.execute(_SQL.pin_plan)
     conn.execute(_SQL.note_types, {"batch": EVENT_TYPE_SCAN_BATCH_SIZE}, prepare=False)
-    stop = _MAX_XID if at.is_restored else at.upto + transactions
-    params = {"upto": at.upto, "stop": stop, "pending": at.pending, "begun_at": at.begun_at}
+    stop = _MAX_XID if progress.is_restored else progress.upto + transactions
+    params = {
+        "upto": progress.upto,
+        "stop": stop,
+        "pending": progress.pending,
+        "begun_at": progress.begun_at,
+    }
     with conn.cursor(row_factory=class_row(RollupResult)) as cur:
         result = cur.execute(_compose_sql("roll_up"), params, prepare=False).fetchone()
     if result is None:
         raise LookupError("webhook_rollup_progress is empty")
-    if at.is_restored:
+    if progress.is_restored:
         conn.execute(
-            _SQL.restart_after_restore, params | {"ran_at": at.ran_at, "noted_in": at.noted_in}
+            _SQL.restart_after_restore,
+            params | {"ran_at": progress.ran_at, "noted_in": progress.noted_in},
         )
         return RollupResult(result.rows, is_caught_up=False)
     return result
@@ -151,8 +157,8 @@ def compact_minutes_to_hours(conn: Connection[Any], *, before: datetime, keep: t
     After the last batch, hourly rollups that are older than ``keep`` are deleted.
     """
     params = {"before": before, "batch": COMPACTION_BATCH_SIZE}
-    folded = fetch_value(conn, _compose_sql("fold_minutes"), params) or 0
-    if folded == COMPACTION_BATCH_SIZE:
+    compacted_count = fetch_value(conn, _compose_sql("fold_minutes"), params) or 0
+    if compacted_count == COMPACTION_BATCH_SIZE:
         return False
     conn.execute(_compose_sql("forget_hours"), {"before": before - keep})
     conn.execute(_SQL.note_folded, {"upto": before})

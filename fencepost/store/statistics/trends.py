@@ -58,9 +58,11 @@ def read_backlog_trend(
         return BacklogTrend(0)
     now = read_database_time(conn)
     window = TimeWindow(floor(now - TREND_WINDOW, MINUTE), now)
-    recent = read_figures(conn, window, sub, of=(DurationKind.PARKED,), tenant=tenant)
+    recent_figures = read_figures(conn, window, sub, of=(DurationKind.PARKED,), tenant=tenant)
     return BacklogTrend.of(
-        min(size, MAX_BACKLOG_COUNTED + 1), recent, read_rolled_up_until(conn) - window.since
+        min(size, MAX_BACKLOG_COUNTED + 1),
+        recent_figures,
+        read_rolled_up_until(conn) - window.since,
     )
 
 

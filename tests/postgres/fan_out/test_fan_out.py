@@ -42,7 +42,7 @@ def fan_out(conn: Connection[Any], *, maximum: int = 100) -> int:
     """Fan one batch out; give how many events it was."""
     with conn.transaction():
         rows = fanout.rows_within_delivery_limit(
-            conn, fanout.read_outbox(conn, 200), maximum=maximum
+            conn, fanout.read_outbox(conn, 200), max_deliveries=maximum
         )
         fanout.fan_out(conn, [(row, None) for row in rows], worker_id="w")
     return len(rows)
