@@ -16,7 +16,7 @@ from psycopg import Connection
 
 from fencepost.bench.database import Database, Processes, running_workers, temporary_database
 from fencepost.bench.receivers import running_receivers
-from fencepost.bench.results import HANGING_SUBSCRIPTION, HEALTHY_PREFIX, Plan
+from fencepost.bench.results import HANGING_SUBSCRIPTION, HEALTHY_SUBSCRIPTION_PREFIX, BenchmarkPlan
 from fencepost.publish import Producer, publish
 from fencepost.store.sending import fanout
 from fencepost.store.statistics import rollups
@@ -51,7 +51,7 @@ def trickle(db: Database, pool: Processes, *, rate: float, seconds: float) -> No
                 publish(conn, "bench.small", PAYLOAD, tenant="small", producer=producer)
             tick.wait(chance.expovariate(rate))
         while unfinished(conn, "small"):
-            pool.check()
+            pool.raise_if_any_exited()
             tick.wait(0.1)
 
 
@@ -60,7 +60,7 @@ def catch_up(conn: Connection[Any]) -> None:
     is_caught_up = False
     while not is_caught_up:
         with conn.transaction():
-            is_caught_up = rollups.roll_up(conn, transactions=100).is_caught_up
+            is_caught_up = rollups.roll_up_new_trail_rows(conn, transactions=100).is_caught_up
     os.sync()
 
 
@@ -74,7 +74,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=30, help="of each measurement")
     parser.add_argument("--workers", type=int, default=1)
     args = parser.parse_args()
-    plan = Plan(hanging=float(args.hanging))
+    plan = BenchmarkPlan(hanging=float(args.hanging))
     with (
         temporary_database(plan, say=print) as db,
         running_receivers(plan, db.folder) as to,
@@ -91,14 +91,10 @@ def main() -> None:
             return float(p99)
 
         with conn.transaction():
-            small = subscribe(db, conn, "small", to.url(HEALTHY_PREFIX))
+            small = subscribe(db, conn, "small", to.endpoint_url(HEALTHY_SUBSCRIPTION_PREFIX))
             for n in range(args.endpoints):
-                subscribe(
-                    db,
-                    conn,
-                    "big",
-                    f"{to.url(HANGING_SUBSCRIPTION if args.hanging else HEALTHY_PREFIX)}/{n}",
-                )
+                path = HANGING_SUBSCRIPTION if args.hanging else HEALTHY_SUBSCRIPTION_PREFIX
+                subscribe(db, conn, "big", f"{to.endpoint_url(path)}/{n}")
         alone, producer = measure("alone"), Producer.of(db.settings)
         for _ in range(args.backlog // args.endpoints):
             with conn.transaction():

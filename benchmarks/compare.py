@@ -23,15 +23,15 @@ from pathlib import Path
 from typing import Any
 
 from fencepost.bench.api import measure_api
-from fencepost.bench.database import preallocate_wal, run_command, temporary_database
+from fencepost.bench.database import preallocate_wal, run_fencepost_command, temporary_database
 from fencepost.bench.overload import measure_overload
 from fencepost.bench.receivers import running_receivers
 from fencepost.bench.results import (
     AGED_DATABASE_EVENT_COUNT,
     API_PARTS,
-    TRAFFIC_PARTS,
-    Part,
-    Plan,
+    TENANT_TRAFFIC_PARTS,
+    BenchmarkPart,
+    BenchmarkPlan,
     PublishCallResults,
     describe_machine,
 )
@@ -44,7 +44,15 @@ DRAINS = {
     "drain": ("--transport=curl",),  # the fast one, by the name that every release knows
     "one-endpoint": ("--transport=curl", "--subscriptions=1"),
 }
-PARTS = ("transaction", "overload", *TRAFFIC_PARTS, *DRAINS, "published", "steady", *API_PARTS)
+PARTS = (
+    "transaction",
+    "overload",
+    *TENANT_TRAFFIC_PARTS,
+    *DRAINS,
+    "published",
+    "steady",
+    *API_PARTS,
+)
 ROWS = (
     ("transaction", "outbox", "No worker, commits/s with a plain outbox table"),
     ("transaction", "sql share", "… by SQL, as a share of that"),
@@ -106,7 +114,9 @@ def log(text: str) -> None:
 def bench(python: str, args: argparse.Namespace, *options: str) -> dict[str, Any]:
     """Run the release's own ``fencepost bench``, which verifies the data."""
     common = ("--json", f"--workers={args.workers}", f"--deliveries={args.deliveries}")
-    found: dict[str, Any] = json.loads(run_command(python, os.environ, "bench", *common, *options))
+    found: dict[str, Any] = json.loads(
+        run_fencepost_command(python, os.environ, "bench", *common, *options)
+    )
     if found["receiver_is_limit"]:
         log("the receiver is the bottleneck")
     return found
@@ -121,13 +131,13 @@ def drain(python: str, part: str, args: argparse.Namespace) -> Figures:
     return {"rate": found["deliveries_per_second"], "cpu": sum(cpu.values()), **cpu}
 
 
-def call(python: str, part: Part, args: argparse.Namespace) -> Figures:
+def call(python: str, part: BenchmarkPart, args: argparse.Namespace) -> Figures:
     """Publish through the release's HTTP API, and verify the data."""
-    plan = Plan(
+    plan = BenchmarkPlan(
         parts=(part,),
         workers=args.workers,
         seconds=args.seconds,
-        rate=None if part in TRAFFIC_PARTS else args.rate,
+        rate=None if part in TENANT_TRAFFIC_PARTS else args.rate,
         connections=args.connections,
     )
     with (
@@ -135,18 +145,18 @@ def call(python: str, part: Part, args: argparse.Namespace) -> Figures:
         running_receivers(plan, db.folder) as to,
     ):
         called = (measure_api(db, plan, to) | measure_traffic(db, plan))[part]
-        db.run("verify", "--all")
+        db.run_cli("verify", "--all")
     return figures_of(called)
 
 
 def commit(python: str, args: argparse.Namespace) -> Figures:
     """Publish in an application's transactions, and verify the data."""
-    plan = Plan(
+    plan = BenchmarkPlan(
         workers=args.workers, seconds=args.seconds, aged=AGED_DATABASE_EVENT_COUNT * args.aged
     )
     with temporary_database(plan, say=log, python=python) as db:
         runs, producers = measure_transaction(db, plan)
-        db.run("verify", "--since=-12h")
+        db.run_cli("verify", "--since=-12h")
     found = {"outbox": producers.per_second["outbox"]}
     for way, added_ms in producers.added_ms.items():
         found[f"{way} share"] = producers.per_second[way] / found["outbox"]
@@ -159,10 +169,10 @@ def commit(python: str, args: argparse.Namespace) -> Figures:
 
 def overload(python: str, args: argparse.Namespace) -> Figures:
     """Offer more than the workers can send, and verify the data."""
-    plan = Plan(workers=args.workers, seconds=args.seconds, deliveries=args.deliveries)
+    plan = BenchmarkPlan(workers=args.workers, seconds=args.seconds, deliveries=args.deliveries)
     with temporary_database(plan, say=log, python=python) as db:
         found = measure_overload(db, plan)
-        db.run("verify", "--all")
+        db.run_cli("verify", "--all")
     best = found.best_sustained
     return {"best": best, "twice": found.offered_twice / best, "backlog": found.from_backlog / best}
 
@@ -190,7 +200,7 @@ def measure(python: str, part: str, args: argparse.Namespace) -> Figures:
         return overload(python, args)
     if part in DRAINS:
         return drain(python, part, args)
-    if part in API_PARTS or part in TRAFFIC_PARTS:
+    if part in API_PARTS or part in TENANT_TRAFFIC_PARTS:
         return call(python, part, args)
     options = (f"--part={part}", f"--seconds={args.seconds}")
     if part == "published":
@@ -265,7 +275,7 @@ def main() -> None:
     parser.add_argument(
         "--rate", type=float, default=100.0, help="events a second in latency and steady"
     )
-    parser.add_argument("--connections", type=int, default=Plan().connections)
+    parser.add_argument("--connections", type=int, default=BenchmarkPlan().connections)
     parser.add_argument("--aged", action="store_true", help="as in fencepost bench")
     args = parser.parse_args()
     sides = {} if args.baseline_only else {"this": sys.executable}

@@ -19,11 +19,11 @@ from psycopg import Connection
 
 from fencepost.bench.database import Database, Processes
 from fencepost.bench.receivers import Receivers, WebhookCounter
-from fencepost.bench.results import HEALTHY_PREFIX
+from fencepost.bench.results import HEALTHY_SUBSCRIPTION_PREFIX
 from fencepost.publish import Producer, publish
 from fencepost.store.access.accounts import create_token, make_portal_link
 from fencepost.store.configuration.subscriptions import add_subscription, pause_subscription
-from fencepost.subscriptions.spec import read_spec
+from fencepost.subscriptions.spec import parse_subscription_spec
 from wire import Client, request
 
 ORDER = {"lines": [{"sku": f"A{n}", "quantity": n, "text": "x" * 40} for n in range(150)]}
@@ -89,13 +89,13 @@ def meanwhile(at: Installation, disturbance: Disturbance) -> Iterator[None]:
     finally:
         stop.set()
         process.join()
-    at.programs.check()
+    at.programs.raise_if_any_exited()
     if process.exitcode:
         raise SystemExit("the load failed, so the measurement means nothing")
     with at.conn.transaction():
         for id_ in disturbance.to_pause:
             pause_subscription(at.conn, id_, actor="bench")
-    at.programs.wait_for(
+    at.programs.wait_until(
         "the load's deliveries to end",
         lambda: at.conn.execute(IS_IDLE).fetchone() == (True,),
         timeout=300,
@@ -112,7 +112,7 @@ def subscribe(
 ) -> UUID:
     """Add an endpoint for all events of a tenant, or for those without one."""
     fields = {"name": tenant, "url": url, "tenant": tenant, **more}
-    spec = read_spec(fields, db.settings.endpoint_rules)
+    spec = parse_subscription_spec(fields, db.settings.endpoint_rules)
     return add_subscription(conn, db.settings.endpoint_keyring(), spec, actor="bench")[0].id
 
 
@@ -121,7 +121,9 @@ def expressions(at: Installation, kind: str, *, rate: float) -> Disturbance:
     tenants = [f"{kind.replace(' ', '-')}-{n}" for n in range(12)]
     with at.conn.transaction():
         ids = [
-            subscribe(at.db, at.conn, each, at.to.url(HEALTHY_PREFIX), **HEAVY[kind])
+            subscribe(
+                at.db, at.conn, each, at.to.endpoint_url(HEALTHY_SUBSCRIPTION_PREFIX), **HEAVY[kind]
+            )
             for each in tenants
         ]
 
@@ -149,7 +151,7 @@ def subscriptions(at: Installation, count: int, *, tenant: str | None) -> Distur
                 at.db,
                 at.conn,
                 tenant,
-                f"{at.to.url(HEALTHY_PREFIX)}/{n}",
+                f"{at.to.endpoint_url(HEALTHY_SUBSCRIPTION_PREFIX)}/{n}",
                 name=f"wide {n}",
             )
     at.conn.execute("ANALYZE")  # or autovacuum would do it during a measurement
@@ -172,7 +174,7 @@ def flood(at: Installation, connections: int) -> Disturbance:
     """A tenant loads pages and saves slow filters, and asks again as soon as it has an answer."""
     tenant = f"flood-{connections}"
     with at.conn.transaction():
-        id_ = subscribe(at.db, at.conn, tenant, at.to.url(HEALTHY_PREFIX))
+        id_ = subscribe(at.db, at.conn, tenant, at.to.endpoint_url(HEALTHY_SUBSCRIPTION_PREFIX))
         base_url = f"http://127.0.0.1:{at.port}"
         link = make_portal_link(at.conn, tenant, base_url=base_url, actor="bench")
     with Portal(link.url) as portal:

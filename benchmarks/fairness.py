@@ -22,7 +22,7 @@ from disturbances import Disturbance, Installation
 
 from fencepost.bench.database import running_workers_and_api, temporary_database
 from fencepost.bench.receivers import free_port, is_listening, running_receivers
-from fencepost.bench.results import Plan
+from fencepost.bench.results import BenchmarkPlan
 
 PARTS = ("expressions", "subscriptions", "tenant-subscriptions", "flood")
 BOUND = 5.0
@@ -79,7 +79,7 @@ def read_arguments() -> argparse.Namespace:
 
 def run(part: str, args: argparse.Namespace) -> list[str]:
     """Run a part on a database of its own, and return the disturbances that broke a bound."""
-    plan, port, missed = Plan(), free_port(), []
+    plan, port, missed = BenchmarkPlan(), free_port(), []
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     with (
         temporary_database(plan, say=print) as db,
@@ -89,7 +89,7 @@ def run(part: str, args: argparse.Namespace) -> list[str]:
     ):
         # For the flood's sockets. The programs have started, so they keep their own limit.
         resource.setrlimit(resource.RLIMIT_NOFILE, (limits[1], limits[1]))
-        programs.wait_for("the dashboard to start", lambda: is_listening(port))
+        programs.wait_until("the dashboard to start", lambda: is_listening(port))
         at = Installation(db, conn, programs, port, to)
         with closing(Bystanders(at, rate=args.rate)) as bystanders:
             # Before any setting up: subscriptions can cost others time without a single event.

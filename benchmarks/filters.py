@@ -10,9 +10,9 @@ from contextlib import closing
 from typing import Final
 
 from fencepost.bench.database import Database, temporary_database
-from fencepost.bench.results import Plan
-from fencepost.publish import NewEvent, Producer, publish_sealed_many
-from fencepost.worker.fanout import FanOut, IdleWait
+from fencepost.bench.results import BenchmarkPlan
+from fencepost.publish import NewEvent, Producer, publish_event_batch
+from fencepost.worker.fanout import FanOut, OutboxPollScheduler
 from fencepost.worker.loop import StepConnection
 
 _LINE: Final = {"sku": "SKU-10042", "text": "Team plan, one seat, monthly", "quantity": 3}
@@ -34,13 +34,13 @@ def main() -> None:
     args = parser.parse_args()
     rates: dict[str, list[float]] = {name: [] for name in _FILTERS}
     with (
-        temporary_database(Plan(), say=print) as db,
+        temporary_database(BenchmarkPlan(), say=print) as db,
         closing(StepConnection(db.environ["FENCEPOST_DATABASE_URL"], name="bench")) as link,
     ):
         for name, text in _FILTERS.items():
             options = [f"--event-type=bench.{name}", *([f"--filter={text}"] if text else [])]
-            db.run("subscription", "add", name, "https://example.com/", *options)
-        idle_wait = IdleWait(is_listening=lambda: False, clock=time.monotonic)
+            db.run_cli("subscription", "add", name, "https://example.com/", *options)
+        idle_wait = OutboxPollScheduler(is_listening=lambda: False, clock=time.monotonic)
         step = FanOut(
             link,
             keyring=db.settings.keyring(),
@@ -61,7 +61,7 @@ def main() -> None:
 def _rate(db: Database, step: FanOut, name: str, count: int) -> float:
     with db.connect("producer") as conn, conn.transaction():
         events = [NewEvent(f"bench.{name}", _PAYLOAD)] * count
-        publish_sealed_many(conn, events, producer=Producer.of(db.settings))
+        publish_event_batch(conn, events, producer=Producer.of(db.settings))
     began = time.perf_counter()
     while step() == 0:  # a full batch asks for the next one
         pass

@@ -20,17 +20,22 @@ from nodes import own_fleet
 
 from fencepost.bench.database import Database, Processes, running_workers
 from fencepost.bench.receivers import Receivers, WebhookCounter, running_receivers
-from fencepost.bench.results import Plan, cpu_seconds, cpu_seconds_with_children, postmaster_pid
-from fencepost.publish import NewEvent, Producer, publish, publish_sealed_many
+from fencepost.bench.results import (
+    BenchmarkPlan,
+    cpu_seconds,
+    cpu_seconds_with_children,
+    postmaster_pid,
+)
+from fencepost.publish import NewEvent, Producer, publish, publish_event_batch
 from fencepost.store.configuration.subscriptions import add_subscription
 from fencepost.store.configuration.tenants import create_tenant
-from fencepost.store.history.verify import verify
-from fencepost.subscriptions.spec import read_spec
+from fencepost.store.history.verify import verify_database
+from fencepost.subscriptions.spec import parse_subscription_spec
 
 _TENANTS: Final = 102  # divisible among one, two and three nodes
 _BATCH: Final = 1000
 _TYPE: Final = "invoice.paid"
-_PAYLOAD: Final = Plan().body(0)
+_PAYLOAD: Final = BenchmarkPlan().event_payload(0)
 _SENDERS: Final = "SELECT active_pid FROM pg_replication_slots WHERE active"
 _UNFINISHED: Final = """
 SELECT EXISTS (SELECT FROM webhook_deliveries WHERE worker_id IS NOT NULL)
@@ -59,8 +64,10 @@ class Contender:
             for n in range(_TENANTS):
                 node = ascii_lowercase[n % count] if count > 1 else None
                 create_tenant(conn, f"t{n}", {}, node=node, actor="bench")
-                fields = {"name": "all", "url": self._to.url(""), "event_types": [_TYPE]}
-                spec = read_spec(fields | {"tenant": f"t{n}"}, owner.settings.endpoint_rules)
+                fields = {"name": "all", "url": self._to.endpoint_url(""), "event_types": [_TYPE]}
+                spec = parse_subscription_spec(
+                    fields | {"tenant": f"t{n}"}, owner.settings.endpoint_rules
+                )
                 add_subscription(conn, keyring, spec, actor="bench")
         wait_for_copies(self.conns)
 
@@ -79,12 +86,12 @@ class Contender:
             producers = [stack.enter_context(db.connect("producer")) for db in self.databases]
             for node, conn in enumerate(producers):
                 conn.execute("BEGIN")
-                publish_sealed_many(conn, self.events(node, each), producer=self._producer)
+                publish_event_batch(conn, self.events(node, each), producer=self._producer)
             began = time.time()
             for conn in producers:
                 conn.execute("COMMIT")
-        self.pools[0].wait_for("the deliveries", lambda: arrivals() >= total, timeout=600)
-        self.pools[0].wait_for(
+        self.pools[0].wait_until("the deliveries", lambda: arrivals() >= total, timeout=600)
+        self.pools[0].wait_until(
             "their outcomes", lambda: not any(fetch_row(c, _UNFINISHED)[0] for c in self.conns)
         )
         wait_for_copies(self.conns)  # the WAL senders have now read everything
@@ -119,7 +126,7 @@ class Contender:
                 publish(conn, _TYPE, _PAYLOAD, tenant=batch[0].tenant, producer=self._producer)
 
             def many() -> None:
-                publish_sealed_many(conn, batch, producer=self._producer)
+                publish_event_batch(conn, batch, producer=self._producer)
 
             cases = {"one event": (one, 50), f"{_BATCH:,} events": (many, 2)}
             for state in ("DISABLE", "ENABLE") * rounds:
@@ -160,7 +167,7 @@ def main() -> None:
     args = parser.parse_args()
     with ExitStack() as stack:
         fleets = {count: stack.enter_context(own_fleet(count)) for count in (1, 2, 3)}
-        to = stack.enter_context(running_receivers(Plan(), fleets[1][0].folder))
+        to = stack.enter_context(running_receivers(BenchmarkPlan(), fleets[1][0].folder))
         contenders = {count: Contender(stack, dbs, to) for count, dbs in fleets.items()}
         turns = defaultdict(list)
         with ExitStack() as running:
@@ -178,7 +185,7 @@ def main() -> None:
                     turns[count].append(each.turn(args.deliveries))
         _print_table(turns)
         for conn in (conn for each in contenders.values() for conn in each.conns):
-            if broken := verify(conn, maximum=args.deliveries).broken:
+            if broken := verify_database(conn, maximum=args.deliveries).broken:
                 raise BenchmarkError(f"invariants are violated: {dict(broken)}")
         contenders[2].time_admission(2 * args.rounds)
 

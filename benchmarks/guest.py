@@ -101,8 +101,8 @@ def installed(python: str, receiver: str) -> Iterator[Site]:
     ):
         settings = {
             "DATABASE_URL": server.url(),
-            "KEYS": Keyring.generate(),
-            "ENDPOINT_KEYS": Keyring.generate(),
+            "KEYS": Keyring.generate_key_setting(),
+            "ENDPOINT_KEYS": Keyring.generate_key_setting(),
             "SECRET_KEY": os.urandom(32).hex(),
             "ALLOW_HTTP": "1",
             "TENANT_ALLOW_NETWORKS": "127.0.0.0/8",

@@ -46,7 +46,7 @@ from fencepost.errors import FencepostError
 from fencepost.events import glob_to_sql_like
 from fencepost.publish import uuid7
 from fencepost.settings import Settings
-from fencepost.store.connections import Role, connect
+from fencepost.store.connections import DatabaseRole, connect
 from fencepost.store.fleet import read_fleet, wait_for_replication, write_replication_mark
 from fencepost.store.schema import head_revision
 from fencepost.store.statistics import rollups
@@ -387,7 +387,7 @@ def log(line: str) -> None:
 
 
 @contextmanager
-def connect_to_nodes(settings: Settings, role: Role) -> Iterator[list[Connection[Any]]]:
+def connect_to_nodes(settings: Settings, role: DatabaseRole) -> Iterator[list[Connection[Any]]]:
     """Connect to each node of the configured database's fleet, the owner first, or just to it."""
     with ExitStack() as stack:
 
@@ -436,7 +436,7 @@ def _finish(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
     _open_incidents(conn, plan, writer)
     with conn.transaction():
         recount_dead_letters(conn)
-    while (day := rollups.read_progress(conn).whole_day) is not None:
+    while (day := rollups.read_rollup_progress(conn).whole_day) is not None:
         with conn.transaction():
             rollups.write_day_and_longer_sums(conn, day)
     with conn.transaction():

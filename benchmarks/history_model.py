@@ -41,8 +41,8 @@ from fencepost.models import ErrorClass
 from fencepost.publish import uuid7
 from fencepost.stats.figures import (
     CELL_BY_DLQ_REASON,
-    MEASURE_BY_SEGMENT_KIND,
-    MEASURE_BY_WAIT_REASON,
+    DURATION_KIND_BY_SEGMENT,
+    DURATION_KIND_BY_WAIT_REASON,
     DurationKind,
 )
 
@@ -84,7 +84,7 @@ _OFTEN: Final = 0.1
 _REPLAYED: Final = 12
 
 LEASE: Final = 30_000_000
-_IN_FLIGHT: Final = MEASURE_BY_SEGMENT_KIND[SegmentKind.IN_FLIGHT]
+_IN_FLIGHT: Final = DURATION_KIND_BY_SEGMENT[SegmentKind.IN_FLIGHT]
 
 FENCED_COLUMNS: Final = "delivery_id worker_id fencing_token would_write detail noted_at"
 _SECOND: Final = 1_000_000
@@ -342,7 +342,7 @@ class Life:
     def claim(self, at: int, *, worker: str, waited_for: WaitReason = WaitReason.WORKER) -> None:
         """Record a lease."""
         self._check(at)
-        since, waited = self.at, MEASURE_BY_WAIT_REASON[waited_for]
+        since, waited = self.at, DURATION_KIND_BY_WAIT_REASON[waited_for]
         if self.due > since:
             self._count(at, cell_of(DurationKind.SLEEPING, self.due - since))
             since = self.due

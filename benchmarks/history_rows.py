@@ -233,7 +233,7 @@ class Figures:
 
 
 def cell_of(measure: int, microseconds: int) -> int:
-    """Return the cell for a duration. Mirrors ``fencepost.stats.histograms.bucket_of``."""
+    """Return the cell for a duration. Mirrors ``fencepost.stats.histograms.bucket_of_duration``."""
     ms = microseconds / 1000
     if ms <= ZERO_THRESHOLD_MS:
         return measure * CELLS_PER_MEASURE

@@ -9,8 +9,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from string import ascii_lowercase
 
-from fencepost.bench.database import Database, environ_for
-from fencepost.bench.results import Plan
+from fencepost.bench.database import Database, benchmark_environ
+from fencepost.bench.results import BenchmarkPlan
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.settings import Settings
 from fencepost.store.fleet import membership
@@ -36,14 +36,16 @@ def own_fleet(
             level = {"wal_level": "logical"} if name == "a" and count > 1 else {}
             server = EmbeddedServer(folder / name, configuration=configuration | level)
             servers[name] = stack.enter_context(server)
-            environ = _with_kept_keys(environ_for(Plan(), folder / name, server.url()), folder)
+            environ = _with_kept_keys(
+                benchmark_environ(BenchmarkPlan(), folder / name, server.url()), folder
+            )
             databases.append(Database(Settings.load(environ), environ, folder / name))
         for server in reversed(servers.values()):  # the owner last, as in an upgrade
             migrate(server.url())
         owner = servers.pop("a").superuser_url()
         for name, server in servers.items():
             new = membership.JoiningNode(name, server.superuser_url(), owner, owner, "a")
-            membership.join(new, in_schema="public", actor="bench")
+            membership.join_fleet(new, in_schema="public", actor="bench")
         yield databases
 
 

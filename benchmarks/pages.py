@@ -53,19 +53,19 @@ from werkzeug.exceptions import HTTPException
 from werkzeug.routing import Rule
 
 from fencepost.bench.database import temporary_database
-from fencepost.bench.results import Plan
+from fencepost.bench.results import BenchmarkPlan
 from fencepost.dashboard import create_app
-from fencepost.dashboard.auth import is_only_in_portal
+from fencepost.dashboard.auth import is_portal_only_view
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.ui.periods import COMPARISON_LABELS
-from fencepost.dashboard.ui.window import LAST_SUCCESS_CHOICE
+from fencepost.dashboard.ui.window import SINCE_LAST_SUCCESS_CHOICE
 from fencepost.deliveries.filters import CursorCodec, DeliveryFilter, KeysetPosition
 from fencepost.settings import Settings
 from fencepost.shapes import NODES_AWAY
 from fencepost.store.access import accounts, logins
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.configuration.subscriptions import add_subscription
-from fencepost.subscriptions.spec import read_spec
+from fencepost.subscriptions.spec import parse_subscription_spec
 
 _EACH: Final = {"each": 8}
 
@@ -246,7 +246,7 @@ def addresses(app: Flask, samples: Samples, secret: bytes) -> Iterator[Address]:
     for rule in sorted(app.url_map.iter_rules(), key=str):
         if "GET" not in (rule.methods or ()) or rule.endpoint in _NOT_MEASURED:
             continue
-        if is_only_in_portal(app.view_functions[rule.endpoint]):  # see portal.py
+        if is_portal_only_view(app.view_functions[rule.endpoint]):  # see portal.py
             continue
         for name, paths in _paths(rule, samples).items():
             for question, query in _queries(rule.endpoint, samples, secret):
@@ -336,7 +336,7 @@ def _queries(endpoint: str, samples: Samples, secret: bytes) -> Iterator[tuple[s
         for name, ids in samples.subscriptions.items():
             yield (
                 f"since the last success of {name}",
-                {"sub": str(ids[0]), "from": LAST_SUCCESS_CHOICE},
+                {"sub": str(ids[0]), "from": SINCE_LAST_SUCCESS_CHOICE},
             )
     if endpoint == "overview.waiting":
         yield "of the largest", {"sub": largest}
@@ -390,7 +390,7 @@ def _deep(endpoint: str, query: Query, samples: Samples, secret: bytes) -> Query
         place = KeysetPosition(*samples.deep_dead)
     else:
         scope, place = DeliveryFilter.from_params(params), KeysetPosition(samples.deep)
-    after = CursorCodec(secret).write(place, scope=scope.fingerprint()) or ""
+    after = CursorCodec(secret).encode(place, scope=scope.fingerprint()) or ""
     return {**query, "after": after}
 
 
@@ -521,7 +521,9 @@ def _add_signer(owner: Connection[Any], settings: Settings) -> None:
     if _ids([owner], _SIGNERS):
         return
     fields = {"name": "signer", "url": "https://hooks.example.com/", "event_types": ["no.event"]}
-    spec = read_spec(fields | {"signature_scheme": "ed25519"}, settings.endpoint_rules)
+    spec = parse_subscription_spec(
+        fields | {"signature_scheme": "ed25519"}, settings.endpoint_rules
+    )
     keyring = settings.endpoint_keyring(DatabaseKeyStore(settings, "dashboard"))
     with owner.transaction():
         add_subscription(owner, keyring, spec, actor="bench")
@@ -579,7 +581,7 @@ def measure(settings: Settings, environ: Mapping[str, str], *, only: str, second
         wait_for_copies(conns)
         print(f"{_counts(conns)}\n  p50 ms  p95 ms  max ms      kB")
         samples = read_samples(conns)
-        cases = [*addresses(app, samples, settings.secret()), *reads_by_post(samples)]
+        cases = [*addresses(app, samples, settings.cookie_signing_key()), *reads_by_post(samples)]
         for kind, (tenant,) in samples.tenants.items():
             cases += _as_tenant(site, conns, tenant, kind)
         results = _time_all(app, site, headers, [c for c in cases if only in c.rule], seconds)
@@ -698,7 +700,7 @@ def main() -> None:
         if args.nodes > 1 or args.keep:
             database = stack.enter_context(own_fleet(args.nodes, folder=args.keep))[0]
         else:
-            database = stack.enter_context(temporary_database(Plan(), say=log))
+            database = stack.enter_context(temporary_database(BenchmarkPlan(), say=log))
         count, settings = 10_000_000 if args.full else 100_000, database.settings
         plan = HistoryPlan(deliveries=count, nodes=args.nodes, until=time.time_ns() // 1000)
         with connect_to_nodes(settings, "owner") as conns:

@@ -13,10 +13,10 @@ from jsonschema import Draft202012Validator
 from psycopg import Connection
 
 from fencepost.bench.database import Database, temporary_database
-from fencepost.bench.producer import publish_many
-from fencepost.bench.results import Plan
+from fencepost.bench.producer import publish_in_batches
+from fencepost.bench.results import BenchmarkPlan
 from fencepost.catalogue.json_schemas import compile_schema
-from fencepost.publish import NewEvent, Producer, publish, publish_sealed_many
+from fencepost.publish import NewEvent, Producer, publish, publish_event_batch
 
 _BATCH: Final = 1000
 _LINE: Final = {
@@ -46,7 +46,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--full", action="store_true", help="publish ten times as many events")
     scale = 10 if parser.parse_args().full else 1
-    plan = Plan()
+    plan = BenchmarkPlan()
     with temporary_database(plan, say=print) as db:
         with db.connect("owner") as owner:
             owner.execute("CREATE TABLE invoices (id bigint PRIMARY KEY, paid boolean)")
@@ -54,9 +54,9 @@ def main() -> None:
         without, with_event = _transactions(db, plan, 1000 * scale)
         count = 30_000 * scale
         with db.connect("producer") as conn:
-            publish_many(conn, db.settings, plan, _BATCH, start=0, batch=_BATCH)
+            publish_in_batches(conn, db.settings, plan, _BATCH, start=0, batch=_BATCH)
             began = time.perf_counter()
-            publish_many(conn, db.settings, plan, count, start=_BATCH, batch=_BATCH)
+            publish_in_batches(conn, db.settings, plan, count, start=_BATCH, batch=_BATCH)
             rate = count / (time.perf_counter() - began)
         _schema_checks(db, 1000 * scale)
     print(f"median transaction   {without:.2f} ms, {with_event:.2f} ms with an event")
@@ -64,11 +64,11 @@ def main() -> None:
     print(f"batches of {_BATCH:,}     {rate:,.0f} events/s, including encryption")
 
 
-def _transactions(db: Database, plan: Plan, count: int) -> tuple[float, float]:
+def _transactions(db: Database, plan: BenchmarkPlan, count: int) -> tuple[float, float]:
     """Time one insert without and with an event, alternating so that noise affects both."""
     producer, plain, published = Producer.of(db.settings), [], []
     with db.connect("producer") as conn:
-        for number, (event_type, payload) in enumerate(plan.events(count)):
+        for number, (event_type, payload) in enumerate(plan.generate_events(count)):
             began = time.perf_counter()
             with conn.transaction():
                 _insert(conn, 2 * number)
@@ -94,7 +94,7 @@ def _schema_checks(db: Database, count: int) -> None:
 
         def batch(name: str) -> None:
             events = [NewEvent(name, _PAYLOAD) for _ in range(size)]
-            publish_sealed_many(conn, events, producer=producer)
+            publish_event_batch(conn, events, producer=producer)
 
         plain, checked = _microseconds(
             count,

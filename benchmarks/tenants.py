@@ -21,7 +21,7 @@ from portal import ID, PAGES, URLS, Portal
 from psycopg import Connection
 
 from fencepost.bench.database import Database, running_workers, temporary_database
-from fencepost.bench.results import Plan
+from fencepost.bench.results import BenchmarkPlan
 from fencepost.demo.customers import DOWN_ENDPOINT
 from fencepost.demo.receivers import run_receivers
 from fencepost.publish import Producer, publish
@@ -137,7 +137,7 @@ def time_requests(db: Database, tenant: str) -> None:
             base_url = f"http://127.0.0.1:{site.port}"
             link = make_portal_link(conn, tenant, base_url=base_url, actor="bench")
         with run_receivers() as targets, running_workers(db, 1):
-            cookies, ids = use_portal(link.url, targets.url + DOWN_ENDPOINT.path)
+            cookies, ids = use_portal(link.url, targets.url + DOWN_ENDPOINT.url_path)
         headers = {"": {"Cookie": cookies}, "/api": {"Authorization": f"Bearer {token}"}}
         print("  p50 ms  p95 ms  max ms      kB")
         for rule in [f"/portal/{page}" for page in PAGES] + [f"/api/v1/{url}" for url in URLS]:
@@ -152,8 +152,8 @@ def main() -> None:
     parser.add_argument("--tenants", type=int, default=100_000, help="with three endpoints each")
     parser.add_argument("--deliveries", type=int, default=10_000_000)
     args = parser.parse_args()
-    with temporary_database(Plan(), say=log) as many:
-        with temporary_database(Plan(), say=log) as few:
+    with temporary_database(BenchmarkPlan(), say=log) as many:
+        with temporary_database(BenchmarkPlan(), say=log) as few:
             compare({FEW: few, args.tenants: many})
         with many.connect("owner") as conn:
             with bulk(conn):

@@ -46,7 +46,7 @@ MAX_LIVE_STREAMS: Final = 80  # per process, leaving the other threads free for 
 GUNICORN_VERSION_LIMIT: Final = (27, 1)  # the upper version bound in pyproject.toml
 
 # A process accepts as many client connections in this range as its limit on open files allows.
-_CONNECTION_LIMIT_RANGE: Final = range(900, 10_001)
+_CLIENT_CONNECTIONS_RANGE: Final = range(900, 10_001)
 _RESERVED_FILE_DESCRIPTORS: Final = 124  # kept free for database connections, pipes and the like
 _GUNICORN_OPTIONS: Final[Mapping[str, object]] = {
     "threads": THREADS_PER_PROCESS,
@@ -76,7 +76,7 @@ class StartupSettings(NamedTuple):
     warnings: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, settings: Settings) -> StartupSettings:
+    def from_settings(cls, settings: Settings) -> StartupSettings:
         """Extract what gunicorn's master needs from the settings, and pickle them all."""
         return cls(
             str(settings.bind),
@@ -88,7 +88,7 @@ class StartupSettings(NamedTuple):
             settings.warnings,
         )
 
-    def settings(self) -> Settings:
+    def unpickle_settings(self) -> Settings:
         """Unpickle the full settings, which imports the modules that define them."""
         settings: Settings = pickle.loads(self.pickled)  # noqa: S301  # this class pickled them
         return settings
@@ -113,7 +113,7 @@ class ServerLog(Logger):  # type: ignore[misc]  # gunicorn has no types
 class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
     """gunicorn's threaded worker, with a fast path for publishing single events."""
 
-    _notified_at = 0.0
+    _last_heartbeat_at = 0.0
 
     def run(self) -> None:
         """Serve until told to stop."""
@@ -127,13 +127,13 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
 
     def notify(self) -> None:
         """Send gunicorn's master a heartbeat once a second, not on every event loop iteration."""
-        if (now := time.monotonic()) >= self._notified_at + 1:
-            self._notified_at = now
+        if (now := time.monotonic()) >= self._last_heartbeat_at + 1:
+            self._last_heartbeat_at = now
             super().notify()
 
     def enqueue_req(self, conn: TConn) -> None:
         """Pass a request to the fast path, which decides whether it needs a thread."""
-        self._fast_path.begin(conn)
+        self._fast_path.begin_request(conn)
 
     def handle(self, conn: TConn) -> object:
         """Handle a request. If the connection is not kept alive, close it in this thread.
@@ -149,14 +149,14 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
 
     def finish_request(self, conn: TConn, fs: object) -> None:
         """Free a finished request's waiting room slot, and return its connection to gunicorn."""
-        self._fast_path.end(conn)
+        self._fast_path.end_request(conn)
         super().finish_request(conn, fs)
 
     def murder_keepalived(self, *args: object, **options: object) -> None:
         """Time out slow and idle connections. gunicorn calls this at least once a second."""
-        self._fast_path.pass_on_slow_clients()
+        self._fast_path.hand_slow_clients_to_threads()
         if not self.alive:
-            self._fast_path.room.clear()
+            self._fast_path.room.reject_all_waiting()
         super().murder_keepalived(*args, **options)
 
 
@@ -173,7 +173,7 @@ def check_gunicorn_version(version: tuple[int, ...]) -> None:
 
 def raise_connection_limit() -> int:
     """Raise the limit on open files if possible, and return how many connections fit into it."""
-    files_needed = _CONNECTION_LIMIT_RANGE[-1] + _RESERVED_FILE_DESCRIPTORS
+    files_needed = _CLIENT_CONNECTIONS_RANGE[-1] + _RESERVED_FILE_DESCRIPTORS
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     file_limit = files_needed if hard == resource.RLIM_INFINITY else min(files_needed, hard)
     if 0 <= soft < file_limit:
@@ -181,7 +181,7 @@ def raise_connection_limit() -> int:
             resource.setrlimit(resource.RLIMIT_NOFILE, (file_limit, hard))
         except (ValueError, OSError):
             file_limit = soft
-    return max(_CONNECTION_LIMIT_RANGE[0], file_limit - _RESERVED_FILE_DESCRIPTORS)
+    return max(_CLIENT_CONNECTIONS_RANGE[0], file_limit - _RESERVED_FILE_DESCRIPTORS)
 
 
 class Master(Arbiter):  # type: ignore[misc]  # gunicorn has no types
@@ -192,35 +192,35 @@ class Master(Arbiter):  # type: ignore[misc]  # gunicorn has no types
     """
 
     def __init__(self, server: Server, startup: StartupSettings) -> None:
-        self._service = ServiceNotifier()
+        self._systemd = ServiceNotifier()
         os.environ.pop("NOTIFY_SOCKET", None)
         self._bind = startup.bind
-        self._loading = startup.workers
-        self._reports, self._reporter = socket.socketpair()
-        self._reports.setblocking(False)
-        self._reporter.setblocking(False)
-        server.cfg.set("post_worker_init", self._on_loaded)
+        self._workers_loading = startup.workers
+        self._ready_receiver, self._ready_sender = socket.socketpair()
+        self._ready_receiver.setblocking(False)
+        self._ready_sender.setblocking(False)
+        server.cfg.set("post_worker_init", self._on_worker_loaded)
         super().__init__(server)
-        self._service.show("Loading the application")
+        self._systemd.set_status("Loading the application")
 
-    def _on_loaded(self, worker: ThreadWorker) -> None:
+    def _on_worker_loaded(self, worker: ThreadWorker) -> None:
         """In a new worker process, install the signal handlers and tell the master it is ready."""
         end_streams_on_signals(worker)
         with suppress(OSError):
-            self._reporter.send(b".")
+            self._ready_sender.send(b".")
 
     def manage_workers(self) -> None:
         """Count the processes that have loaded. gunicorn calls this at least once a second."""
         super().manage_workers()
         with suppress(BlockingIOError):
-            loaded = len(self._reports.recv(4096))
-            if 0 < self._loading <= loaded:
-                self._service.show(f"Serving on {self._bind}", "READY=1")
-            self._loading -= loaded
+            loaded = len(self._ready_receiver.recv(4096))
+            if 0 < self._workers_loading <= loaded:
+                self._systemd.set_status(f"Serving on {self._bind}", "READY=1")
+            self._workers_loading -= loaded
 
     def halt(self, reason: str | None = None, exit_status: int = 0) -> None:
         """Stop the processes and exit."""
-        self._service.show(reason or "Finishing open requests", "STOPPING=1")
+        self._systemd.set_status(reason or "Finishing open requests", "STOPPING=1")
         super().halt(reason, exit_status)
 
 
@@ -228,7 +228,7 @@ class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
     """Runs gunicorn in this process, so that no folder on sys.path can shadow this package."""
 
     def __init__(self, startup: StartupSettings) -> None:
-        self._plan = startup
+        self._startup = startup
         super().__init__()
 
     def load_config(self) -> None:
@@ -237,9 +237,9 @@ class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
             "worker_class": Worker,
             "logger_class": ServerLog,
             "pre_request": join_repeated_headers,
-            "worker_exit": close_pool,
+            "worker_exit": close_database_pools,
         }
-        startup = self._plan
+        startup = self._startup
         from_settings = {
             "bind": startup.bind,
             "workers": startup.workers,
@@ -251,11 +251,11 @@ class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
 
     def run(self) -> None:
         """Serve until signalled."""
-        Master(self, self._plan).run()
+        Master(self, self._startup).run()
 
     def load(self) -> Flask:
         """Create the application in each worker process, after the fork."""
-        app = create_app(self._plan.settings(), streams=MAX_LIVE_STREAMS)
+        app = create_app(self._startup.unpickle_settings(), streams=MAX_LIVE_STREAMS)
         memory.tune_malloc_and_gc()
         pools = app.extensions["fencepost_pools"]
         threading.Thread(
@@ -295,7 +295,7 @@ def end_streams_on_signals(worker: ThreadWorker) -> None:
         wrap_signal_handler(number)
 
 
-def close_pool(_server: object, worker: ThreadWorker) -> None:
+def close_database_pools(_server: object, worker: ThreadWorker) -> None:
     """Close the worker's database connections."""
     app: Flask | None = getattr(worker, "wsgi", None)
     if app is not None:
@@ -348,7 +348,7 @@ def _settings_or_error() -> StartupSettings | SettingsError:
 
     try:
         required = ("keys", "endpoint_keys", "secret_key")
-        return StartupSettings.of(Settings.load(require=required, program="dashboard"))
+        return StartupSettings.from_settings(Settings.load(require=required, program="dashboard"))
     except SettingsError as error:
         return error
 
@@ -363,17 +363,17 @@ def main() -> int:
         logs.set_format(startup.log_format)
         logs.log_settings_warnings(startup.warnings)
         if startup.is_embedded:
-            from fencepost.local.postgres import database
+            from fencepost.local.postgres import ensure_database_running
 
-            with database(startup.settings()) as connected:
-                Server(StartupSettings.of(connected)).run()
+            with ensure_database_running(startup.unpickle_settings()) as connected:
+                Server(StartupSettings.from_settings(connected)).run()
         else:
             Server(startup).run()
     except FencepostError as error:
-        ServiceNotifier().fail(f"fencepost dashboard: {error}")
+        ServiceNotifier().report_fatal_error(f"fencepost dashboard: {error}")
         return 2 if isinstance(error, SettingsError) else 1
     finally:
-        processes.leave()
+        processes.flush_or_discard_stderr()
     return 0
 
 

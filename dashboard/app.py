@@ -22,7 +22,7 @@ from fencepost.dashboard.runtime import Coalescer, Runtime
 from fencepost.dashboard.server import admission
 from fencepost.dashboard.ui import branding, errors, layout, window
 from fencepost.dashboard.ui.indentation import CollapseWhitespace
-from fencepost.encryption.kms import Purpose, WrappedKey
+from fencepost.encryption.kms import KeyPurpose, WrappedKey
 from fencepost.resources import resource_path
 from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore
@@ -36,7 +36,7 @@ Pages refresh about once a second, so any number of viewers cost the database no
 """
 
 
-class Dashboard(Flask):
+class DashboardApp(Flask):
     """A Flask app that retries a GET or HEAD on another fleet node if the request's node fails."""
 
     def dispatch_request(self, *args: Any) -> Any:  # noqa: ANN401 - Flask's signature
@@ -48,17 +48,17 @@ class Dashboard(Flask):
 
 
 @dataclass(frozen=True, slots=True)
-class KeyStore:
+class FleetKeyStore:
     """Stores KMS-wrapped keys on the fleet's owner, or on another node while the owner is down."""
 
     settings: Settings
     pools: Pools
 
-    def read(self, purpose: Purpose) -> Sequence[WrappedKey]:
+    def read(self, purpose: KeyPurpose) -> Sequence[WrappedKey]:
         """Return the keys for a purpose, newest first."""
         return self._reachable_key_store().read(purpose)
 
-    def add(self, purpose: Purpose, key: WrappedKey) -> bool:
+    def add(self, purpose: KeyPurpose, key: WrappedKey) -> bool:
         """Add a key. Return False if another process first added a key with the same number."""
         return self._reachable_key_store().add(purpose, key)
 
@@ -74,7 +74,7 @@ def _coalescing_delay_seconds(hub: StreamHub) -> float:
     """
     if g.actor.tenant:
         return 0
-    return min(_MAX_COALESCE_SECONDS, hub.viewers * _COALESCE_SECONDS_PER_STREAM)
+    return min(_MAX_COALESCE_SECONDS, hub.stream_count * _COALESCE_SECONDS_PER_STREAM)
 
 
 def create_app(settings: Settings, *, streams: int = 40) -> Flask:
@@ -83,9 +83,11 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
     ``settings`` must include a database URL and the event, endpoint and cookie keys. ``streams``
     limits the live streams in this process, each of which holds a thread.
     """
-    app = Dashboard(__name__, static_folder=None, template_folder=str(resource_path("templates")))
+    app = DashboardApp(
+        __name__, static_folder=None, template_folder=str(resource_path("templates"))
+    )
     app.config.update(
-        SECRET_KEY=settings.secret(),
+        SECRET_KEY=settings.cookie_signing_key(),
         MAX_CONTENT_LENGTH=MAX_FORM_BYTES,
         MAX_FORM_MEMORY_SIZE=MAX_FORM_BYTES,
         PERMANENT_SESSION_LIFETIME=timedelta(hours=12),
@@ -99,29 +101,29 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
     security.mount_portal(app, settings.conventions.portal_cookie_prefix)
     if settings.proxy_hops:
         security.trust_proxies(app, settings.proxy_hops)
-    security.check_hosts(app, settings.trusted_hosts)
+    security.install_trusted_host_check(app, settings.trusted_hosts)
     database.init_app(app, settings)
     pools: Pools = app.extensions["fencepost_pools"]
     with app.app_context():
         hub = StreamHub(FleetPoller(db.engine, pools), limit=streams)
-    key_store = KeyStore(settings, pools)
+    key_store = FleetKeyStore(settings, pools)
     app.extensions["fencepost"] = Runtime(
         settings=settings,
         keyring=settings.keyring(key_store),
         endpoint_keyring=settings.endpoint_keyring(key_store),
-        secret=settings.secret(),
+        secret=settings.cookie_signing_key(),
         hub=hub,
         coalescer=Coalescer(partial(_coalescing_delay_seconds, hub)),
         replica=Replica(is_set=settings.replica_url is not None),
     )
-    layout.serve_assets(app, branding.branded_static_files(settings))
+    layout.register_asset_routes(app, branding.branded_static_files(settings))
     security.install_security_headers(app)
     app.after_request(partial(fleet.add_node_warning_headers, settings.conventions))
     app.teardown_request(fleet.release_node_slot)
     errors.init_app(app)
     admission.init_app(app)
     auth.init_app(app)
-    security.protect_forms(app)
+    security.install_csrf_protection(app)
     window.init_app(app)
     layout.init_app(app)
     views.register_blueprints(app)

@@ -19,7 +19,7 @@ from werkzeug.exceptions import Forbidden, NotFound, Unauthorized
 from werkzeug.routing import PathConverter
 from werkzeug.wrappers import Response
 
-from fencepost.access.accounts import CUSTOMER_ROLE, PORTAL_LINKS_SCOPE, SESSION_SECONDS
+from fencepost.access.accounts import CUSTOMER_ROLE, PORTAL_LINKS_SCOPE, SESSION_LIFETIME_SECONDS
 from fencepost.dashboard.access import customers, tabs
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
@@ -28,8 +28,8 @@ from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import (
     cookie_name,
     cookie_options,
-    is_portal,
-    is_public_docs,
+    is_portal_request,
+    is_public_docs_request,
     request_id,
 )
 from fencepost.dashboard.server import admission, keys
@@ -47,15 +47,15 @@ from fencepost.text import tenant_path_segment
 _SESSION_COOKIE: Final = "session"
 _BEARER_PREFIX: Final = "bearer "
 _READ_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
-_DEVICE_COOKIE: Final = "device"
+_KNOWN_DEVICE_COOKIE: Final = "device"
 _DEVICE_COOKIE_SECONDS: Final = 365 * 24 * 3600
-_TEST_COOKIE: Final = "probe"
-_TEST_COOKIE_SECONDS: Final = 10 * 60
+_COOKIE_PROBE_NAME: Final = "probe"
+_COOKIE_PROBE_SECONDS: Final = 10 * 60
 _SSO_COOKIE: Final = "sso"
 _SSO_COOKIE_SECONDS: Final = 15 * 60
 _MAX_SSO_COOKIE_BYTES: Final = 3000  # browsers drop a cookie above 4 kB
-_ROLE_ATTRIBUTE: Final = "required_role"
-_PORTAL_ATTRIBUTE: Final = "in_portal"
+_VIEW_ROLE_ATTRIBUTE: Final = "required_role"
+_VIEW_IN_PORTAL_ATTRIBUTE: Final = "in_portal"
 PUBLIC_ROLE: Final = "public"
 
 _IRREGULAR_SINGULARS: Final = {"deliveries": "delivery"}
@@ -75,15 +75,15 @@ _AUDIT_CREATE_VERBS: Final = {
     "tokens": "create",
     "tenants": "create",
 }
-_PORTAL_ONLY: Final = "only"
-_RETURN_COOKIE_SECONDS: Final = 2 * SESSION_SECONDS
+_PORTAL_ONLY_MARKER: Final = "only"
+_RETURN_URL_COOKIE_SECONDS: Final = 2 * SESSION_LIFETIME_SECONDS
 _AUDIT_VERBS_BY_METHOD: Final = {"POST": "add", "PATCH": "update", "DELETE": "remove"}
 _PATH_PARAMETER_PATTERN: Final = re.compile(r"<(any\(.*\):)?(?:\w+:)?(\w+)>")
-_HEX_TENANT_ID: Final = re.compile(r"\*/((?:[0-9a-f]{2})*)")
+_HEX_TENANT_ID_PATTERN: Final = re.compile(r"\*/((?:[0-9a-f]{2})*)")
 _INSTALLATION_WIDE_ROUTE: Final = re.compile(
     r"(/api/v1|/_f|/settings)?/(users|keys|workers|nodes|sources|metrics|password|end-sessions|mail|practice)\b"
 )
-_USER_GRANTING_ACTIONS: Final = frozenset(
+_ACTIONS_GRANTING_USER_ACCESS: Final = frozenset(
     {"user.add", "user.enable", "user.reset_password", "user.set_role"}
 )
 
@@ -98,7 +98,7 @@ class Role(StrEnum):
     OPERATOR = "operator"  # replays, discards, pauses, resumes, tests
     ADMIN = "admin"  # manages endpoints and their secrets, users and tokens
 
-    def may(self, needed: Role) -> bool:
+    def is_at_least(self, needed: Role) -> bool:
         """Return whether this role includes ``needed``."""
         order = list(Role)
         return order.index(self) >= order.index(needed)
@@ -146,7 +146,7 @@ class TenantConverter(PathConverter):
 
     def to_python(self, value: str) -> str:
         """Decode a tenant id that ``tenant_path_segment`` has hex-encoded."""
-        match = _HEX_TENANT_ID.fullmatch(value)
+        match = _HEX_TENANT_ID_PATTERN.fullmatch(value)
         return bytes.fromhex(match[1]).decode(errors="surrogateescape") if match else value
 
     def to_url(self, value: str) -> str:
@@ -164,7 +164,7 @@ def requires_role(role: str) -> Callable[[View], View]:
     needed = Role(role)
 
     def decorator(view: View) -> View:
-        setattr(view, _ROLE_ATTRIBUTE, needed)
+        setattr(view, _VIEW_ROLE_ATTRIBUTE, needed)
         return view
 
     return decorator
@@ -172,35 +172,35 @@ def requires_role(role: str) -> Callable[[View], View]:
 
 def public(view: View) -> View:
     """Declare that a route needs no login."""
-    setattr(view, _ROLE_ATTRIBUTE, PUBLIC_ROLE)
+    setattr(view, _VIEW_ROLE_ATTRIBUTE, PUBLIC_ROLE)
     return view
 
 
 def also_in_portal(view: View) -> View:
     """Declare that a route is also served in the portal, where undeclared routes return 404."""
-    setattr(view, _PORTAL_ATTRIBUTE, True)
+    setattr(view, _VIEW_IN_PORTAL_ATTRIBUTE, True)
     return view
 
 
 def portal_only(view: View) -> View:
     """Declare that only the portal has this route."""
-    setattr(view, _PORTAL_ATTRIBUTE, _PORTAL_ONLY)
+    setattr(view, _VIEW_IN_PORTAL_ATTRIBUTE, _PORTAL_ONLY_MARKER)
     return view
 
 
-def is_only_in_portal(view: object) -> bool:
+def is_portal_only_view(view: object) -> bool:
     """Return whether a route returns 404 outside the portal."""
-    return getattr(view, _PORTAL_ATTRIBUTE, None) == _PORTAL_ONLY
+    return getattr(view, _VIEW_IN_PORTAL_ATTRIBUTE, None) == _PORTAL_ONLY_MARKER
 
 
-def is_in_portal(view: object) -> bool:
+def is_view_in_portal(view: object) -> bool:
     """Return whether the portal has a route."""
-    return hasattr(view, _PORTAL_ATTRIBUTE)
+    return hasattr(view, _VIEW_IN_PORTAL_ATTRIBUTE)
 
 
 def declared_role(view: Callable[..., Any]) -> Role | Literal["public"] | None:
     """Return the role that a route declared, if any."""
-    role: Role | Literal["public"] | None = getattr(view, _ROLE_ATTRIBUTE, None)
+    role: Role | Literal["public"] | None = getattr(view, _VIEW_ROLE_ATTRIBUTE, None)
     return role
 
 
@@ -215,7 +215,9 @@ def init_app(app: Flask) -> None:
 
 def _enforce_portal_routes() -> None:
     view = current_app.view_functions.get(request.endpoint or "")
-    is_served_here = is_in_portal(view) if is_portal() else not is_only_in_portal(view)
+    is_served_here = (
+        is_view_in_portal(view) if is_portal_request() else not is_portal_only_view(view)
+    )
     if not is_served_here:
         raise NotFound("There is no such page.")
 
@@ -229,17 +231,17 @@ def _redirect_to_login_prefix() -> Response | None:
         and "actor" in g
         and "HX-Request" not in request.headers
     ):
-        return redirect(page_url(), 303)
+        return redirect(current_page_url(), 303)
     return None
 
 
-def page_url() -> str:
+def current_page_url() -> str:
     """Return the path and query of this request."""
     query = request.full_path.removeprefix(request.path).removesuffix("?")
-    return _page_path() + query
+    return _current_page_path() + query
 
 
-def _page_path() -> str:
+def _current_page_path() -> str:
     return request.script_root + quote(request.path, safe="/*")
 
 
@@ -257,20 +259,20 @@ def authorize() -> None:
     # cannot be run again once the request is bound to a tenant.
     actor = fleet.run_with_failover(authenticate)
     if actor is None:
-        admission.note_tenant_and_take_slot(None)
-        if is_public_docs():
+        admission.cache_tenant_and_take_slot(None)
+        if is_public_docs_request():
             return
         raise Unauthorized
-    fleet.run_with_failover(partial(fleet.require_up_to_date_actor, actor.id, actor.tenant))
+    fleet.run_with_failover(partial(fleet.require_actor_copy_current, actor.id, actor.tenant))
     _admit_and_bind_tenant(actor)
     path_tenant = (request.view_args or {}).get("tenant")
     denial = _denial_reason(actor, required_role, path_tenant)
     if denial is not None:
         if request.method not in _READ_METHODS:
-            fleet.run_with_failover(partial(_log_denied, actor, denial))
+            fleet.run_with_failover(partial(_audit_denied_request, actor, denial))
         raise Forbidden(denial)
     g.actor = actor
-    if not _is_api():
+    if not _is_api_request():
         g.now = fleet.run_with_failover(_read_database_clock)
     if path_tenant is not None:
         check_tenant(path_tenant)
@@ -279,8 +281,8 @@ def authorize() -> None:
 def _admit_and_bind_tenant(actor: Actor) -> None:
     """Wait for a slot in the tenant's quota, fetch KMS keys, and bind the request to the tenant."""
     if actor.tenant is not None:
-        may_publish = actor.role.may(Role.OPERATOR) and not actor.is_customer
-        admission.note_tenant_and_take_slot(actor.tenant, may_publish=may_publish)
+        may_publish = actor.role.is_at_least(Role.OPERATOR) and not actor.is_customer
+        admission.cache_tenant_and_take_slot(actor.tenant, may_publish=may_publish)
     keys.prefetch_kms_keys()
     if actor.tenant is not None:
         fleet.run_with_failover(partial(bind_request_to_tenant, actor.tenant))
@@ -294,18 +296,18 @@ def _read_database_clock() -> datetime:
 
 
 def _denial_reason(actor: Actor, required_role: str | None, path_tenant: str | None) -> str | None:
-    """Return why the actor may not use this route, or None. ``path_tenant`` is the path's tenant."""
+    """Return why the actor may not use this route, or None."""
     if (
         actor.is_customer
-        and not is_portal()
+        and not is_portal_request()
         and request.endpoint not in customers.PORTAL_ROUTE_BY_API_ROUTE
     ):
         return customers.ACCESS_DENIED_MESSAGE
-    if not isinstance(required_role, Role) or not actor.role.may(required_role):
-        if is_portal():
+    if not isinstance(required_role, Role) or not actor.role.is_at_least(required_role):
+        if is_portal_request():
             return "Your access is read-only."
         return f"This needs the role {required_role or '(none declared)'}; yours is {actor.role}."
-    if actor.scopes is not None and _sufficient_scopes().isdisjoint(actor.scopes):
+    if actor.scopes is not None and _scopes_allowing_route().isdisjoint(actor.scopes):
         return f"This token is limited to {', '.join(actor.scopes)}."
     if actor.tenant is not None and (
         path_tenant not in {None, actor.tenant} or _is_operator_only_route()
@@ -315,7 +317,7 @@ def _denial_reason(actor: Actor, required_role: str | None, path_tenant: str | N
     return _deny_privilege_escalation(admin_token) if admin_token else None
 
 
-def _sufficient_scopes() -> set[str]:
+def _scopes_allowing_route() -> set[str]:
     """Return the scopes that allow this route. A token with scopes needs any one of them."""
     if request.endpoint == "api.create_portal_link":
         return {_required_scope(), PORTAL_LINKS_SCOPE}
@@ -327,7 +329,7 @@ def _deny_privilege_escalation(token: ApiToken) -> str | None:
     if request.method != "POST":
         return None
     action = audit_action_name(request.method, str(request.url_rule), request.view_args or {})
-    if action in _USER_GRANTING_ACTIONS and (token.scopes or token.expires_at):
+    if action in _ACTIONS_GRANTING_USER_ACCESS and (token.scopes or token.expires_at):
         return "A user has neither scopes nor an expiry, so this needs a token without them."
     # A portal link needs a token with all the scopes that the link grants. Older tokens, which have
     # no created_by, are exempt so that an upgrade does not break them.
@@ -350,14 +352,14 @@ def authenticate() -> Actor | None:
     portal ignores tokens.
     """
     header = request.headers.get("Authorization")
-    if header is not None and not is_portal():
+    if header is not None and not is_portal_request():
         return _actor_from_token(header)
-    return None if _is_api() else actor_from_session()
+    return None if _is_api_request() else actor_from_session()
 
 
 def session_cookie() -> str | None:
     """Return this request's session cookie. In the portal, the key in the URL selects it."""
-    if is_portal():
+    if is_portal_request():
         return tabs.current_session_cookie()
     return request.cookies.get(cookie_name(_SESSION_COOKIE))
 
@@ -368,8 +370,8 @@ def actor_from_session() -> Actor | None:
     if not cookie:
         return None
     with transaction() as conn:  # reading a session also writes the time of its last use
-        user = None if is_portal() else logins.read_session(conn, cookie)
-        if is_portal() and (guest := logins.read_guest_session(conn, cookie)):
+        user = None if is_portal_request() else logins.read_session(conn, cookie)
+        if is_portal_request() and (guest := logins.read_guest_session(conn, cookie)):
             role = Role(guest.role)
             return Actor(guest.id, guest.name, role, "guest", tenant=guest.tenant, guest=guest)
     if user is None:
@@ -377,17 +379,17 @@ def actor_from_session() -> Actor | None:
     return Actor(user.id, user.name, Role(user.role), "user", by_sso=user.issuer is not None)
 
 
-def session_key() -> bytes | None:
+def session_token_hash() -> bytes | None:
     """Return the database key of this request's session, if it has one."""
     cookie = session_cookie()
     return logins.hash_session_token(cookie) if cookie and g.actor.kind != "token" else None
 
 
-def session_or_token_key() -> bytes | None:
+def session_or_token_hash() -> bytes | None:
     """Return the database key of this request's session or bound token."""
     if g.actor.token and g.actor.tenant is not None:
         return accounts.token_hash_of(request.headers["Authorization"].strip(), g.actor.token.role)
-    return session_key()
+    return session_token_hash()
 
 
 def begin_session(
@@ -399,7 +401,7 @@ def begin_session(
     """
     if tenant is None:
         end_session()
-    ctx.put_in_force()
+    ctx.propagate_edits()
     rights = {"tenant": tenant, "role": role}
     has_same_rights = tenant is not None and rights.items() <= session.items()
     if not has_same_rights:
@@ -407,9 +409,13 @@ def begin_session(
     if tenant is not None:
         session.update(rights)
         _set_cookie(
-            response, _SESSION_COOKIE, token, SESSION_SECONDS, path=tabs.login_root_path(token)
+            response,
+            _SESSION_COOKIE,
+            token,
+            SESSION_LIFETIME_SECONDS,
+            path=tabs.login_root_path(token),
         )
-    _set_cookie(response, _SESSION_COOKIE, token, SESSION_SECONDS)
+    _set_cookie(response, _SESSION_COOKIE, token, SESSION_LIFETIME_SECONDS)
 
 
 def end_session() -> None:
@@ -423,7 +429,7 @@ def delete_session_cookies(response: Response) -> None:
     """Delete the session's cookies, and leave those of the portal's other logins."""
     name = cookie_name(_SESSION_COOKIE)
     options = cookie_options()
-    if is_portal():
+    if is_portal_request():
         response.delete_cookie(name, httponly=True, **options | {"path": request.script_root})
         if set(request.cookies.getlist(name)) != {session_cookie()}:
             return  # the portal-wide cookie belongs to another login, so keep it
@@ -434,7 +440,7 @@ def delete_session_cookies(response: Response) -> None:
 def remember_return_url(response: Response, token: str, return_url: str) -> None:
     """Store a portal link's ``return_url`` in a cookie, for the "session ended" page."""
     _set_cookie(
-        response, "return", return_url, _RETURN_COOKIE_SECONDS, path=tabs.login_root_path(token)
+        response, "return", return_url, _RETURN_URL_COOKIE_SECONDS, path=tabs.login_root_path(token)
     )
 
 
@@ -445,17 +451,17 @@ def portal_return_url() -> str | None:
     return url if url and is_url_in_origins(url, ctx.settings.portal_origins) else None
 
 
-def set_test_cookie(response: Response) -> None:
+def set_probe_cookie(response: Response) -> None:
     """Set a test cookie on this login link's path, to detect whether a frame can store cookies.
 
     In a cross-site frame, WebKit sends cookies that earlier tabs set, but stores no new ones.
     """
-    _set_cookie(response, _TEST_COOKIE, "1", _TEST_COOKIE_SECONDS, path=_page_path())
+    _set_cookie(response, _COOKIE_PROBE_NAME, "1", _COOKIE_PROBE_SECONDS, path=_current_page_path())
 
 
-def has_lost_test_cookie() -> bool:
+def has_lost_probe_cookie() -> bool:
     """Return whether the form's page set a test cookie that the browser did not send back."""
-    return "probe" in request.form and cookie_name(_TEST_COOKIE) not in request.cookies
+    return "probe" in request.form and cookie_name(_COOKIE_PROBE_NAME) not in request.cookies
 
 
 def _set_cookie(
@@ -469,7 +475,7 @@ def _actor_from_token(header: str) -> Actor | None:
     if header[: len(_BEARER_PREFIX)].lower() != _BEARER_PREFIX:
         return None
     with transaction() as conn:  # reading a token also writes the time of its last use
-        token = accounts.read_token(conn, header[len(_BEARER_PREFIX) :].strip())
+        token = accounts.authenticate_token(conn, header[len(_BEARER_PREFIX) :].strip())
     if token is None:
         return None
     scopes = None if token.scopes is None else tuple(token.scopes)
@@ -486,7 +492,7 @@ def _required_scope() -> str:
 def _is_operator_only_route() -> bool:
     """Return whether the route concerns the whole installation, or changes a tenant's settings."""
     if _required_scope() == "event-types":
-        return request.method not in _READ_METHODS or not _is_api()
+        return request.method not in _READ_METHODS or not _is_api_request()
     changes_tenant = _required_scope() == "tenants" and (
         request.method not in _READ_METHODS or "/confirm/" in str(request.url_rule)
     )
@@ -497,11 +503,11 @@ def _set_audit_origin() -> None:
     CURRENT_REQUEST_ORIGIN.set(RequestOrigin(request_id(), request.remote_addr))
 
 
-def _is_api() -> bool:
+def _is_api_request() -> bool:
     return request.blueprint == "api"
 
 
-def _log_denied(actor: Actor, denial: str) -> None:
+def _audit_denied_request(actor: Actor, denial: str) -> None:
     arguments = request.view_args or {}
     ids = [
         str(value)
@@ -576,11 +582,11 @@ def client_address_and_agent() -> ClientInfo:
     return ClientInfo(request.remote_addr, request.headers.get("User-Agent"))
 
 
-def known_device() -> KnownBrowser | None:
+def read_known_device() -> KnownBrowser | None:
     """Return the device in this request's cookie, or None if that is missing or invalid."""
     try:
         user_id, id_ = _device_cookie_signer().loads(
-            request.cookies.get(cookie_name(_DEVICE_COOKIE), "")
+            request.cookies.get(cookie_name(_KNOWN_DEVICE_COOKIE), "")
         )
         return KnownBrowser(UUID(user_id), str(id_))
     except (BadData, TypeError, ValueError):
@@ -589,10 +595,10 @@ def known_device() -> KnownBrowser | None:
 
 def remember_device(response: Response, user_id: UUID) -> None:
     """Mark this browser as a known device of the user."""
-    device = known_device()
+    device = read_known_device()
     id_ = device.id if device and device.user_id == user_id else secrets.token_urlsafe(16)
     value = str(_device_cookie_signer().dumps([str(user_id), id_]))
-    _set_cookie(response, _DEVICE_COOKIE, value, _DEVICE_COOKIE_SECONDS)
+    _set_cookie(response, _KNOWN_DEVICE_COOKIE, value, _DEVICE_COOKIE_SECONDS)
 
 
 def _device_cookie_signer() -> URLSafeSerializer:

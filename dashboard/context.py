@@ -17,7 +17,7 @@ from fencepost.dashboard.db.models import db
 from fencepost.dashboard.db.pools import OutageError, Pools, current_node, pools, refresh_fleet
 from fencepost.dashboard.runtime import runtime
 from fencepost.encryption.keyring import Keyring
-from fencepost.errors import NodeAwayError
+from fencepost.errors import NodeUnreachableError
 from fencepost.operations.context import Caller, Context
 from fencepost.publish import Producer
 from fencepost.settings import Settings
@@ -57,11 +57,11 @@ class RequestContext(Context):
     def transaction(self, *, timeout: str | None = None) -> AbstractContextManager[Connection[Any]]:
         return database.transaction(timeout=timeout)
 
-    def release(self) -> None:
+    def release_connections(self) -> None:
         db.session.close()
 
-    def refuse_used_key(self, conn: Connection[Any]) -> None:
-        idempotency.claim(conn)
+    def claim_idempotency_key(self, conn: Connection[Any]) -> None:
+        idempotency.claim_request_key(conn)
 
     @property
     def fleet(self) -> Fleet:
@@ -71,58 +71,58 @@ class RequestContext(Context):
         return refresh_fleet()
 
     @property
-    def node(self) -> Node | None:
+    def current_node(self) -> Node | None:
         return current_node()
 
     @property
-    def missing(self) -> set[str]:
+    def unreachable_node_names(self) -> set[str]:
         return fleet.missing_node_names()
 
     @property
-    def sees_nodes(self) -> bool:
+    def may_see_node_names(self) -> bool:
         return database.may_see_node_names()
 
     def nodes(self, tenant: str | None = None) -> Sequence[Node]:
         return fleet.nodes_for_request(tenant)
 
-    def each(
+    def run_on_each_node(
         self, work: Callable[[Connection[Any]], T], among: Sequence[Node] | None = None
     ) -> list[T]:
-        return fleet.each(lambda: work(database.connection()), among)
+        return fleet.run_on_each_node(lambda: work(database.connection()), among)
 
-    def on(self, node: Node | None) -> AbstractContextManager[None]:
-        return fleet.on(node)
+    def on_node(self, node: Node | None) -> AbstractContextManager[None]:
+        return fleet.on_node(node)
 
-    def use(self, node: Node | None) -> None:
+    def switch_to_node(self, node: Node | None) -> None:
         fleet.use_node(node)
 
-    def use_owner(self) -> None:
+    def switch_to_owner(self) -> None:
         fleet.use_owner_node()
 
-    def lender(self) -> edits.Lend:
+    def connection_provider(self) -> edits.NodeConnector:
         return partial(_borrow_node_connection, pools())
 
-    def read_copied(self, work: Callable[[Connection[Any]], T]) -> T:
+    def query_configuration(self, work: Callable[[Connection[Any]], T]) -> T:
         return fleet.run_with_failover(lambda: work(database.connection()))
 
-    def note_homes(self, homes: Mapping[str | None, Node | None]) -> None:
+    def cache_tenant_nodes(self, homes: Mapping[str | None, Node | None]) -> None:
         for tenant, node in homes.items():
             if tenant and node:
                 pools().remember_tenant_node(tenant, node)
             elif tenant:
                 pools().homes.pop(tenant, None)
 
-    def node_away(self, *names: str) -> NodeAwayError:
+    def node_unreachable_error(self, *names: str) -> NodeUnreachableError:
         return database.node_unreachable_error(*names)
 
-    def report_lag(self, outcome: edits.PropagationResult) -> None:
+    def report_lagging_nodes(self, outcome: edits.EditPropagationResult) -> None:
         for name in outcome.behind:
             log.warning("copies.behind node=%s", name)
         if not (names := outcome.not_in_force):
             return
         fleet.note_edit_pending_on_nodes(names)
         if request.blueprint != "api":
-            where = f" on node {' and '.join(names)}" if self.sees_nodes else ""
+            where = f" on node {' and '.join(names)}" if self.may_see_node_names else ""
             flash(
                 f"Your change is saved, but not in force{where} yet. Until it is, webhooks may be"
                 " sent as before.",
@@ -135,7 +135,7 @@ class RequestContext(Context):
 def _borrow_node_connection(
     node_pools: Pools, node: Node
 ) -> AbstractContextManager[Connection[Any]]:
-    if node_pools.is_away(node):
+    if node_pools.is_unreachable(node):
         raise OutageError
     return node_pools.borrow_connection(node)
 

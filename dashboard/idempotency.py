@@ -38,7 +38,7 @@ from fencepost.store.fleet import Node
 
 log = logging.getLogger(__name__)
 
-HEADER: Final = "Idempotency-Key"
+KEY_HEADER: Final = "Idempotency-Key"
 ROUTES_ACCEPTING_KEY: Final = frozenset(
     {
         "api.add_event_type",
@@ -65,7 +65,7 @@ Publishing is not listed, since an event stores its own idempotency key.
 
 _CLAIM_ENVIRON_KEY: Final = "fencepost.claim"
 _RESPONSE_WAIT_SECONDS: Final = 10.0
-_POLL_SECONDS: Final = 0.05
+_RESPONSE_POLL_SECONDS: Final = 0.05
 _RESPONSE_LOST_AFTER: Final = timedelta(minutes=1)
 
 
@@ -74,8 +74,8 @@ class _ClaimedKey(NamedTuple):
     node: Node | None
 
 
-class KeyUsedError(Exception):
-    """Aborts a call whose idempotency key was already used. ``first_response`` builds the reply."""
+class KeyAlreadyUsedError(Exception):
+    """Aborts a call whose idempotency key was used; ``load_stored_response`` builds the reply."""
 
 
 class ResponseLostError(ConflictError):
@@ -84,43 +84,43 @@ class ResponseLostError(ConflictError):
 
 def read_key() -> str | None:
     """Return the request's idempotency key, or raise InvalidInputError."""
-    key = request.headers.get(HEADER)
+    key = request.headers.get(KEY_HEADER)
     if key is not None:
         try:
             check_idempotency_key(key)
         except InvalidInputError as error:
-            raise InvalidInputError(HEADER, str(error)) from None
+            raise InvalidInputError(KEY_HEADER, str(error)) from None
     return key
 
 
-def _read_key_and_check_param() -> str | None:
+def _read_key_require_if_asked() -> str | None:
     key = read_key()
     idempotent_param = request.args.get("idempotent")
     if idempotent_param not in {None, "true"}:
         raise InvalidInputError("idempotent", "idempotent must be true, or be left out.")
     if idempotent_param and key is None:
-        raise InvalidInputError(HEADER, f"With idempotent=true, send the header {HEADER}.")
+        raise InvalidInputError(KEY_HEADER, f"With idempotent=true, send the header {KEY_HEADER}.")
     return key
 
 
-def claim(conn: Connection[Any]) -> None:
+def claim_request_key(conn: Connection[Any]) -> None:
     """Claim the request's idempotency key, if it has one, in the current transaction.
 
-    If the key was already used, raise KeyUsedError, or for a form ConflictError.
+    If the key was already used, raise KeyAlreadyUsedError, or for a form ConflictError.
     """
-    if request.endpoint in ROUTES_ACCEPTING_KEY and (text := _read_key_and_check_param()):
+    if request.endpoint in ROUTES_ACCEPTING_KEY and (text := _read_key_require_if_asked()):
         # Prefix a customer's idempotency keys, so that they cannot collide with the keys that the
         # application's backend uses for the same tenant.
         if g.actor.is_customer:
             text = f"customer {text}"
         key = idempotency.Key(g.actor.tenant, text)
         request.environ[_CLAIM_ENVIRON_KEY] = _ClaimedKey(key, current_node())
-        if not idempotency.claim(conn, key):
-            raise KeyUsedError
+        if not idempotency.claim_key(conn, key):
+            raise KeyAlreadyUsedError
     elif request.blueprint != "api" and "once" in request.form:
         # API idempotency keys cannot contain a space, so a form's key never collides with one.
         key = idempotency.Key(g.actor.tenant, f"{request.path} {request.form['once']}")
-        if not idempotency.claim(conn, key):
+        if not idempotency.claim_key(conn, key):
             raise ConflictError("This form was already sent, so nothing was done a second time.")
 
 
@@ -136,7 +136,7 @@ def store_response(response: Response) -> Response:
         "body": response.get_data(as_text=True),
     }
     try:
-        with fleet.on(claimed.node), transaction() as conn:
+        with fleet.on_node(claimed.node), transaction() as conn:
             idempotency.save_response(
                 conn, runtime().endpoint_keyring, claimed.key, json.dumps(stored).encode()
             )
@@ -146,7 +146,7 @@ def store_response(response: Response) -> Response:
     return response
 
 
-def first_response() -> Response:
+def load_stored_response() -> Response:
     """Return the stored response for this request's key, waiting for the first call to finish."""
     stored = json.loads(_wait_for_response(request.environ.pop(_CLAIM_ENVIRON_KEY)))
     if stored["request"] != _request_fingerprint():
@@ -162,7 +162,7 @@ def _wait_for_response(claimed: _ClaimedKey) -> bytes:
     until = time.monotonic() + _RESPONSE_WAIT_SECONDS
     with suppress(KeyUnavailableError, UndecryptableError):
         while True:
-            with fleet.on(claimed.node), transaction() as conn:
+            with fleet.on_node(claimed.node), transaction() as conn:
                 stored, age = idempotency.read_response(
                     conn, runtime().endpoint_keyring, claimed.key
                 )
@@ -174,7 +174,7 @@ def _wait_for_response(claimed: _ClaimedKey) -> bytes:
                 raise OverloadedError("The first request with this key has not finished yet.")
             # Free the connection while waiting: the first call needs one to store its response.
             db.session.close()
-            threading.Event().wait(_POLL_SECONDS)
+            threading.Event().wait(_RESPONSE_POLL_SECONDS)
     raise ResponseLostError(
         "The first request with this idempotency key took effect, but its answer was lost."
         " Look up what it made."

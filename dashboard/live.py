@@ -28,11 +28,11 @@ from fencepost.store.access.logins import filter_valid_token_hashes
 from fencepost.store.each_node import merge_by_key
 from fencepost.store.fleet import Node
 from fencepost.store.history import changes
-from fencepost.store.history.changes import Changes
+from fencepost.store.history.changes import TrailPollResult
 
 log = logging.getLogger(__name__)
 
-_FAILURE_BACKOFF_SECONDS: Final = 5.0
+_POLL_FAILURE_BACKOFF_SECONDS: Final = 5.0
 # A poll of the fleet waits this long for each node. A later poll collects a slower node's result.
 _NODE_POLL_WAIT_SECONDS: Final = 0.2
 DELIVERY_TOPIC_PREFIX: Final = "delivery:"
@@ -45,9 +45,9 @@ _FENCED_WRITES_SUBQUERY: Final = (
 )
 
 
-Signals: TypeAlias = Mapping[str, Mapping[str, Any]]
+SignalsByEventName: TypeAlias = Mapping[str, Mapping[str, Any]]
 """The data of server-sent events by event name. Several changes of one kind share one event."""
-_Watched = dict[UUID, tuple[tuple[object, ...], dict[str, Any]]]
+_WatchedRowsById = dict[UUID, tuple[tuple[object, ...], dict[str, Any]]]
 """For each watched delivery or replay: the values that reveal a change, and the page's data."""
 
 
@@ -91,7 +91,7 @@ class TrailChanges:
     tenants: Mapping[str, Sequence[int]] = field(default_factory=dict)
     is_full: bool = field(default=False, compare=False)  # too many new rows to count them by tenant
 
-    def of(self, tenant: str | None) -> TrailChanges:
+    def for_tenant(self, tenant: str | None) -> TrailChanges:
         """Return the changes that concern a tenant, or all changes for None."""
         if tenant is None:
             return self
@@ -101,7 +101,7 @@ class TrailChanges:
         return TrailChanges(tenant in self.tenants, died, died > 0 or left > 0)
 
     @classmethod
-    def merged(cls, parts: Sequence[TrailChanges]) -> TrailChanges:
+    def merge(cls, parts: Sequence[TrailChanges]) -> TrailChanges:
         """Combine the summaries of several nodes."""
         return cls(
             any(part.moved for part in parts),
@@ -134,7 +134,7 @@ class PollResult:
 class StreamUpdate:
     """Signals for a stream to send. A stream that resumes from ``mark`` misses nothing."""
 
-    signals: Signals = field(default_factory=dict)
+    signals: SignalsByEventName = field(default_factory=dict)
     mark: int | None = None
     is_over: bool = False
 
@@ -145,16 +145,16 @@ class StreamHub:
     def __init__(
         self, source: DatabasePoller | FleetPoller, *, limit: int = 40, interval: float = 0.5
     ) -> None:
-        self._source = source
+        self._poller = source
         self._limit = limit
         self._interval = interval
-        self._viewers: set[OpenStream] = set()
+        self._streams: set[OpenStream] = set()
         self._changed = threading.Condition()
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
         self._clock: tuple[datetime, float] | None = None
 
-    def join(
+    def open_stream(
         self,
         topics: frozenset[str],
         *,
@@ -169,29 +169,31 @@ class StreamHub:
         gets a quarter of the streams at most, and all tenants together half.
         """
         with self._changed:
-            if len(self._viewers) >= self._limit or self._stopping.is_set():
+            if len(self._streams) >= self._limit or self._stopping.is_set():
                 return None
-            stream_tenants = [one.tenant for one in self._viewers if one.tenant]
+            stream_tenants = [one.tenant for one in self._streams if one.tenant]
             if tenant and (
                 stream_tenants.count(tenant) >= self._limit / 4
                 or len(stream_tenants) >= self._limit / 2
             ):
                 return None
             viewer = OpenStream(topics, mark=mark, session=session, tenant=tenant)
-            self._viewers.add(viewer)
+            self._streams.add(viewer)
             # Start the polling thread on first use, because threads do not survive a fork.
             if self._thread is None:
-                self._thread = threading.Thread(target=self._run, name="live-hub", daemon=True)
+                self._thread = threading.Thread(
+                    target=self._run_poll_loop, name="live-hub", daemon=True
+                )
                 self._thread.start()
             self._changed.notify_all()
             return viewer
 
-    def leave(self, viewer: OpenStream) -> None:
+    def close_stream(self, viewer: OpenStream) -> None:
         """Close a stream; closing it twice does nothing."""
         with self._changed:
-            self._viewers.discard(viewer)
+            self._streams.discard(viewer)
 
-    def wait(self, viewer: OpenStream, *, seconds: float) -> StreamUpdate:
+    def wait_for_signals(self, viewer: OpenStream, *, seconds: float) -> StreamUpdate:
         """Wait for the viewer's signals and consume them."""
         with self._changed:
             self._changed.wait_for(
@@ -202,7 +204,7 @@ class StreamHub:
             viewer.pending = {}
             return StreamUpdate(events, viewer.mark, viewer.is_over or self._stopping.is_set())
 
-    def now(self) -> datetime | None:
+    def estimate_database_time(self) -> datetime | None:
         """Estimate the database's current time, or return None before the first poll."""
         if self._clock is None:
             return None
@@ -210,9 +212,9 @@ class StreamHub:
         return database_time + timedelta(seconds=time.monotonic() - at)
 
     @property
-    def viewers(self) -> int:
+    def stream_count(self) -> int:
         """How many streams are open."""
-        return len(self._viewers)
+        return len(self._streams)
 
     def stop(self) -> None:
         """End all streams, within one interval."""
@@ -224,32 +226,32 @@ class StreamHub:
         if self._thread is not None:
             self._thread.join(timeout=5)
 
-    def _run(self) -> None:
+    def _run_poll_loop(self) -> None:
         had_streams = True
         while not self._stopping.is_set():
             with self._changed:
-                if not self._viewers:
+                if not self._streams:
                     if had_streams:
-                        self._source.forget()
+                        self._poller.reset_baseline()
                         had_streams = False
                     self._changed.wait(timeout=self._interval)
                     continue
                 had_streams = True
-                viewers = tuple(self._viewers)
-            has_succeeded = self._poll(viewers)
-            delay = self._interval if has_succeeded else _FAILURE_BACKOFF_SECONDS
+                viewers = tuple(self._streams)
+            has_succeeded = self._poll_and_signal(viewers)
+            delay = self._interval if has_succeeded else _POLL_FAILURE_BACKOFF_SECONDS
             self._stopping.wait(delay)
         with self._changed:
             self._changed.notify_all()
 
-    def _poll(self, viewers: tuple[OpenStream, ...]) -> bool:
+    def _poll_and_signal(self, viewers: tuple[OpenStream, ...]) -> bool:
         """Poll once and queue each viewer's signals. Return False if the poll failed."""
         try:
-            poll = self._source.look(combine_stream_queries(viewers))
+            poll = self._poller.poll_changes(combine_stream_queries(viewers))
         except Exception as error:  # if the polling thread died, no page would update again
             is_outage = isinstance(error, FencepostError)
             log.warning("live.look_failed reason=%s", error, exc_info=not is_outage)
-            self._source.forget()
+            self._poller.reset_baseline()
             # The failed poll may have lost changes, so make every page reload its data.
             with self._changed:
                 for viewer in viewers:
@@ -273,18 +275,18 @@ class DatabasePoller:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self.forget()
+        self.reset_baseline()
 
-    def forget(self) -> None:
+    def reset_baseline(self) -> None:
         """Forget the previous poll, so that the next poll starts afresh from the current state."""
-        self._last: Changes | None = None
+        self._last_changes: TrailPollResult | None = None
         self._watched: dict[UUID, tuple[object, ...]] = {}
 
-    def look(self, query: PollQuery) -> PollResult:
+    def poll_changes(self, query: PollQuery) -> PollResult:
         """Return the changes since the last poll, or raise ``DatabaseUnavailableError``."""
         with translating_db_errors(), self._engine.connect() as conn:
             new_changes = changes.read_changes(
-                unwrap_psycopg_connection(conn), self._last, by_tenant=query.by_tenant
+                unwrap_psycopg_connection(conn), self._last_changes, by_tenant=query.by_tenant
             )
             # Read what reconnecting streams missed after reading the new changes, so that no change
             # can fall between the two reads.
@@ -297,7 +299,7 @@ class DatabasePoller:
                 ended_sessions = query.sessions - valid
         state = {id_: state for id_, (state, _) in (deliveries | replays).items()}
         changed = {id_ for id_ in state if state[id_] != self._watched.get(id_)}
-        self._last = new_changes
+        self._last_changes = new_changes
         self._watched = state
         return PollResult(
             now=new_changes.now,
@@ -316,12 +318,12 @@ class _NodePoller:
     def __init__(self, node: Node, pools: Pools) -> None:
         self._node = node
         self._pools = pools
-        self._source = DatabasePoller(pools.engine(node))
+        self._poller = DatabasePoller(pools.engine(node))
         self._poll: Future[PollResult] | None = None
         self.rests_until = 0.0
         self.has_baseline = False
 
-    def begin(self, query: PollQuery) -> Future[PollResult] | None:
+    def start_poll(self, query: PollQuery) -> Future[PollResult] | None:
         """Start a poll, unless the previous poll's result has not been collected yet."""
         if self._poll is not None:
             return None
@@ -330,14 +332,14 @@ class _NodePoller:
 
         def run() -> None:
             try:
-                poll.set_result(self._source.look(query))
+                poll.set_result(self._poller.poll_changes(query))
             except Exception as error:  # noqa: BLE001 - handled when the result is collected
                 poll.set_exception(error)
 
         threading.Thread(target=run, name=f"live {self._node.name}", daemon=True).start()
         return poll
 
-    def collect(self) -> PollResult | None:
+    def collect_result(self) -> PollResult | None:
         """Return the started poll's result, or None if it is still running or has failed."""
         if self._poll is None or not self._poll.done():
             return None
@@ -347,14 +349,14 @@ class _NodePoller:
         self.has_baseline = error is None
         if error is None:
             return poll.result()
-        self._source.forget()
+        self._poller.reset_baseline()
         if isinstance(error, OutageError):
-            self._pools.note_away(self._node, error)
+            self._pools.mark_unreachable(self._node, error)
         else:
             log.warning(
                 "live.look_failed node=%s reason=%s", self._node.name, error, exc_info=error
             )
-            self.rests_until = time.monotonic() + _FAILURE_BACKOFF_SECONDS
+            self.rests_until = time.monotonic() + _POLL_FAILURE_BACKOFF_SECONDS
         return None
 
 
@@ -362,49 +364,51 @@ class FleetPoller:
     """Polls all nodes of a fleet concurrently, or the single database if there is no fleet."""
 
     def __init__(self, entry: Engine, pools: Pools) -> None:
-        self._single = DatabasePoller(entry)
+        self._single_database_poller = DatabasePoller(entry)
         self._pools = pools
-        self._followers: dict[Node, _NodePoller] = {}
+        self._node_pollers: dict[Node, _NodePoller] = {}
 
-    def forget(self) -> None:
+    def reset_baseline(self) -> None:
         """Forget each node's previous poll, so that the next poll starts afresh."""
-        self._single.forget()
-        self._followers = {}
+        self._single_database_poller.reset_baseline()
+        self._node_pollers = {}
 
     @property
-    def followed(self) -> dict[str, bool]:
+    def last_poll_ok_by_node(self) -> dict[str, bool]:
         """For each reachable node's name, whether its last poll succeeded."""
-        return {node.name: one.has_baseline for node, one in self._followers.items()}
+        return {node.name: one.has_baseline for node, one in self._node_pollers.items()}
 
-    def look(self, query: PollQuery) -> PollResult:
+    def poll_changes(self, query: PollQuery) -> PollResult:
         """Return the changes that nodes have reported since the last poll."""
-        before = self.followed
+        before = self.last_poll_ok_by_node
         fleet = self._pools.fleet()
-        self._followers = {
-            node: self._followers.get(node) or _NodePoller(node, self._pools)
+        self._node_pollers = {
+            node: self._node_pollers.get(node) or _NodePoller(node, self._pools)
             for node in fleet
-            if not self._pools.is_away(node)
+            if not self._pools.is_unreachable(node)
         }
         if not fleet:
-            return replace(self._single.look(query), has_gap=bool(before))
+            return replace(self._single_database_poller.poll_changes(query), has_gap=bool(before))
         fresh = self._poll_nodes(replace(query, since=None))
-        polls = [poll for follower in self._followers.values() if (poll := follower.collect())]
+        polls = [
+            poll for follower in self._node_pollers.values() if (poll := follower.collect_result())
+        ]
         return PollResult(
             now=fresh[0].now if fresh else None,
             mark=None,
-            trail=TrailChanges.merged([poll.trail for poll in polls]),
+            trail=TrailChanges.merge([poll.trail for poll in polls]),
             watched=merge_by_key(_merge_rows_across_nodes, (poll.watched for poll in polls)),
             changed=frozenset(id_ for poll in polls for id_ in poll.changed),
             over=frozenset(session for poll in polls for session in poll.over),
-            has_gap=self.followed != before,
+            has_gap=self.last_poll_ok_by_node != before,
         )
 
     def _poll_nodes(self, query: PollQuery) -> list[PollResult]:
         """Start a poll on each node that is due, and return those that succeed in time."""
         futures: list[Future[PollResult]] = []
-        for poller in self._followers.values():
+        for poller in self._node_pollers.values():
             if poller.rests_until < time.monotonic():
-                if future := poller.begin(query):
+                if future := poller.start_poll(query):
                     futures.append(future)
                 # Ask only the first node which login sessions have ended.
                 query = replace(query, sessions=frozenset())
@@ -420,7 +424,7 @@ def _merge_rows_across_nodes(rows: Sequence[Mapping[str, Any]]) -> Mapping[str, 
     return {**max(rows, key=lambda data: data["total"] - data["requeued"]), **sums}
 
 
-def _read_deliveries(conn: Connection, ids: frozenset[UUID]) -> _Watched:
+def _read_deliveries(conn: Connection, ids: frozenset[UUID]) -> _WatchedRowsById:
     if not ids:
         return {}
     rows = conn.execute(
@@ -440,7 +444,7 @@ def _read_deliveries(conn: Connection, ids: frozenset[UUID]) -> _Watched:
     }
 
 
-def _read_replays(conn: Connection, ids: frozenset[UUID]) -> _Watched:
+def _read_replays(conn: Connection, ids: frozenset[UUID]) -> _WatchedRowsById:
     if not ids:
         return {}
     # Watch the replay's outcome counters too, because they change later than the trail does.
@@ -467,13 +471,13 @@ def _read_missed_changes(conn: Driver[Any], query: PollQuery) -> TrailChanges | 
     return None if missed is None else _summarize_changes(missed)
 
 
-def _summarize_changes(new_changes: Changes) -> TrailChanges:
+def _summarize_changes(new_changes: TrailPollResult) -> TrailChanges:
     return TrailChanges(
-        new_changes.moved,
+        new_changes.has_changes,
         new_changes.died,
-        new_changes.queue_changed,
+        new_changes.has_dlq_changed,
         new_changes.tenants,
-        new_changes.is_full,
+        new_changes.is_at_row_limit,
     )
 
 
@@ -501,7 +505,7 @@ def signals_for_stream(poll: PollResult, viewer: OpenStream) -> dict[str, Mappin
     trail = poll.resumed if viewer.is_new else poll.trail
     if trail is None or (viewer.is_new and viewer.mark is None):
         return {"resync": {}}
-    trail = trail.of(viewer.tenant)
+    trail = trail.for_tenant(viewer.tenant)
     events: dict[str, Mapping[str, Any]] = {"resync": {}} if poll.has_gap else {}
     if trail.moved and "overview" in viewer.topics:
         events["overview"] = {}

@@ -12,7 +12,7 @@ from uuid import uuid4
 
 from flask import Flask, Response, current_app, g, has_request_context, request
 
-from fencepost.dashboard.access.cursors import TenantCursors
+from fencepost.dashboard.access.cursors import TenantCursorCodec
 from fencepost.dashboard.db.database import Replica
 from fencepost.dashboard.live import StreamHub
 from fencepost.deliveries.filters import CursorCodec
@@ -37,7 +37,7 @@ _PORTAL_VOCABULARY: Final = {
     "a tenant": "an account",
     "an operator": "support",
 }
-_REWORDED_NOUNS_PATTERN: Final = re.compile(
+_PORTAL_VOCABULARY_PATTERN: Final = re.compile(
     rf"\B'[^']*'|(?<!\S)({'|'.join(_PORTAL_VOCABULARY)})\b(?![.-]\w)", re.IGNORECASE
 )
 T = TypeVar("T")
@@ -55,10 +55,12 @@ class Runtime:
     coalescer: Coalescer[Response] = field(repr=False)
     replica: Replica = field(repr=False)
 
-    def pagination_cursors(self) -> CursorCodec:
+    def cursor_codec(self) -> CursorCodec:
         """Return the codec for this actor's pagination cursors. A tenant's are encrypted."""
         tenant = g.actor.tenant
-        return CursorCodec(self.secret) if tenant is None else TenantCursors(self.secret, tenant)
+        return (
+            CursorCodec(self.secret) if tenant is None else TenantCursorCodec(self.secret, tenant)
+        )
 
     def producer(self) -> Producer:
         """Return a producer with this process's settings."""
@@ -87,7 +89,7 @@ def base_url() -> str:
     return runtime().settings.public_url or request.url_root.rstrip("/")
 
 
-def is_portal() -> bool:
+def is_portal_request() -> bool:
     """Return whether this request is for the customers' portal."""
     return has_request_context() and PORTAL_ENVIRON_KEY in request.environ
 
@@ -99,22 +101,22 @@ def portal_root() -> str:
 
 def site_root() -> str:
     """Return the path of the portal or the dashboard, which all logins of a browser share."""
-    return portal_root() if is_portal() else request.script_root
+    return portal_root() if is_portal_request() else request.script_root
 
 
-def is_framed() -> bool:
+def is_in_iframe() -> bool:
     """Return whether this portal page is loaded in a frame, which only allowed origins can do."""
-    return is_portal() and request.headers.get("Sec-Fetch-Dest") in {"iframe", "frame"}
+    return is_portal_request() and request.headers.get("Sec-Fetch-Dest") in {"iframe", "frame"}
 
 
-def is_public_docs() -> bool:
+def is_public_docs_request() -> bool:
     """Return whether this request is for documentation that anyone may read."""
     return request.blueprint == "docs" and runtime().settings.public_docs
 
 
 def noun_for_audience(noun: str) -> str:
     """Return the customer's word for one of our nouns in the portal, and the noun elsewhere."""
-    if not is_portal():
+    if not is_portal_request():
         return noun
     portal_noun = _PORTAL_VOCABULARY.get(noun.lower(), noun)
     if noun[:1].isupper():
@@ -124,17 +126,23 @@ def noun_for_audience(noun: str) -> str:
 
 def event_type_display_name(event_type: str) -> str:
     """Return an event type's display name. The portal uses the name that customers are sent."""
-    return runtime().settings.conventions.for_customer(event_type) if is_portal() else event_type
+    return (
+        runtime().settings.conventions.event_type_for_customer(event_type)
+        if is_portal_request()
+        else event_type
+    )
 
 
 def reword_for_portal(message: str) -> str:
     """Replace our nouns in a message with the customer's words, except inside quotes."""
-    return _REWORDED_NOUNS_PATTERN.sub(lambda found: noun_for_audience(found[0]), message)
+    return _PORTAL_VOCABULARY_PATTERN.sub(lambda found: noun_for_audience(found[0]), message)
 
 
 def cookie_prefix() -> str:
     """Return the cookie name prefix. The portal has its own, so its logins are separate."""
-    return runtime().settings.conventions.portal_cookie_prefix if is_portal() else "fencepost_"
+    return (
+        runtime().settings.conventions.portal_cookie_prefix if is_portal_request() else "fencepost_"
+    )
 
 
 def cookie_name(purpose: str) -> str:
@@ -153,7 +161,7 @@ def cookie_options() -> dict[str, Any]:
     browsers accept that only from localhost, and WebKit never does: see
     ``add_unpartitioned_cookies``.
     """
-    is_partitioned = is_portal() and (request.is_secure or _is_framed_locally())
+    is_partitioned = is_portal_request() and (request.is_secure or _may_be_framed_on_localhost())
     return {
         "path": site_root() or "/",
         "secure": request.is_secure or is_partitioned,
@@ -177,7 +185,7 @@ def add_unpartitioned_cookies(_app: Flask, response: Response) -> None:
             response.headers.add("Set-Cookie", "; ".join([*plain_parts, "SameSite=Lax"]))
 
 
-def _is_framed_locally() -> bool:
+def _may_be_framed_on_localhost() -> bool:
     return bool(
         runtime().settings.portal_origins and _LOOPBACK_HOST_PATTERN.fullmatch(request.host)
     )
@@ -209,7 +217,7 @@ class Coalescer(Generic[T]):
         self._lock: Final = threading.Lock()
         self._groups: Final[dict[Hashable, _CoalescedCall[T]]] = {}
 
-    def ask(self, key: Hashable, work: Callable[[], T]) -> T:
+    def run_or_join(self, key: Hashable, work: Callable[[], T]) -> T:
         """Return the result, or raise the error, of a ``work()`` that starts after this call."""
         with self._lock:
             group = self._groups.setdefault(key, _CoalescedCall())
@@ -218,7 +226,7 @@ class Coalescer(Generic[T]):
             future = group.pending = group.pending or Future()
         try:
             if is_first:
-                self._run(group, future, work)
+                self._run_after_delay(group, future, work)
             return future.result()
         finally:
             with self._lock:
@@ -226,7 +234,9 @@ class Coalescer(Generic[T]):
                 if not group.waiters:
                     del self._groups[key]
 
-    def _run(self, group: _CoalescedCall[T], future: Future[T], work: Callable[[], T]) -> None:
+    def _run_after_delay(
+        self, group: _CoalescedCall[T], future: Future[T], work: Callable[[], T]
+    ) -> None:
         threading.Event().wait(self._delay())
         with group.running:
             with self._lock:

@@ -18,7 +18,7 @@ from werkzeug.exceptions import Forbidden, SecurityError
 from werkzeug.middleware.proxy_fix import ProxyFix
 from werkzeug.sansio.utils import host_is_trusted
 
-from fencepost.access.accounts import SESSION_SECONDS
+from fencepost.access.accounts import SESSION_LIFETIME_SECONDS
 from fencepost.dashboard import auth
 from fencepost.dashboard.access import tabs
 from fencepost.dashboard.runtime import (
@@ -27,13 +27,13 @@ from fencepost.dashboard.runtime import (
     cookie_name,
     cookie_options,
     is_path_under,
-    is_portal,
-    is_public_docs,
+    is_portal_request,
+    is_public_docs_request,
     runtime,
 )
 from fencepost.dashboard.ui.branding import logo_origin
 from fencepost.dashboard.ui.errors import error_page, portal_logged_out_page
-from fencepost.dashboard.ui.htmx import is_htmx
+from fencepost.dashboard.ui.htmx import is_htmx_fragment_request
 
 csrf = CSRFProtect()
 
@@ -72,13 +72,13 @@ class CsrfCookie(SecureCookieSessionInterface):
         return str(cookie_options()["path"])
 
 
-def protect_forms(app: Flask) -> None:
+def install_csrf_protection(app: Flask) -> None:
     """Check the origin and then the CSRF token of every request that changes something."""
     app.session_interface = CsrfCookie()
     app.config.update(
         SESSION_COOKIE_HTTPONLY=True,
         WTF_CSRF_CHECK_DEFAULT=False,  # _check_csrf_token checks the token instead of Flask-WTF
-        WTF_CSRF_TIME_LIMIT=SESSION_SECONDS,  # a CSRF token stays valid as long as a login can
+        WTF_CSRF_TIME_LIMIT=SESSION_LIFETIME_SECONDS,  # a CSRF token lasts as long as a login
         WTF_CSRF_SSL_STRICT=False,  # skip the Referer check: refuse_foreign_origins is stricter
     )
     app.before_request(refuse_foreign_origins)
@@ -112,8 +112,8 @@ def _is_same_origin(origin: str) -> bool:
 
 
 def _csrf_token() -> str:
-    if is_portal():
-        return tabs.form_token() or str(generate_csrf())
+    if is_portal_request():
+        return tabs.current_csrf_token() or str(generate_csrf())
     # Reuse the token that Flask-WTF cached in g: a page may have a hundred forms.
     if "csrf_token" in g:
         return str(g.csrf_token)
@@ -127,18 +127,18 @@ def _check_csrf_token() -> None:
     """Refuse writes without a valid CSRF token, and htmx reads from a page of another login."""
     if request.endpoint is None or request.blueprint == "api":
         return
-    if _uses_portal_link():
+    if _is_redeeming_portal_link():
         # A portal link is itself secret, so only check that cookies work. A CSRF check would fail
         # when several frames load at once and overwrite each other's CSRF cookie.
-        if not session or auth.has_lost_test_cookie():
+        if not session or auth.has_lost_probe_cookie():
             raise CSRFError
         return
     token = request.headers.get("X-CSRF-Token", "")
     if request.method not in _SAFE_METHODS:
         token = request.form.get("csrf_token") or token or request.headers.get("X-CSRFToken", "")
-    elif not (token and is_htmx()):
+    elif not (token and is_htmx_fragment_request()):
         return
-    login_token = tabs.form_token() if is_portal() else None
+    login_token = tabs.current_csrf_token() if is_portal_request() else None
     if login_token is None or not hmac.compare_digest(
         login_token.encode(), token.encode(errors="replace")
     ):
@@ -148,15 +148,17 @@ def _check_csrf_token() -> None:
             raise CSRFError from error
 
 
-def _uses_portal_link() -> bool:
-    return is_portal() and request.endpoint == "session.use_link" and request.method == "POST"
+def _is_redeeming_portal_link() -> bool:
+    return (
+        is_portal_request() and request.endpoint == "session.use_link" and request.method == "POST"
+    )
 
 
 def csrf_failure_response(_error: CSRFError) -> Response:
     """Respond to a request whose CSRF token is missing, or belongs to another login."""
-    if _uses_portal_link():
-        return portal_logged_out_page("blocked", 403, link=auth.page_url())
-    if is_portal() or request.method in _SAFE_METHODS:
+    if _is_redeeming_portal_link():
+        return portal_logged_out_page("blocked", 403, link=auth.current_page_url())
+    if is_portal_request() or request.method in _SAFE_METHODS:
         return error_page(403, "This page is from an earlier login, so nothing changed. Reload it.")
     return error_page(403, "This form is out of date, so nothing changed. Go back and reload it.")
 
@@ -171,9 +173,9 @@ def install_security_headers(app: Flask) -> None:
 def _content_security_policy() -> str:
     policy = CONTENT_SECURITY_POLICY
     settings = runtime().settings
-    if is_portal() and settings.portal_origins:
+    if is_portal_request() and settings.portal_origins:
         policy = policy.removesuffix("'none'") + " ".join(settings.portal_origins)
-    if is_portal() and (origin := logo_origin(settings)):
+    if is_portal_request() and (origin := logo_origin(settings)):
         policy = policy.replace("img-src", f"img-src {origin}")
     return policy
 
@@ -182,7 +184,7 @@ def _add_security_headers(response: Response) -> Response:
     response.headers["Content-Security-Policy"] = _content_security_policy()
     response.headers["X-Content-Type-Options"] = "nosniff"
     response.headers["Referrer-Policy"] = "same-origin"
-    if not is_public_docs():
+    if not is_public_docs_request():
         response.headers["X-Robots-Tag"] = "noindex"
     if request.is_secure:
         # Send the opener policy only over TLS: over HTTP, browsers ignore it and warn on each page.
@@ -193,7 +195,7 @@ def _add_security_headers(response: Response) -> Response:
     return response
 
 
-def check_hosts(app: Flask, trusted: tuple[str, ...]) -> None:
+def install_trusted_host_check(app: Flask, trusted: tuple[str, ...]) -> None:
     """Reject untrusted hosts. IPv6 addresses go in brackets; a leading dot includes subdomains.
 
     Flask's TRUSTED_HOSTS cuts names at the first colon, so it cannot handle IPv6 addresses.

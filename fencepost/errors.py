@@ -69,7 +69,7 @@ class DatabaseUnavailableError(FencepostError):
     """The database is unreachable. Uncommitted work was not applied."""
 
 
-class NodeAwayError(DatabaseUnavailableError):
+class NodeUnreachableError(DatabaseUnavailableError):
     """The operation needs a node of the fleet that cannot be reached."""
 
 

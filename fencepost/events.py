@@ -26,7 +26,7 @@ Id: TypeAlias = str | int | UUID | Enum
 
 JSON_CONTENT_TYPE: Final = "application/json"
 MAX_JSON_DEPTH: Final = 64
-_TOO_DEEP_MESSAGE: Final = f"JSON may be nested {MAX_JSON_DEPTH} deep at most"
+_JSON_TOO_DEEP_MESSAGE: Final = f"JSON may be nested {MAX_JSON_DEPTH} deep at most"
 
 EVENT_TYPE_PATTERN: Final = r"^[A-Za-z0-9_:-]+([./][A-Za-z0-9_:-]+)*$"
 MAX_EVENT_TYPE_LENGTH: Final = 128
@@ -82,7 +82,7 @@ class PayloadTooLargeError(InvalidInputError):
 
 def require_text(name: str, value: object) -> str:
     """Return an argument as a plain string, or raise InvalidInputError."""
-    text = plain(value)
+    text = unwrap_enum_or_lazy_text(value)
     if not isinstance(text, str):
         raise InvalidInputError(name, f"{name} must be a str, not {type(value).__name__}")
     return text
@@ -134,12 +134,12 @@ def check_idempotency_key(key: str) -> None:
         )
 
 
-def plain(value: object) -> object:
+def unwrap_enum_or_lazy_text(value: object) -> object:
     """Return an enum member's value, a lazy string's text, and anything else unchanged."""
     if type(value) is str:
         return value
     if isinstance(value, Enum):
-        return plain(value.value)
+        return unwrap_enum_or_lazy_text(value.value)
     return str(value) if _is_lazy_text(value) else value
 
 
@@ -154,7 +154,7 @@ def _is_lazy_text(value: object) -> bool:
 
 def id_as_text(id_: object) -> object:
     """Convert an integer or UUID to text as PostgreSQL would, and unwrap enums and lazy strings."""
-    match value := plain(id_):
+    match value := unwrap_enum_or_lazy_text(id_):
         case str() | bool():
             return value
         case UUID():
@@ -188,7 +188,7 @@ def check_tenant(tenant: object) -> str:
         raise InvalidInputError(
             "tenant", f"tenant must be text or a whole number, not {type(tenant).__name__}"
         )
-    if not _is_short_text(tenant, MAX_TENANT_LENGTH):
+    if not _is_short_single_line(tenant, MAX_TENANT_LENGTH):
         raise InvalidInputError(
             "tenant",
             f"tenant must be 1 to {MAX_TENANT_LENGTH} characters, without control characters",
@@ -204,13 +204,13 @@ def check_refs(refs: object) -> dict[str, str]:
         raise InvalidInputError("refs", f"refs must map at most {MAX_REFS} names to values")
     checked = {}
     for given_name, given_value in refs.items():
-        name = plain(given_name)
+        name = unwrap_enum_or_lazy_text(given_name)
         value = id_as_text(given_value)
         if not isinstance(name, str) or not _REF_NAME_REGEX.fullmatch(name):
             raise InvalidInputError(
                 "refs", "refs must have names of 1 to 64 letters, digits, _, - and dots"
             )
-        if not isinstance(value, str) or not _is_short_text(value, MAX_REF_VALUE_LENGTH):
+        if not isinstance(value, str) or not _is_short_single_line(value, MAX_REF_VALUE_LENGTH):
             raise InvalidInputError(
                 "refs",
                 f"refs must have whole numbers or strings of 1 to {MAX_REF_VALUE_LENGTH} characters"
@@ -244,18 +244,20 @@ def check_subscription_id(subscription: object) -> UUID:
     raise InvalidInputError("subscription", "subscription must be the id of a subscription")
 
 
-def _is_short_text(text: str, longest: int) -> bool:
+def _is_short_single_line(text: str, longest: int) -> bool:
     return bool(text.strip(" ")) and len(text) <= longest and escape_to_one_line(text) == text
 
 
-def is_json(content_type: str) -> bool:
+def is_application_json(content_type: str) -> bool:
     """Return whether a content type is ``application/json``, ignoring its parameters."""
     return content_type.partition(";")[0].strip().lower() == JSON_CONTENT_TYPE
 
 
 def is_any_json_media_type(content_type: str) -> bool:
     """Return whether payloads of this type must be JSON: ``application/json`` and ``…+json``."""
-    return is_json(content_type) or content_type.partition(";")[0].strip().lower().endswith("+json")
+    return is_application_json(content_type) or content_type.partition(";")[
+        0
+    ].strip().lower().endswith("+json")
 
 
 def looks_like_json(body: bytes) -> bool:
@@ -283,7 +285,7 @@ def check_payload(payload: bytes, content_type: str, *, max_bytes: int) -> objec
     return parse_json(payload) if is_any_json_media_type(content_type) else None
 
 
-def encode(payload: object, content_type: str) -> bytes:
+def encode_payload(payload: object, content_type: str) -> bytes:
     """Return bytes unchanged and anything else as compact JSON, or raise InvalidInputError.
 
     A ``str`` becomes a JSON string, so pass serialized JSON as bytes. Lone surrogates are escaped.
@@ -313,7 +315,7 @@ def encode(payload: object, content_type: str) -> bytes:
             default=_to_json_value,
         )
     except RecursionError:
-        raise InvalidInputError("payload", _TOO_DEEP_MESSAGE) from None
+        raise InvalidInputError("payload", _JSON_TOO_DEEP_MESSAGE) from None
     except (TypeError, ValueError) as error:
         # Keep the part of Python's message that does not quote the value.
         reason = str(error).partition(":")[0]
@@ -357,7 +359,9 @@ def _model_to_dict(value: Any) -> object:  # noqa: ANN401 - the value may be of 
     raise TypeError(f"cannot encode a value of type {type(value).__name__}")
 
 
-def fingerprint(keyring: Keyring, *, event_type: str, content_type: str, payload: bytes) -> bytes:
+def idempotency_fingerprint(
+    keyring: Keyring, *, event_type: str, content_type: str, payload: bytes
+) -> bytes:
     """Return the MAC that detects reuse of an idempotency key for a different event."""
     return keyring.mac(*_fingerprint_inputs(event_type, content_type, payload))
 
@@ -389,7 +393,7 @@ def parse_json(payload: bytes, *, exact: bool = False) -> object:
         )
     # Check the nesting depth before parsing, because the JSON parser is recursive.
     if _nesting_depth(payload) > MAX_JSON_DEPTH:
-        raise InvalidJsonError("payload", _TOO_DEEP_MESSAGE)
+        raise InvalidJsonError("payload", _JSON_TOO_DEEP_MESSAGE)
     if not exact:
         # The fast decoder fails on invalid JSON, but also on integers of over 4,300 digits.
         with suppress(ValueError):
@@ -417,7 +421,7 @@ def _refuse_nan_or_infinity(_name: str) -> NoReturn:
 
 
 # JSON allows numbers of any size. Numbers beyond these bounds are rounded, to keep validation fast.
-_decimal: Final = Context(
+_parse_bounded_decimal: Final = Context(
     prec=1000, Emin=-9999, Emax=9999, rounding=ROUND_05UP, traps=[]
 ).create_decimal
 
@@ -426,12 +430,14 @@ def _parse_json_integer(digits: str) -> int | Decimal:
     try:
         return int(digits)
     except ValueError:
-        return _decimal(digits)
+        return _parse_bounded_decimal(digits)
 
 
 _JSON_DECODER: Final = json.JSONDecoder(parse_constant=_refuse_nan_or_infinity)
 _DECIMAL_JSON_DECODER: Final = json.JSONDecoder(
-    parse_constant=_refuse_nan_or_infinity, parse_float=_decimal, parse_int=_parse_json_integer
+    parse_constant=_refuse_nan_or_infinity,
+    parse_float=_parse_bounded_decimal,
+    parse_int=_parse_json_integer,
 )
 
 

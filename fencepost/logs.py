@@ -25,7 +25,7 @@ _SYSLOG_PRIORITIES: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class LineBatch:
+class LogLineBatch:
     """Many lines with one format string, logged as one record. No value may need quoting."""
 
     template: str
@@ -36,7 +36,7 @@ class LineBatch:
 
 
 class LineFormatter(logging.Formatter):
-    """Formats a record as one line, traceback included, and ``LineBatch`` as one line each."""
+    """Formats a record as one line, traceback included, and ``LogLineBatch`` as one line each."""
 
     def __init__(self, log_format: str = "logfmt") -> None:
         super().__init__()
@@ -49,9 +49,9 @@ class LineFormatter(logging.Formatter):
         write: Callable[..., str] = json.dumps if self.log_format == "json" else _format_logfmt
         message = record.msg
         args = record.args
-        if isinstance(message, LineBatch):
+        if isinstance(message, LogLineBatch):
             if write is _format_logfmt:  # fast path: a busy worker logs thousands of lines a second
-                return str(LineBatch(f"{write(head)} msg={message.template}", message.rows))
+                return str(LogLineBatch(f"{write(head)} msg={message.template}", message.rows))
             return "\n".join(
                 [
                     write({**head, **_extract_message_fields(message.template, row)})

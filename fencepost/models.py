@@ -23,7 +23,7 @@ WORKER_HEARTBEAT_TIMEOUT: Final = timedelta(seconds=30)
 CERTIFICATE_WARNING_PERIOD: Final = timedelta(days=30)
 """How long before a client certificate expires the warnings begin."""
 
-MAX_CONTACTS: Final = 10
+MAX_TENANT_CONTACTS: Final = 10
 MAX_TENANT_FEATURES: Final = 100
 
 MAX_REPLAY_RATE: Final = 1_000_000.0
@@ -60,7 +60,7 @@ class ErrorClass(StrEnum):
     TOKEN_UNAVAILABLE = "token_unavailable"  # noqa: S105
 
     @property
-    def stored(self) -> ErrorClass:
+    def stored_as(self) -> ErrorClass:
         """The value that is stored in ``last_error``.
 
         TOKEN_UNAVAILABLE is stored as HTTP_5XX, which is what release 0.4.0 searches for. The SQL
@@ -99,7 +99,7 @@ class EventRoutingStatus(StrEnum):
     TURNED_OFF = "turned_off"
 
     @property
-    def why(self) -> str | None:
+    def why_no_delivery(self) -> str | None:
         """Why the event has no delivery, worded for customers."""
         return {
             EventRoutingStatus.PENDING: "It is about to be sent",
@@ -132,7 +132,7 @@ class EndpointSlowdown:
 
 
 @dataclass(slots=True)  # built for every request, and frozen dataclasses are slow to build
-class Outgoing:
+class OutgoingRequest:
     """An HTTP request that is ready to send because its ATTEMPTED row is committed."""
 
     lease: Lease
@@ -196,7 +196,7 @@ class Subscription(SubscriptionOptions):
         return "off" if self.off_at else self.state
 
     @property
-    def terms(self) -> SubscriptionOptions:
+    def options(self) -> SubscriptionOptions:
         """The subscription's name, tenant and options."""
         return SubscriptionOptions(
             **{each.name: getattr(self, each.name) for each in fields(SubscriptionOptions)}
@@ -303,14 +303,14 @@ class FencedWrite:
     detail: Mapping[str, object] | None
 
 
-SOURCE_NODE_PREFIX: Final = "outbox of "
+RELAYED_EVENT_NODE_PREFIX: Final = "outbox of "
 """Prefix of a relayed event's ``node``. The source's name follows."""
 
 
 def source_name_from_node(node: object) -> str | None:
     """Return the source that an event's ``node`` names, if any."""
-    is_relayed = isinstance(node, str) and node.startswith(SOURCE_NODE_PREFIX)
-    return str(node).removeprefix(SOURCE_NODE_PREFIX) if is_relayed else None
+    is_relayed = isinstance(node, str) and node.startswith(RELAYED_EVENT_NODE_PREFIX)
+    return str(node).removeprefix(RELAYED_EVENT_NODE_PREFIX) if is_relayed else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -359,34 +359,34 @@ class BulkAction(ABC):
     """Not a column: in a fleet, each node's portion of the action, or None if it is unreachable."""
 
     @property
-    def left_out(self) -> list[str]:
+    def nodes_left_out_of_draft(self) -> list[str]:
         """The nodes that were unreachable when the action was drafted."""
         return sorted(name for name, count in (self.nodes or {}).items() if count is None)
 
     @property
-    def unread(self) -> list[str]:
+    def unreachable_nodes(self) -> list[str]:
         """The nodes whose portions could not be read."""
         return [name for name, portion in self.portions.items() if portion is None]
 
     @property
-    def states(self) -> set[str]:
+    def states_on_all_nodes(self) -> set[str]:
         """The states of the action and of its portions on other nodes."""
         return {self.state, *(portion.state for portion in self.portions.values() if portion)}
 
     @property
     @abstractmethod
-    def done(self) -> int:
+    def processed_count(self) -> int:
         """The number of deliveries acted on so far."""
 
     @property
-    def terms(self) -> Mapping[str, object]:
+    def kind_specific_options(self) -> Mapping[str, object]:
         """Options specific to this kind of action."""
         return {}
 
     @property
     def remaining(self) -> int:
         """The number of eligible deliveries not yet reached, even if the action was cancelled."""
-        return self.eligible - self.done - self.skipped
+        return self.eligible - self.processed_count - self.skipped
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -411,7 +411,7 @@ class Replay(BulkAction):
     paused_reason: str | None  # why the replay paused itself; None unless it has
 
     @property
-    def done(self) -> int:
+    def processed_count(self) -> int:
         """The number of deliveries requeued."""
         return self.requeued
 
@@ -421,7 +421,7 @@ class Replay(BulkAction):
         return "newest_first" if self.is_newest_first else "oldest_first"
 
     @property
-    def terms(self) -> Mapping[str, object]:
+    def kind_specific_options(self) -> Mapping[str, object]:
         """The rate and order."""
         return {"rate_per_second": self.rate_per_second, "order": self.order}
 
@@ -451,7 +451,7 @@ class Discard(BulkAction):
     discarded: int
 
     @property
-    def done(self) -> int:
+    def processed_count(self) -> int:
         """The number of deliveries discarded."""
         return self.discarded
 

@@ -16,9 +16,9 @@ from uuid import UUID
 from fencepost import events as payloads
 from fencepost.errors import InvalidInputError
 
-MAX_LINES: Final = 1000
-_MAX_ID_LENGTH: Final = 255
-_MAX_NON_PAYLOAD_BYTES: Final = 32_768
+MAX_LINES_PER_BATCH: Final = 1000
+_MAX_INTEGER_DIGITS: Final = 255
+_MAX_LINE_OVERHEAD_BYTES: Final = 32_768
 ALLOWED_FIELDS: Final = frozenset(
     {"event_type", "payload", "payload_base64", "content_type", "idempotency_key"}
     | {"tenant", "refs", "subscription"}
@@ -27,7 +27,7 @@ _WHITESPACE_PATTERN = re.compile(r"[ \t\r\n]*")
 _BLANK_LINE_PATTERN = re.compile(rb"[ \t\r\n]*")
 
 
-class LineError(InvalidInputError):
+class InvalidLineError(InvalidInputError):
     """An invalid line, which rejects the whole batch.
 
     ``line`` starts at 1 and counts blank lines. ``parses`` is False if it is not a JSON object.
@@ -39,7 +39,7 @@ class LineError(InvalidInputError):
         self.parses = parses
 
 
-class LongLineError(LineError):
+class LongLineError(InvalidLineError):
     """A line is too long for its payload to be within the size limit."""
 
 
@@ -86,9 +86,9 @@ class JsonMember:
 
 
 def parse_event_lines(
-    body: bytes, max_payload_bytes: int = 262_144, max_lines: int = MAX_LINES
+    body: bytes, max_payload_bytes: int = 262_144, max_lines: int = MAX_LINES_PER_BATCH
 ) -> list[EventLine]:
-    """Parse a batch, or raise ``LineError`` or ``TooManyLinesError``.
+    """Parse a batch, or raise ``InvalidLineError`` or ``TooManyLinesError``.
 
     Lines end with LF or CRLF, which is optional on the last one. Blank lines are skipped, but count
     as lines unless they are trailing. A leading byte order mark is ignored.
@@ -96,7 +96,7 @@ def parse_event_lines(
     entries: list[EventLine] = []
     body = body.removeprefix(codecs.BOM_UTF8)
     # A payload can take up to three times its size in a line: as base64 with its slashes escaped.
-    max_line_bytes = 3 * max_payload_bytes + _MAX_NON_PAYLOAD_BYTES
+    max_line_bytes = 3 * max_payload_bytes + _MAX_LINE_OVERHEAD_BYTES
     for number, line in enumerate(io.BytesIO(body.rstrip()), start=1):
         if number > max_lines:
             message = f"A batch has at most {max_lines} lines; split it into several."
@@ -117,33 +117,33 @@ def parse_event_lines(
 def _parse_line(number: int, line: bytes) -> EventLine:
     if line.lstrip().startswith(b"["):
         message = "this is a JSON array; send one object a line, as `jq -c '.[]'` prints them."
-        raise LineError(number, "body", message, parses=False)
+        raise InvalidLineError(number, "body", message, parses=False)
     if line.startswith(codecs.BOM_UTF8):
         message = "only the first line may begin with a byte order mark."
-        raise LineError(number, "body", message, parses=False)
+        raise InvalidLineError(number, "body", message, parses=False)
     if line.strip() == b"{":
         message = "each object must be on one line, as `jq -c .` prints it."
-        raise LineError(number, "body", message, parses=False)
+        raise InvalidLineError(number, "body", message, parses=False)
     try:
         text = line.decode("utf-8")
         members = parse_object_members(text)
     except UnicodeDecodeError:
-        raise LineError(number, "body", "this is not UTF-8.", parses=False) from None
+        raise InvalidLineError(number, "body", "this is not UTF-8.", parses=False) from None
     except RecursionError:
-        raise LineError(number, "body", "this is nested too deeply.", parses=False) from None
+        raise InvalidLineError(number, "body", "this is nested too deeply.", parses=False) from None
     except json.JSONDecodeError as error:
         message = f"{error.msg} at character {error.pos + 1}."
-        raise LineError(number, "body", message, parses=False) from None
+        raise InvalidLineError(number, "body", message, parses=False) from None
     except DuplicateKeyError as error:
-        raise LineError(number, error.key, "this field appears twice.") from None
+        raise InvalidLineError(number, error.key, "this field appears twice.") from None
     if unknown := sorted(members.keys() - ALLOWED_FIELDS):
         message = f"there is no such field; use {', '.join(sorted(ALLOWED_FIELDS))}."
-        raise LineError(number, unknown[0], message)
+        raise InvalidLineError(number, unknown[0], message)
     values = {name: member.value for name, member in members.items()}
     try:
         envelope = parse_event_envelope(*map(values.get, EventEnvelope._fields))
     except InvalidInputError as error:
-        raise LineError(number, error.field, str(error)) from None
+        raise InvalidLineError(number, error.field, str(error)) from None
     return EventLine(
         line=number,
         event_type=_read_string_field(number, members, "event_type"),
@@ -161,7 +161,7 @@ def _read_payload(number: int, members: Mapping[str, JsonMember], text: str) -> 
     encoded = members.get("payload_base64")
     if (member is None) == (encoded is None):
         message = "give either payload or payload_base64."
-        raise LineError(number, "payload", message)
+        raise InvalidLineError(number, "payload", message)
     if member is not None:
         # The line was decoded as strict UTF-8, so encoding this slice gives the original bytes.
         return text[member.start : member.end].encode("utf-8")
@@ -171,7 +171,7 @@ def _read_payload(number: int, members: Mapping[str, JsonMember], text: str) -> 
         )
     except (binascii.Error, ValueError):
         message = "this is not base64 (the standard alphabet, padded)."
-        raise LineError(number, "payload_base64", message) from None
+        raise InvalidLineError(number, "payload_base64", message) from None
 
 
 def _read_string_field(
@@ -179,11 +179,11 @@ def _read_string_field(
 ) -> str:
     if name not in members:
         if default is None:
-            raise LineError(number, name, "this field is missing.")
+            raise InvalidLineError(number, name, "this field is missing.")
         return default
     value = members[name].value
     if not isinstance(value, str):
-        raise LineError(number, name, "this must be a string.")
+        raise InvalidLineError(number, name, "this must be a string.")
     return value
 
 
@@ -193,7 +193,9 @@ def _read_idempotency_key(number: int, members: Mapping[str, JsonMember]) -> str
         return None
     key = payloads.id_as_text(member.value)
     if not isinstance(key, str):
-        raise LineError(number, "idempotency_key", "this must be a string or a whole number.")
+        raise InvalidLineError(
+            number, "idempotency_key", "this must be a string or a whole number."
+        )
     return key
 
 
@@ -270,7 +272,7 @@ def _refuse_nan_or_infinity(_name: str) -> NoReturn:
 
 
 def _parse_json_integer(digits: str) -> float:
-    return int(digits) if len(digits) <= _MAX_ID_LENGTH else 0.0
+    return int(digits) if len(digits) <= _MAX_INTEGER_DIGITS else 0.0
 
 
 # Parsed numbers are only used as ids, so floats and very long integers are not converted. That

@@ -18,8 +18,8 @@ from uuid import UUID
 
 from fencepost import connections, events
 from fencepost.catalogue import json_schemas
-from fencepost.connections import AnyConnection, Steps
-from fencepost.connections.server_errors import ServerError
+from fencepost.connections import AnyConnection, StatementGenerator
+from fencepost.connections.server_errors import PostgresErrorFields
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import WrappedKey
 from fencepost.encryption.references import seal_refs
@@ -31,7 +31,7 @@ from fencepost.errors import (
     SchemaError,
     SettingsError,
 )
-from fencepost.events import JSON_CONTENT_TYPE, encode
+from fencepost.events import JSON_CONTENT_TYPE, encode_payload
 from fencepost.relay import rows as outbox_rows
 from fencepost.settings import Settings
 from fencepost.settings.producing import load_for_producer
@@ -46,7 +46,7 @@ TEST_EVENT_TYPE: Final = events.TEST_EVENT_TYPE
 
 _SQL: Final = load_sql_file("publishing/publish.sql")
 _OUTBOX_SQL: Final = load_sql_file("relay/outbox.sql")
-_MAX_BATCH_SIZE: Final = 1000
+_MAX_EVENTS_PER_STATEMENT: Final = 1000
 # How long a producer caches which keys the workers have. Workers may get new keys at any time.
 _KEY_CACHE_NANOSECONDS: Final = 60_000_000_000
 _CATALOGUE_CACHE_NANOSECONDS: Final = 5_000_000_000
@@ -118,16 +118,16 @@ def publish(
     """
     producer = producer or _producer_of_this_process()
     run = _join_transaction(connection, producer)
-    body = encode(payload, content_type)
+    body = encode_payload(payload, content_type)
     event = new_event(event_type, body, content_type, idempotency_key, tenant, refs, subscription)
     document = producer.check(event)
     trace = _resolve_traceparent(traceparent)
     if producer.to_outbox:
-        return connections.follow(_write_to_outbox(event, producer, trace), run)
-    producer = _producer_with_worker_keys(producer, run, connections.database_of(connection))
-    if not producer.catalogue.accepts(event, document):
-        connections.follow(producer.catalogue.check(event), run)
-    (row,) = run(*_publish_statement(event, producer, trace))
+        return connections.run_statements(_write_to_outbox(event, producer, trace), run)
+    producer = _producer_with_worker_keys(producer, run, connections.database_identity(connection))
+    if not producer.catalogue.is_known_valid(event, document):
+        connections.run_statements(producer.catalogue.check(event), run)
+    (row,) = run(*_build_publish_statement(event, producer, trace))
     return producer.read_result(event, row).id
 
 
@@ -154,24 +154,26 @@ async def apublish(
     """
     producer = producer or _producer_of_this_process()
     run = await _join_transaction_async(connection, producer)
-    body = encode(payload, content_type)
+    body = encode_payload(payload, content_type)
     event = new_event(event_type, body, content_type, idempotency_key, tenant, refs, subscription)
     document = producer.check(event)
     trace = _resolve_traceparent(traceparent)
     if producer.to_outbox:
-        return await connections.follow_async(_write_to_outbox(event, producer, trace), run)
+        return await connections.run_statements_async(_write_to_outbox(event, producer, trace), run)
     if producer.needs_keys:
         rows = await run(_qualify_sql_with_schema(_SQL.read_payload_keys, producer.schema), {})
         await asyncio.to_thread(producer.load_keys, rows)
-    database = connections.database_of(connection)
-    producer = await connections.follow_async(_producer_for_database(producer, database), run)
-    if not producer.catalogue.accepts(event, document):
-        await connections.follow_async(producer.catalogue.check(event), run)
-    (row,) = await run(*_publish_statement(event, producer, trace))
+    database = connections.database_identity(connection)
+    producer = await connections.run_statements_async(
+        _producer_for_database(producer, database), run
+    )
+    if not producer.catalogue.is_known_valid(event, document):
+        await connections.run_statements_async(producer.catalogue.check(event), run)
+    (row,) = await run(*_build_publish_statement(event, producer, trace))
     return producer.read_result(event, row).id
 
 
-def publish_sealed_many(
+def publish_event_batch(
     connection: AnyConnection,
     events: Sequence[NewEvent],
     *,
@@ -192,13 +194,13 @@ def publish_sealed_many(
     if producer.to_outbox:
         _validate_events(events, producer, run)
         steps = (_write_to_outbox(event, producer, traceparent) for event in events)
-        return [Published(connections.follow(each, run), duplicate=False) for each in steps]
-    producer = _producer_with_worker_keys(producer, run, connections.database_of(connection))
+        return [Published(connections.run_statements(each, run), duplicate=False) for each in steps]
+    producer = _producer_with_worker_keys(producer, run, connections.database_identity(connection))
     _validate_events(events, producer, run)
-    are_plain = all(map(_fits_basic_publish, events))
+    are_plain = all(map(_is_plain_event, events))
     # A large batch takes several statements, so check all its tenants and subscriptions before
     # writing any event.
-    if not are_plain and len(events) > _MAX_BATCH_SIZE:
+    if not are_plain and len(events) > _MAX_EVENTS_PER_STATEMENT:
         for row in run(
             _qualify_sql_with_schema(_SQL.find_refusal, producer.schema),
             _recipient_sql_params(events),
@@ -207,8 +209,10 @@ def publish_sealed_many(
     template = _SQL.publish_sealed_many if are_plain else _SQL.publish_sealed_many_for
     statement = _qualify_sql_with_schema(template, producer.schema)
     published: list[Published] = []
-    for start in range(0, len(events), _MAX_BATCH_SIZE):
-        batch = [producer.seal(event) for event in events[start : start + _MAX_BATCH_SIZE]]
+    for start in range(0, len(events), _MAX_EVENTS_PER_STATEMENT):
+        batch = [
+            producer.seal(event) for event in events[start : start + _MAX_EVENTS_PER_STATEMENT]
+        ]
         results = run(statement, _sql_params_for_batch(batch, producer, traceparent))
         _raise_if_event_refused(results[0], start=start, total=len(events))
         for sealed, row in zip(batch, results, strict=True):
@@ -222,21 +226,23 @@ def publish_sealed_many(
     return published
 
 
-def _validate_events(events: Sequence[NewEvent], producer: Producer, run: connections.Run) -> None:
+def _validate_events(
+    events: Sequence[NewEvent], producer: Producer, run: connections.StatementRunner
+) -> None:
     for position, event in enumerate(events, start=1):
         try:
             document = producer.check(event)
-            if not producer.catalogue.accepts(event, document):
-                connections.follow(producer.catalogue.check(event), run)
+            if not producer.catalogue.is_known_valid(event, document):
+                connections.run_statements(producer.catalogue.check(event), run)
         except InvalidInputError as error:
             raise type(error)(
                 error.field, _error_text_with_position(error, position, len(events))
             ) from None
 
 
-def seal_each(
-    run: connections.Run, events: Sequence[NewEvent], *, producer: Producer
-) -> list[Sealed | None]:
+def validate_and_seal_events(
+    run: connections.StatementRunner, events: Sequence[NewEvent], *, producer: Producer
+) -> list[SealedEvent | None]:
     """Validate and encrypt each event independently, without writing anything.
 
     The result has None for each invalid event. Always use ``producer`` with the same database,
@@ -244,11 +250,11 @@ def seal_each(
     """
     producer = _producer_with_worker_keys(producer, run, None)
 
-    def seal_if_valid(event: NewEvent) -> Sealed | None:
+    def seal_if_valid(event: NewEvent) -> SealedEvent | None:
         try:
             document = producer.check(event)
-            if not producer.catalogue.accepts(event, document):
-                connections.follow(producer.catalogue.check(event), run)
+            if not producer.catalogue.is_known_valid(event, document):
+                connections.run_statements(producer.catalogue.check(event), run)
         except InvalidInputError:
             return None
         return producer.seal(event)
@@ -256,7 +262,7 @@ def seal_each(
     return [seal_if_valid(event) for event in events]
 
 
-def publish_test(
+def publish_test_to_subscription(
     connection: AnyConnection,
     subscription_id: UUID,
     payload: object,
@@ -275,9 +281,9 @@ def publish_test(
         raise InvalidInputError(
             "event_type", f"a test's event type has at most {longest} characters"
         )
-    event = NewEvent(stored_type, encode(payload, JSON_CONTENT_TYPE))
+    event = NewEvent(stored_type, encode_payload(payload, JSON_CONTENT_TYPE))
     events.check_payload(event.payload, JSON_CONTENT_TYPE, max_bytes=producer.max_payload_bytes)
-    producer = _producer_with_worker_keys(producer, run, connections.database_of(connection))
+    producer = _producer_with_worker_keys(producer, run, connections.database_identity(connection))
     parameters = dict(
         _sql_params_for_event(producer.seal(event), producer), subscription_id=subscription_id
     )
@@ -285,7 +291,7 @@ def publish_test(
     return UUID(str(event_id))
 
 
-def publish_own(
+def publish_internal_events(
     connection: AnyConnection, events: Sequence[tuple[str, object]], *, producer: Producer
 ) -> None:
     """Publish Fencepost's own events, as (type, payload) pairs. Requires the worker's role.
@@ -293,15 +299,18 @@ def publish_own(
     Only subscriptions that explicitly list ``fencepost.`` types receive them; ``*`` does not match.
     """
     new_events = [
-        NewEvent(event_type, encode(payload, JSON_CONTENT_TYPE)) for event_type, payload in events
+        NewEvent(event_type, encode_payload(payload, JSON_CONTENT_TYPE))
+        for event_type, payload in events
     ]
     parameters = _sql_params_for_batch([producer.seal(event) for event in new_events], producer)
     run = _join_transaction(connection, producer)
     run(_qualify_sql_with_schema(_SQL.publish_own, producer.schema), parameters)
 
 
-def _write_to_outbox(event: NewEvent, producer: Producer, traceparent: str | None) -> Steps[UUID]:
-    if producer.keyring.is_kms_first:
+def _write_to_outbox(
+    event: NewEvent, producer: Producer, traceparent: str | None
+) -> StatementGenerator[UUID]:
+    if producer.keyring.seals_with_kms_key:
         raise SettingsError(
             "With FENCEPOST_OUTBOX, FENCEPOST_KEYS must begin with a local key that the workers"
             " have too: the keys that AWS KMS wraps are in Fencepost's database."
@@ -329,8 +338,8 @@ def _write_to_outbox(event: NewEvent, producer: Producer, traceparent: str | Non
     return row.event_id
 
 
-def _join_transaction(connection: AnyConnection, producer: Producer) -> connections.Run:
-    run = connections.join(connection, advice=_UNSUPPORTED_DRIVER_ADVICE)
+def _join_transaction(connection: AnyConnection, producer: Producer) -> connections.StatementRunner:
+    run = connections.join_transaction(connection, advice=_UNSUPPORTED_DRIVER_ADVICE)
 
     def run_translating_errors(
         statement: str, parameters: connections.Parameters
@@ -343,8 +352,8 @@ def _join_transaction(connection: AnyConnection, producer: Producer) -> connecti
 
 async def _join_transaction_async(
     connection: AnyConnection, producer: Producer
-) -> connections.AsyncRun:
-    run = await connections.join_async(connection, advice=_UNSUPPORTED_DRIVER_ADVICE)
+) -> connections.AsyncStatementRunner:
+    run = await connections.join_transaction_async(connection, advice=_UNSUPPORTED_DRIVER_ADVICE)
 
     async def run_translating_errors(
         statement: str, parameters: connections.Parameters
@@ -362,27 +371,29 @@ def _translate_errors(producer: Producer) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        if wrong_node_error := connections.wrong_node(error):
+        if wrong_node_error := connections.as_wrong_node_error(error):
             raise wrong_node_error from error
-        match connections.server_error(error) or error:
+        match connections.extract_postgres_error(error) or error:
             # An encoding error must come from the tenant: no other text argument may be non-ASCII.
-            case UnicodeEncodeError() | ServerError("22P05"):
+            case UnicodeEncodeError() | PostgresErrorFields("22P05"):
                 raise InvalidInputError(
                     "tenant", "tenant has a character that the database's encoding lacks"
                 ) from error
-            case ServerError("3F000" | "42P01" | "42703", context=None) if producer.to_outbox:
+            case PostgresErrorFields("3F000" | "42P01" | "42703", context=None) if (
+                producer.to_outbox
+            ):
                 raise SchemaError(
                     f"FENCEPOST_OUTBOX is set, but the schema {schema!r} of this database lacks the"
                     " table that `fencepost source sql` prints. Create it in a migration, or in"
                     " tests with `fencepost.testing.install(connection)`. Nothing was published,"
                     " and the transaction is aborted: roll it back."
                 ) from error
-            case ServerError("42501", context=None) if producer.to_outbox:
+            case PostgresErrorFields("42501", context=None) if producer.to_outbox:
                 raise SettingsError(
                     "This login may not publish: grant it INSERT ON fencepost_outbox, and USAGE ON"
                     " fencepost_outbox_id_seq. The transaction is aborted: roll it back."
                 ) from error
-            case ServerError("3F000" | "42883", context=None):  # no such schema or function
+            case PostgresErrorFields("3F000" | "42883", context=None):  # no such schema or function
                 raise SchemaError(
                     f"The schema {schema!r} of this database has no Fencepost, or an older one. If"
                     " it is in another schema, set FENCEPOST_SCHEMA, and if it is in another"
@@ -390,7 +401,7 @@ def _translate_errors(producer: Producer) -> Iterator[None]:
                     " `fencepost migrate`, or in tests `fencepost.testing.install(connection)`."
                     " Nothing was published, and the transaction is aborted: roll it back."
                 ) from error
-            case ServerError("42501", context=None):
+            case PostgresErrorFields("42501", context=None):
                 raise SettingsError(
                     "This login may not publish: as an administrator, run GRANT fencepost_producer"
                     " TO the login. The transaction is aborted: roll it back."
@@ -400,16 +411,16 @@ def _translate_errors(producer: Producer) -> Iterator[None]:
 
 
 def _producer_with_worker_keys(
-    producer: Producer, run: connections.Run, database: object
+    producer: Producer, run: connections.StatementRunner, database: object
 ) -> Producer:
     if producer.needs_keys:
         producer.load_keys(
             run(_qualify_sql_with_schema(_SQL.read_payload_keys, producer.schema), {})
         )
-    return connections.follow(_producer_for_database(producer, database), run)
+    return connections.run_statements(_producer_for_database(producer, database), run)
 
 
-def _producer_for_database(producer: Producer, database: object) -> Steps[Producer]:
+def _producer_for_database(producer: Producer, database: object) -> StatementGenerator[Producer]:
     """Return a producer that encrypts with a key that the database's workers have.
 
     The database is queried only when the cached keys or the cached catalogue version have expired.
@@ -420,12 +431,12 @@ def _producer_for_database(producer: Producer, database: object) -> Steps[Produc
     now = producer.clock()
     read_at = cached.catalogue.read_at
     if read_at is not None and not 0 <= now - read_at < _CATALOGUE_CACHE_NANOSECONDS:
-        yield from cached.catalogue.read(None)
+        yield from cached.catalogue.load_validator(None)
         cached.catalogue.read_at = now
     return cached
 
 
-def _read_keys_and_catalogue(producer: Producer, database: object) -> Steps[Producer]:
+def _read_keys_and_catalogue(producer: Producer, database: object) -> StatementGenerator[Producer]:
     """Read and cache which keys the workers have, and the catalogue's version.
 
     Each is skipped if this login may not read it.
@@ -454,7 +465,7 @@ class _JsonSchemaCache:
     # the dashboard creates a producer for each request.
     validators: ClassVar[dict[tuple[str | None, str | None], Validator | None]] = {}
 
-    def accepts(self, event: NewEvent, document: object) -> bool:
+    def is_known_valid(self, event: NewEvent, document: object) -> bool:
         """Return whether the cache proves the payload valid. ``document`` is its parsed JSON."""
         if self.version is None:
             return True
@@ -466,12 +477,14 @@ class _JsonSchemaCache:
         except (KeyError, ValueError, InvalidInputError):
             return False
 
-    def check(self, event: NewEvent) -> Steps[None]:
+    def check(self, event: NewEvent) -> StatementGenerator[None]:
         """Raise PayloadMismatchError if the payload violates its type's enforced JSON Schema."""
         payload = bytes(event.payload)
         # Reread the schema: a stale cache must not reject an event.
-        validator = yield from self.read(event.event_type)
-        mismatch = validator and json_schemas.find_mismatch(validator, payload, may_quote_keys=True)
+        validator = yield from self.load_validator(event.event_type)
+        mismatch = validator and json_schemas.find_schema_violation(
+            validator, payload, may_quote_keys=True
+        )
         if not mismatch:
             return
         if event.idempotency_key:
@@ -487,7 +500,7 @@ class _JsonSchemaCache:
             "payload", f"the payload does not match the schema of {event.event_type}: {mismatch}"
         )
 
-    def read(self, event_type: str | None) -> Steps[Validator | None]:
+    def load_validator(self, event_type: str | None) -> StatementGenerator[Validator | None]:
         """Read the catalogue's version. Return the type's validator if its schema is enforced."""
         ((version, text),) = yield (
             _qualify_sql_with_schema(_SQL.read_schema, self.schema),
@@ -518,15 +531,15 @@ def _qualify_sql_with_schema(statement: str, schema: str) -> str:
     return statement.replace("{node}", _SQL.node).replace("{schema}", quoted)
 
 
-def _fits_basic_publish(event: NewEvent) -> bool:
+def _is_plain_event(event: NewEvent) -> bool:
     """Return whether an event has no tenant, subscription or refs, and so can use simpler SQL."""
     return event.tenant is None and event.subscription is None and not event.refs
 
 
-def _publish_statement(
+def _build_publish_statement(
     event: NewEvent, producer: Producer, traceparent: str | None
 ) -> tuple[str, connections.Parameters]:
-    statement = _SQL.publish_sealed if _fits_basic_publish(event) else _SQL.publish_sealed_for
+    statement = _SQL.publish_sealed if _is_plain_event(event) else _SQL.publish_sealed_for
     parameters = _sql_params_for_event(producer.seal(event), producer, traceparent)
     return _qualify_sql_with_schema(statement, producer.schema), parameters
 
@@ -552,7 +565,7 @@ def _resolve_traceparent(traceparent: str | None) -> str | None:
 
 
 def _sql_params_for_event(
-    sealed: Sealed, producer: Producer, traceparent: str | None = None
+    sealed: SealedEvent, producer: Producer, traceparent: str | None = None
 ) -> Mapping[str, object]:
     return {
         "event_id": sealed.id,
@@ -572,7 +585,7 @@ def _sql_params_for_event(
 
 
 def _sql_params_for_batch(
-    batch: Sequence[Sealed], producer: Producer, traceparent: str | None = None
+    batch: Sequence[SealedEvent], producer: Producer, traceparent: str | None = None
 ) -> Mapping[str, object]:
     return {
         "event_ids": [sealed.id for sealed in batch],
@@ -643,7 +656,7 @@ class Published(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Sealed:
+class SealedEvent:
     """An encrypted event, ready to insert."""
 
     event: NewEvent
@@ -725,7 +738,7 @@ class Producer:
         """Cache and return a producer whose key the workers have, or raise KeyUnavailableError."""
         cached = replace(
             self,
-            keyring=self.keyring.preferring_worker_keys(rows, "payloads"),
+            keyring=self.keyring.with_workers_key_first(rows, "payloads"),
             catalogue=catalogue or _JsonSchemaCache(),
         )
         self._by_database[database] = self.clock() + _KEY_CACHE_NANOSECONDS, cached
@@ -735,7 +748,7 @@ class Producer:
         """Return an id for an event."""
         return uuid7(self.clock() // 1_000_000, os.urandom(10))
 
-    def seal(self, event: NewEvent, event_id: UUID | None = None) -> Sealed:
+    def seal(self, event: NewEvent, event_id: UUID | None = None) -> SealedEvent:
         """Encrypt an event, by default under a new id. Raise KeyUnavailableError without a key."""
         event_id = event_id or self.new_id()
         key_id, sealed = self.keyring.seal_payload(
@@ -746,14 +759,14 @@ class Producer:
         )
         mac = None
         if event.idempotency_key is not None:
-            mac = events.fingerprint(
+            mac = events.idempotency_fingerprint(
                 self.keyring,
                 event_type=event.event_type,
                 content_type=event.content_type,
                 payload=event.payload,
             )
         refs = seal_refs(self.keyring, event_id, event.refs) if event.refs else None
-        return Sealed(event, event_id, key_id, sealed, mac, refs)
+        return SealedEvent(event, event_id, key_id, sealed, mac, refs)
 
     def read_result(self, event: NewEvent, row: Sequence[Any]) -> Published:
         """Interpret a publish result row. Raise IdempotencyConflictError for a reused key.
@@ -800,6 +813,6 @@ def uuid7(unix_ms: int, random: bytes) -> UUID:
     return UUID(bytes=bytes(raw))
 
 
-def time_of(id_: UUID) -> datetime:
+def uuid7_timestamp(id_: UUID) -> datetime:
     """Return the creation time of a UUIDv7, to the millisecond."""
     return _EPOCH + timedelta(milliseconds=id_.int >> 80)

@@ -27,7 +27,7 @@ class ServiceNotifier:
         self._status = ""
 
     @property
-    def is_managed(self) -> bool:
+    def is_run_by_systemd(self) -> bool:
         """Whether a service manager is listening."""
         return bool(self._address)
 
@@ -41,13 +41,13 @@ class ServiceNotifier:
             except OSError as error:
                 log.warning("service.unheard error=%s", error)
 
-    def show(self, status: str, *extra_lines: str) -> None:
+    def set_status(self, status: str, *extra_lines: str) -> None:
         """Update the line in ``systemctl status``, and send other lines such as ``READY=1`` too."""
         if extra_lines or status != self._status:
             self._status = status
             self.notify(*extra_lines, f"STATUS={' '.join(status.split())[:500]}")
 
-    def fail(self, message: str) -> None:
+    def report_fatal_error(self, message: str) -> None:
         """Report a fatal error on stderr and in the line that ``systemctl status`` shows."""
         sys.stderr.write(logs.with_syslog_priority(message, logging.ERROR) + "\n")
-        self.show(message)
+        self.set_status(message)

@@ -14,11 +14,11 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from fencepost import connections
-from fencepost.connections.on_django import STRICT_TESTS_ENV_VAR
+from fencepost.connections.on_django import IGNORE_TEST_ATOMIC_ENV_VAR
 from fencepost.encryption.keyring import Keyring
-from fencepost.encryption.references import open_refs
+from fencepost.encryption.references import unseal_refs
 from fencepost.errors import SchemaError
-from fencepost.events import JSON_CONTENT_TYPE, Id, check_refs, check_tenant, is_json
+from fencepost.events import JSON_CONTENT_TYPE, Id, check_refs, check_tenant, is_application_json
 from fencepost.publish import Producer, _producer_of_this_process, _qualify_sql_with_schema
 from fencepost.relay.rows import Row, decrypt
 from fencepost.settings.producing import load_for_producer
@@ -64,15 +64,15 @@ def install(connection: connections.AnyConnection, *, strict: bool = False) -> N
     Raises:
         SchemaError: The schema could not be created.
     """
-    url = connections.address(connection)
+    url = connections.connection_string(connection)
     os.environ.pop("FENCEPOST_KEYS_FILE", None)
     os.environ["FENCEPOST_KEYS"] = KEYS
-    os.environ[STRICT_TESTS_ENV_VAR] = "1" if strict else ""
+    os.environ[IGNORE_TEST_ATOMIC_ENV_VAR] = "1" if strict else ""
     _producer_of_this_process.cache_clear()
     settings = load_for_producer()
     if not settings.outbox and find_spec("alembic") is None:
         raise SchemaError("Creating the schema needs: pip install 'fencepost[server]'")
-    create = store.install_outbox if settings.outbox else store.install
+    create = store.install_outbox if settings.outbox else store.install_test_schema
     create(url, settings.schema)
 
 
@@ -87,8 +87,8 @@ def reset(connection: connections.AnyConnection) -> None:
         ConflictError: An open transaction has locked some of the rows.
     """
     settings = load_for_producer()
-    delete_events = store.reset_outbox if settings.outbox else store.reset
-    delete_events(connections.address(connection), settings.schema)
+    delete_events = store.reset_outbox if settings.outbox else store.delete_test_events
+    delete_events(connections.connection_string(connection), settings.schema)
 
 
 def published(
@@ -108,8 +108,8 @@ def published(
         (event type, payload) pairs in publishing order. Each also has the attributes ``tenant``,
         ``refs`` and ``subscription``.
     """
-    run = connections.join(connection, in_transaction=False)
-    return connections.follow(_read_published(tenant, producer), run)
+    run = connections.join_transaction(connection, in_transaction=False)
+    return connections.run_statements(_read_published_events(tenant, producer), run)
 
 
 async def apublished(
@@ -119,13 +119,13 @@ async def apublished(
     producer: Producer | None = None,
 ) -> list[PublishedEvent]:
     """Like ``published``, for any connection that ``apublish`` accepts."""
-    run = await connections.join_async(connection, in_transaction=False)
-    return await connections.follow_async(_read_published(tenant, producer), run)
+    run = await connections.join_transaction_async(connection, in_transaction=False)
+    return await connections.run_statements_async(_read_published_events(tenant, producer), run)
 
 
-def _read_published(
+def _read_published_events(
     tenant: Id | None, producer: Producer | None
-) -> connections.Steps[list[PublishedEvent]]:
+) -> connections.StatementGenerator[list[PublishedEvent]]:
     producer = producer or _producer_of_this_process()
     parameters = {"tenant": None if tenant is None else check_tenant(tenant)}
     if producer.to_outbox:
@@ -144,17 +144,17 @@ def _decrypt_event_row(row: Sequence[Any], keyring: Keyring) -> PublishedEvent:
     if sealed is None:
         payload = bytes(plaintext)
     else:
-        payload = keyring.open_payload(
+        payload = keyring.unseal_payload(
             bytes(sealed), event_id=event_id, content_type=content_type, event_type=event_type
         )
-    decoded = json.loads(payload) if is_json(content_type) else payload
+    decoded = json.loads(payload) if is_application_json(content_type) else payload
     event = PublishedEvent(event_type, decoded)
     event.tenant = tenant
     event.subscription = None if subscription is None else UUID(subscription)
     if sealed_refs is None:
         event.refs = json.loads(refs or "{}")
     else:
-        event.refs = open_refs(keyring, event_id, bytes(sealed_refs))
+        event.refs = unseal_refs(keyring, event_id, bytes(sealed_refs))
     return event
 
 
@@ -174,7 +174,7 @@ def _decrypt_outbox_row(columns: Sequence[Any], keyring: Keyring) -> PublishedEv
     )
     row = decrypt(stored, keyring)
     body = row.body or b""
-    decoded = json.loads(body) if is_json(content_type or JSON_CONTENT_TYPE) else body
+    decoded = json.loads(body) if is_application_json(content_type or JSON_CONTENT_TYPE) else body
     event = PublishedEvent(event_type, decoded)
     event.tenant = tenant
     event.subscription = None if subscription is None else UUID(subscription)

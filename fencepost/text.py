@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 from fencepost.errors import InvalidInputError
 
-MAX_REASON_LENGTH: Final = 300
+MAX_REASON_TEXT_LENGTH: Final = 300
 _MAX_EMAIL_LENGTH: Final = 254
 _EMAIL_PATTERN: Final = re.compile(
     r"[\w!#$%&'*+/=?^`{|}~-]+(\.[\w!#$%&'*+/=?^`{|}~-]+)*@[a-z0-9-]+(\.[a-z0-9-]+)+", re.ASCII
@@ -21,8 +21,8 @@ _EMAIL_PATTERN: Final = re.compile(
 _UNSAFE_CHARACTER_PATTERN: Final = re.compile(
     "[\x00-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069\ud800-\udfff]"
 )
-_UNSAFE_NON_SPACE_PATTERN: Final = re.compile(f"(?![\t\n\r]){_UNSAFE_CHARACTER_PATTERN.pattern}")
-_SHORT_ESCAPES: Final = {"\t": r"\t", "\n": r"\n", "\r": r"\r"}
+_UNSAFE_EXCEPT_WHITESPACE: Final = re.compile(f"(?![\t\n\r]){_UNSAFE_CHARACTER_PATTERN.pattern}")
+_WHITESPACE_ESCAPES: Final = {"\t": r"\t", "\n": r"\n", "\r": r"\r"}
 _BIDI_CONTROLS: Final = frozenset("\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2068\u2069")
 """Unicode's bidirectional controls, which can make text display misleadingly."""
 _URL_PARTS_PATTERN: Final = re.compile(r"([^:/?#]+:)?(?://([^/?#]*))?([^?#]*)(.*)", re.DOTALL)
@@ -39,14 +39,14 @@ def escape_to_one_line(text: str) -> str:
 
 def escape_keeping_lines(text: str) -> str:
     """Like ``escape_to_one_line``, but keep tabs and line breaks."""
-    return text if text.isprintable() else _UNSAFE_NON_SPACE_PATTERN.sub(_escape_character, text)
+    return text if text.isprintable() else _UNSAFE_EXCEPT_WHITESPACE.sub(_escape_character, text)
 
 
 def _escape_character(match: re.Match[str]) -> str:
-    return _SHORT_ESCAPES.get(match[0]) or f"\\u{ord(match[0]):04x}"
+    return _WHITESPACE_ESCAPES.get(match[0]) or f"\\u{ord(match[0]):04x}"
 
 
-def mask_path(path: str) -> str:
+def mask_url_path(path: str) -> str:
     """Mask every path segment that could be a token, erring on the side of masking."""
     return "/".join(
         "***" if _looks_like_secret(segment) else segment for segment in path.split("/")
@@ -60,7 +60,7 @@ def mask_url(text: str) -> str:
     host = authority.rpartition("@")[2]
     masked_authority = "//" + host if host else ""
     masked_query = "?***" if query_and_fragment else ""
-    return scheme + masked_authority + mask_path(path) + masked_query
+    return scheme + masked_authority + mask_url_path(path) + masked_query
 
 
 def _looks_like_secret(segment: str) -> bool:
@@ -76,7 +76,7 @@ def _looks_like_secret(segment: str) -> bool:
     )
 
 
-def check_line(value: object, *, field: str, max_length: int) -> str:
+def check_single_line_text(value: object, *, field: str, max_length: int) -> str:
     """Validate one line of user input, such as a name or reason, and collapse its whitespace."""
     if not isinstance(value, str):
         raise InvalidInputError(field, f"{field} must be text")

@@ -24,14 +24,14 @@ from prometheus_client import Counter, Gauge
 from prometheus_client.core import Metric
 
 from fencepost import settings
-from fencepost.cli.migrate import prepare
+from fencepost.cli.migrate import migrate_and_store_settings
 from fencepost.dashboard import create_app
 from fencepost.dashboard.api.openapi import describe_api
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.views.probes import MetricsCollector
 from fencepost.deliveries import reasons, states
-from fencepost.local.postgres import database
+from fencepost.local.postgres import ensure_database_running
 from fencepost.receiver import Inbox
 from fencepost.settings import Settings
 from fencepost.store.lists import read_database_time
@@ -46,9 +46,9 @@ def _from_dashboard() -> tuple[list[Metric], dict[str, Any]]:
     """Return its metrics and its OpenAPI document. The metrics need a temporary database."""
     with (
         TemporaryDirectory(prefix="fencepost-") as home,
-        database(Settings.load({"FENCEPOST_HOME": f"{home}/home"})) as config,
+        ensure_database_running(Settings.load({"FENCEPOST_HOME": f"{home}/home"})) as config,
     ):
-        prepare(config)
+        migrate_and_store_settings(config)
         with (app := create_app(config)).test_request_context():
             g.now = read_database_time(connection())
             dashboard = list(MetricsCollector().collect())
@@ -95,7 +95,7 @@ PARTS: Final[Mapping[str, Mapping[str, Callable[[], str]]]] = {
     "docs/reference/health.md": {"reasons": reasons.reasons_as_markdown},
     "docs/reference/limits.md": {"limits": tables.limits},
     "docs/reference/metrics.md": {"metrics": _metrics},
-    "docs/reference/settings.md": {"settings": settings.as_markdown},
+    "docs/reference/settings.md": {"settings": settings.settings_as_markdown},
     "docs/reference/subscriptions.md": {"options": options_as_markdown},
 }
 """For each document, what goes between ``<!-- name -->`` and ``<!-- /name -->``."""

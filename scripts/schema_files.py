@@ -17,7 +17,7 @@ from typing import Final
 
 from fencepost.local.postgres import EmbeddedServer, packaged_bin_dir
 from fencepost.store.connections import views_of
-from fencepost.store.fleet.membership import JoiningNode, join
+from fencepost.store.fleet.membership import JoiningNode, join_fleet
 from fencepost.store.schema import migrate
 
 FOLDER: Final = Path(__file__).resolve().parent.parent / "migrations" / "schema"
@@ -121,7 +121,7 @@ def _dump_databases() -> tuple[list[Entry], list[Entry], list[Entry]]:
         migrate(node.url())
         single = _dump(owner)
         joining = JoiningNode("second", node.superuser_url(), owner.superuser_url())
-        join(joining, in_schema="public", actor="make docs")
+        join_fleet(joining, in_schema="public", actor="make docs")
         return single, _dump(owner), _dump(node)
 
 

@@ -49,8 +49,8 @@ __all__ = ["browser", "playwright"]  # fixtures; one process can have one Playwr
 pytest_plugins = ["support.leftovers", "support.evaluators"]
 compact_test_responses()
 
-KEYS = Keyring.generate()
-ENDPOINT_KEYS = Keyring.generate()
+KEYS = Keyring.generate_key_setting()
+ENDPOINT_KEYS = Keyring.generate_key_setting()
 SECRET_KEY = "signs the cookies and cursors of tests"
 TEMPLATE = "fencepost_template"
 SLOW_FOLDERS = {"acceptance", "browser", "chaos", "fleet", "guest", "kms"}

@@ -27,7 +27,7 @@ from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import EmbeddedServer
-from fencepost.publish import NewEvent, Producer, publish_sealed_many
+from fencepost.publish import NewEvent, Producer, publish_event_batch
 from fencepost.store.schema import migrate
 from support.example_receivers import ExampleReceiver
 from support.factories import subscribe
@@ -109,7 +109,7 @@ class Shop:
                 threading.Event().wait(0.1)
 
     def _publish(self, conn: Connection[Any], number: int) -> None:
-        publish_sealed_many(conn, [_event(number, n) for n in range(BATCH)], producer=self._sealing)
+        publish_event_batch(conn, [_event(number, n) for n in range(BATCH)], producer=self._sealing)
         if self._rng.random() < 0.1:
             conn.rollback()
             self.rolled_back.append(number)
@@ -125,7 +125,7 @@ def soak(
 
     PostgreSQL's system user must be able to enter ``folder``.
     """
-    keys, endpoint_keys = Keyring.generate(), Keyring.generate()
+    keys, endpoint_keys = Keyring.generate_key_setting(), Keyring.generate_key_setting()
     with ExitStack() as stack:
         server = stack.enter_context(EmbeddedServer(folder / "home"))
         migrate(server.url())

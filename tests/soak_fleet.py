@@ -26,7 +26,7 @@ from fencepost.dashboard.app import create_app
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError, WrongNodeError
 from fencepost.health.alerts import AlertKind
-from fencepost.publish import NewEvent, Producer, publish_sealed_many
+from fencepost.publish import NewEvent, Producer, publish_event_batch
 from fencepost.settings import Settings
 from fencepost.shapes import NOT_IN_FORCE
 from fencepost.store import fleet
@@ -231,7 +231,7 @@ class Shop:
         ]
         with (conn := self._conn(node)).transaction(force_rollback=not commits):
             return [
-                str(id_) for id_, _ in publish_sealed_many(conn, new, producer=self._run.producer)
+                str(id_) for id_, _ in publish_event_batch(conn, new, producer=self._run.producer)
             ]
 
 
@@ -456,7 +456,7 @@ def soak(count, seed, folder, *, report=lambda _: None):
 
     The servers' data and all logs stay in ``folder``, which PostgreSQL's system user must reach.
     """
-    keys, endpoint_keys = Keyring.generate(), Keyring.generate()
+    keys, endpoint_keys = Keyring.generate_key_setting(), Keyring.generate_key_setting()
     with ExitStack() as stack:
         template = make_template(folder / "servers" / "template")
         keyrings = map(Keyring.parse, (keys, endpoint_keys))

@@ -127,7 +127,7 @@ def soak(count, seed, folder, *, fleet=False, report=lambda _: None):
 
     The servers' data and all logs stay in ``folder``, which PostgreSQL's system user must reach.
     """
-    keys = Keyring.generate(), Keyring.generate()
+    keys = Keyring.generate_key_setting(), Keyring.generate_key_setting()
     rng = random.Random(seed)
     with ExitStack() as stack:
         template = make_template(folder / "servers" / "template")

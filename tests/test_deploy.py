@@ -10,7 +10,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from fencepost.cli.run import DRAIN_MARGIN_SECONDS
+from fencepost.cli.run import SHUTDOWN_GRACE_SECONDS
 from fencepost.settings import Settings
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -45,7 +45,7 @@ def test_a_pod_is_restricted(name):
 
 
 def test_a_workers_grace_period_covers_the_longest_deadline(settings):
-    needed = settings(deadline_seconds=300).deadline_seconds + DRAIN_MARGIN_SECONDS
+    needed = settings(deadline_seconds=300).deadline_seconds + SHUTDOWN_GRACE_SECONDS
     services = yaml.safe_load((ROOT / "deploy/compose/compose.yaml").read_bytes())["services"]
     assert int(services["worker"]["stop_grace_period"].removesuffix("s")) >= needed
     assert PODS["Deployment/fencepost-worker"]["spec"]["terminationGracePeriodSeconds"] >= needed

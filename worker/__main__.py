@@ -13,8 +13,8 @@ from types import FrameType
 from fencepost import logs
 from fencepost.errors import FencepostError, SettingsError
 from fencepost.local import memory, processes
-from fencepost.local.postgres import database
-from fencepost.local.signals import on_hang_up
+from fencepost.local.postgres import ensure_database_running
+from fencepost.local.signals import call_on_sighup
 from fencepost.settings import Settings
 from fencepost.systemd import ServiceNotifier
 from fencepost.worker.worker import Worker
@@ -28,21 +28,21 @@ def main(arguments: list[str] | None = None) -> int:
     logs.install_stderr_logging(logging.INFO)
     memory.tune_malloc_and_gc()
     stop = threading.Event()
-    stop_on_signal(stop)
+    install_stop_handlers(stop)
     try:
         settings = Settings.load(require=("keys", "endpoint_keys"), program="worker")
         logs.set_format(settings.log_format)
         logs.log_settings_warnings(settings.warnings)
-        with database(settings) as connected_settings:
+        with ensure_database_running(settings) as connected_settings:
             return Worker(connected_settings, name=options.name).run(stop)
     except FencepostError as error:
-        ServiceNotifier().fail(str(error))
+        ServiceNotifier().report_fatal_error(str(error))
         return 2 if isinstance(error, SettingsError) else 1
     finally:
-        processes.leave()
+        processes.flush_or_discard_stderr()
 
 
-def stop_on_signal(stop: threading.Event) -> None:
+def install_stop_handlers(stop: threading.Event) -> None:
     """Set ``stop`` on SIGTERM, SIGINT or SIGHUP.
 
     A second SIGTERM or SIGINT exits at once, and leaves the leases to expire.
@@ -55,7 +55,7 @@ def stop_on_signal(stop: threading.Event) -> None:
 
     signal.signal(signal.SIGTERM, on_signal)
     signal.signal(signal.SIGINT, on_signal)
-    on_hang_up(stop.set)
+    call_on_sighup(stop.set)
 
 
 if __name__ == "__main__":

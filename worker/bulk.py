@@ -30,18 +30,20 @@ IDLE_POLL_SECONDS: Final = 1.0
 STATEMENT_TIMEOUT: Final = timedelta(minutes=2)
 """A long statement timeout, because a list filter that matches few rows can force a full scan."""
 
-COUNT_OUTCOMES_SECONDS = 0.5
+OUTCOME_COUNT_INTERVAL_SECONDS = 0.5
 """How often the outcomes of requeued deliveries are counted."""
 
 PAUSE_TO_BATCH_TIME_RATIO = 0.2
 """Pause after a full-speed batch, as a fraction of its duration, to make room for live traffic."""
 
-B = TypeVar("B", bound=BulkAction)
+BulkActionT = TypeVar("BulkActionT", bound=BulkAction)
 
 
 def run_next_batch(
-    conn: Connection[Any], action: B, run_batch: Callable[[Connection[Any], B], B]
-) -> B:
+    conn: Connection[Any],
+    action: BulkActionT,
+    run_batch: Callable[[Connection[Any], BulkActionT], BulkActionT],
+) -> BulkActionT:
     """Run the next batch of a locked bulk action, or mark the action FAILED if it cannot run."""
     try:
         with conn.transaction():
@@ -51,11 +53,11 @@ def run_next_batch(
     except (FencepostError, psycopg.Error) as error:
         failure = " ".join(str(error).split())[:300]
         log.exception("%s.failed id=%s", action.thing, action.id)
-        bulk.mark_failed(conn, action, failure)
+        bulk.mark_action_failed(conn, action, failure)
         return replace(action, state="FAILED", failure=failure)
 
 
-class ReplayStep:
+class BulkReplayStep:
     """Runs bulk replays, a batch at a time, and calls ``on_new`` when deliveries can be claimed."""
 
     def __init__(
@@ -72,16 +74,19 @@ class ReplayStep:
         self._throttle = throttle
         self._on_new = on_new
         self._clock = clock
-        self._folded_at = -math.inf
+        self._counted_at = -math.inf
 
     def __call__(self) -> float:
         """Run one batch and return the seconds until the next."""
         with self._db.use() as conn:
             work = bulk.read_pending_replay_work(conn)
-            if work.has_outcomes and self._clock() - self._folded_at >= COUNT_OUTCOMES_SECONDS:
-                self._count_outcomes(conn)
+            if (
+                work.has_outcomes
+                and self._clock() - self._counted_at >= OUTCOME_COUNT_INTERVAL_SECONDS
+            ):
+                self._update_replay_counters(conn)
             if work.due_in is None:
-                self._throttle.end()
+                self._throttle.stop_throttling()
                 return IDLE_POLL_SECONDS
             if work.due_in > 0:
                 return min(work.due_in, IDLE_POLL_SECONDS)
@@ -93,10 +98,10 @@ class ReplayStep:
                     return IDLE_POLL_SECONDS
                 after = run_next_batch(conn, before, bulk.requeue_batch)
         if after.state == "RUNNING" and after.rate_per_second is None:
-            self._throttle.begin()
+            self._throttle.start_throttling()
         else:
-            self._throttle.end()
-        if self._throttle.is_open:
+            self._throttle.stop_throttling()
+        if self._throttle.may_claim_replays:
             self._on_new()
         if after.state == "DONE":
             log.info(
@@ -106,9 +111,9 @@ class ReplayStep:
             return PAUSE_TO_BATCH_TIME_RATIO * (self._clock() - began)
         return 0.0
 
-    def _count_outcomes(self, conn: Connection[Any]) -> None:
+    def _update_replay_counters(self, conn: Connection[Any]) -> None:
         """Count outcomes, and pause replays whose receivers are still failing."""
-        self._folded_at = self._clock()
+        self._counted_at = self._clock()
         with conn.transaction():
             bulk.update_replay_counters(conn)
             paused = bulk.pause_failing_replays(conn, worker_id=self._worker_id)
@@ -116,7 +121,7 @@ class ReplayStep:
             log.warning("replay.paused id=%s reason=%s", id_, reason)
 
 
-class DiscardStep:
+class BulkDiscardStep:
     """Runs bulk discards, a batch at a time."""
 
     def __init__(self, db: StepConnection) -> None:
@@ -132,7 +137,7 @@ class DiscardStep:
                 before = bulk.lock_running_discard(conn)
                 if before is None:  # another worker is running this batch
                     return IDLE_POLL_SECONDS
-                after = run_next_batch(conn, before, bulk.discard_batch)
+                after = run_next_batch(conn, before, bulk.run_discard_batch)
         if after.state == "DONE":
             log.info(
                 "discard.done id=%s discarded=%d skipped=%d",

@@ -18,12 +18,17 @@ from psycopg import Connection
 from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.expressions.lanes import Lanes, QueuedJob
-from fencepost.expressions.sandbox import Failed, Postponed, Rejected, TransformedBody
+from fencepost.expressions.lanes import EvaluationScheduler, QueuedJob
+from fencepost.expressions.sandbox import (
+    EvaluationFailed,
+    EvaluationPostponed,
+    FilterRejected,
+    TransformedBody,
+)
 from fencepost.models import ErrorClass
 from fencepost.store.sending import bodies
 from fencepost.store.sending.leases import read_endpoints
-from fencepost.store.sending.refused_rows import is_transient
+from fencepost.store.sending.refused_rows import is_transient_error
 from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.worker.in_flight import InFlight
 from fencepost.worker.loop import RECONNECT_ERRORS, StepConnection
@@ -38,10 +43,10 @@ from fencepost.worker.prepare import (
 
 log = logging.getLogger(__name__)
 
-CHECK_EDITS_AFTER_SECONDS: Final = 0.1
+RECHECK_SUBSCRIPTION_AFTER_SECONDS: Final = 0.1
 """After waiting this long for expressions, a delivery is released if its subscription changed."""
 
-SLOW_DOWN_AFTER_SECONDS: Final = 1.0
+REDUCE_CONCURRENCY_AFTER_SECONDS: Final = 1.0
 """If a delivery waits this long for its expressions, its subscription's concurrency is halved."""
 
 MAX_QUEUE_WAIT_SECONDS: Final = 30.0
@@ -78,7 +83,7 @@ class ExpressionQueue:
 
     def __init__(
         self,
-        lanes: Lanes,
+        lanes: EvaluationScheduler,
         *,
         keyring: Keyring,
         in_flight: InFlight,
@@ -94,24 +99,24 @@ class ExpressionQueue:
         self._clock = clock
         # The deliveries that wait for an expression. The thread that removes a delivery from here
         # becomes responsible for it.
-        self._held: dict[QueuedJob, _WaitingDelivery] = {}
+        self._waiting_by_job: dict[QueuedJob, _WaitingDelivery] = {}
         # For each lane (True: slow), the transformed bodies that a row lock kept from being stored.
-        self._locked: dict[bool, list[QueuedJob]] = {False: [], True: []}
-        self._done: list[PreparedDelivery | LeaseOutcome] = []
+        self._jobs_with_locked_rows: dict[bool, list[QueuedJob]] = {False: [], True: []}
+        self._results: list[PreparedDelivery | LeaseOutcome] = []
         self._lock = threading.Lock()
 
     @property
     def has_results(self) -> bool:
         """Whether a delivery's evaluation has finished, and the result waits to be collected."""
-        return bool(self._done)
+        return bool(self._results)
 
     @property
     def is_empty(self) -> bool:
         """Whether no delivery is waiting to be evaluated or collected."""
         with self._lock:
-            return not (self._held or self._done)
+            return not (self._waiting_by_job or self._results)
 
-    def admit(
+    def enqueue_and_take_ready(
         self, batch: Sequence[PreparedDelivery] = ()
     ) -> tuple[list[PreparedDelivery], list[LeaseOutcome]]:
         """Return the deliveries that need no more evaluation, and settlements for those that ended.
@@ -119,29 +124,29 @@ class ExpressionQueue:
         Deliveries that still have expressions to evaluate are kept, and returned by a later call.
         """
         ready = [one for one in batch if not one.jobs]
-        if len(ready) == len(batch) and not self._done:
+        if len(ready) == len(batch) and not self._results:
             return ready, []
         now = self._clock()
         held = [_WaitingDelivery(one, now) for one in batch if one.jobs]
         for one in held:
-            self._in_flight.extend(
+            self._in_flight.extend_lease_renewal(
                 one.prepared.claimed.lease, until=now + 4 * MAX_QUEUE_WAIT_SECONDS
             )
         with self._lock:
-            self._submit(held)
-            done = self._done
-            self._done = []
-        self._wake_lanes()
+            self._submit_next_expressions(held)
+            done = self._results
+            self._results = []
+        self._wake_evaluator_threads()
         ready += (one for one in done if isinstance(one, PreparedDelivery))
         return ready, [one for one in done if isinstance(one, LeaseOutcome)]
 
-    def give_up(self) -> list[LeaseOutcome]:
+    def release_all_deliveries(self) -> list[LeaseOutcome]:
         """Release all queued deliveries, because the worker is stopping."""
         with self._lock:
-            self._lanes.withdraw_waiting_tasks(self._held)
-            remaining = [*self._done, *(held.prepared for held in self._held.values())]
-            self._held = {}
-            self._done = []
+            self._lanes.withdraw_waiting_tasks(self._waiting_by_job)
+            remaining = [*self._results, *(held.prepared for held in self._waiting_by_job.values())]
+            self._waiting_by_job = {}
+            self._results = []
         settlements: list[LeaseOutcome] = []
         for entry in remaining:
             if isinstance(entry, PreparedDelivery):
@@ -150,56 +155,67 @@ class ExpressionQueue:
                 settlements.append(entry)
         return settlements
 
-    def step(self, db: StepConnection, *, is_slow: bool) -> float:
+    def evaluate_next_batch(self, db: StepConnection, *, is_slow: bool) -> float:
         """Evaluate a lane's next batch of expressions, and return the seconds until the next."""
-        tasks = [*self._locked[is_slow], *self._lanes.step(is_slow=is_slow)]
+        tasks = [
+            *self._jobs_with_locked_rows[is_slow],
+            *self._lanes.run_next_time_slice(is_slow=is_slow),
+        ]
         with self._lock:
-            finished = self._advance(tasks) | self._withdraw_overdue()
-        self._wake_lanes()
-        outcomes = self._outcomes_of(db, finished)
-        self._locked[is_slow] = [task for task in finished if task not in outcomes]
+            finished = self._queue_transforms_after_filters(tasks) | self._postpone_overdue_jobs()
+        self._wake_evaluator_threads()
+        outcomes = self._outcomes_of_finished_jobs(db, finished)
+        self._jobs_with_locked_rows[is_slow] = [task for task in finished if task not in outcomes]
         if outcomes:
             with self._lock:
-                self._done += (
-                    outcome for task, outcome in outcomes.items() if self._held.pop(task, None)
+                self._results += (
+                    outcome
+                    for task, outcome in outcomes.items()
+                    if self._waiting_by_job.pop(task, None)
                 )
             self._on_done()
         if self._lanes.has_tasks(is_slow=is_slow):
             return 0
-        return LOCKED_ROW_RETRY_SECONDS if self._locked[is_slow] else IDLE_POLL_SECONDS
+        return (
+            LOCKED_ROW_RETRY_SECONDS if self._jobs_with_locked_rows[is_slow] else IDLE_POLL_SECONDS
+        )
 
-    def _submit(self, held: Sequence[_WaitingDelivery]) -> None:
+    def _submit_next_expressions(self, held: Sequence[_WaitingDelivery]) -> None:
         tasks = {QueuedJob(waiting.prepared.jobs.pop(0)): waiting for waiting in held}
-        self._held |= tasks
+        self._waiting_by_job |= tasks
         self._lanes.submit(tasks)
 
-    def _wake_lanes(self) -> None:
+    def _wake_evaluator_threads(self) -> None:
         for is_slow in (False, True):
             if self._lanes.has_tasks(is_slow=is_slow):
                 self._wake(is_slow)
 
-    def _advance(self, tasks: Sequence[QueuedJob]) -> dict[QueuedJob, _WaitingDelivery]:
+    def _queue_transforms_after_filters(
+        self, tasks: Sequence[QueuedJob]
+    ) -> dict[QueuedJob, _WaitingDelivery]:
         """Submit the transformation of each delivery that passed its filter. Return the rest."""
         finished = {}
         for task in tasks:
-            if (held := self._held.get(task)) is None:
+            if (held := self._waiting_by_job.get(task)) is None:
                 continue
             if held.prepared.jobs and _settlement_if_not_sent(task, held) is None:
-                self._submit([self._held.pop(task)])
+                self._submit_next_expressions([self._waiting_by_job.pop(task)])
             else:
                 finished[task] = held
         return finished
 
-    def _withdraw_overdue(self) -> dict[QueuedJob, _WaitingDelivery]:
+    def _postpone_overdue_jobs(self) -> dict[QueuedJob, _WaitingDelivery]:
         cutoff = self._clock() - MAX_QUEUE_WAIT_SECONDS
         tasks = self._lanes.withdraw_waiting_tasks(
-            [t for t, held in self._held.items() if held.since < cutoff]
+            [t for t, held in self._waiting_by_job.items() if held.since < cutoff]
         )
         for task in tasks:
-            task.result = Postponed("slow expressions have used their share of the worker's time")
-        return {task: self._held[task] for task in tasks}
+            task.result = EvaluationPostponed(
+                "slow expressions have used their share of the worker's time"
+            )
+        return {task: self._waiting_by_job[task] for task in tasks}
 
-    def _outcomes_of(
+    def _outcomes_of_finished_jobs(
         self, db: StepConnection, finished: dict[QueuedJob, _WaitingDelivery]
     ) -> dict[QueuedJob, PreparedDelivery | LeaseOutcome]:
         """Return each task's sendable delivery or its settlement. Omit tasks with a locked row."""
@@ -215,19 +231,19 @@ class ExpressionQueue:
             if task not in transformed
         }
         for held in finished.values():
-            if now - held.since > SLOW_DOWN_AFTER_SECONDS:
+            if now - held.since > REDUCE_CONCURRENCY_AFTER_SECONDS:
                 claimed = held.prepared.claimed
                 self._in_flight.reduce_concurrency(claimed.subscription_id, tenant=claimed.tenant)
         stale = {
             t: held.prepared
             for t, held in finished.items()
-            if now - held.since > CHECK_EDITS_AFTER_SECONDS
+            if now - held.since > RECHECK_SUBSCRIPTION_AFTER_SECONDS
         }
         if stale or transformed:
-            outcomes |= self._recheck_and_store(db, finished, stale, transformed)
+            outcomes |= self._check_edits_and_store_bodies(db, finished, stale, transformed)
         return outcomes
 
-    def _recheck_and_store(
+    def _check_edits_and_store_bodies(
         self,
         db: StepConnection,
         finished: dict[QueuedJob, _WaitingDelivery],
@@ -237,11 +253,11 @@ class ExpressionQueue:
         """Release the deliveries whose subscription has changed, and store transformed bodies."""
         try:
             with db.use() as conn:
-                changed = _releases_if_edited(conn, stale) if stale else {}
+                changed = _releases_for_edited_subscriptions(conn, stale) if stale else {}
                 transformed = {
                     task: waiting for task, waiting in transformed.items() if task not in changed
                 }
-                return {**changed, **self._store(conn, transformed)}
+                return {**changed, **self._store_transformed_bodies(conn, transformed)}
         except Exception as error:
             failed = {*stale, *transformed}
             if not isinstance(error, DatabaseUnavailableError):
@@ -250,7 +266,7 @@ class ExpressionQueue:
                 task: _release_after_store_error(finished[task].prepared, error) for task in failed
             }
 
-    def _store(
+    def _store_transformed_bodies(
         self, conn: Connection[Any], transformed: dict[QueuedJob, _WaitingDelivery]
     ) -> dict[QueuedJob, PreparedDelivery | LeaseOutcome]:
         """Store transformed bodies and attach them. Omit locked deliveries, which are retried."""
@@ -260,7 +276,7 @@ class ExpressionQueue:
                 held.prepared.content_type = body.content_type
                 held.prepared.body = body.data
                 pairs.append((held.prepared.claimed, body))
-        stored, errors = bodies.store_bodies(conn, self._keyring, pairs)
+        stored, errors = bodies.store_transformed_bodies(conn, self._keyring, pairs)
         outcomes: dict[QueuedJob, PreparedDelivery | LeaseOutcome] = {}
         for task, held in transformed.items():
             claimed = held.prepared.claimed
@@ -280,7 +296,7 @@ def _release_after_store_error(delivery: PreparedDelivery, error: Exception) -> 
         return release_settlement(
             delivery.claimed, "unstored", "the database went away", timedelta(seconds=1)
         )
-    if isinstance(error, psycopg.Error) and is_transient(error):
+    if isinstance(error, psycopg.Error) and is_transient_error(error):
         return lock_timeout_settlement(delivery.claimed)
     return release_settlement(delivery.claimed, "unstored", "its body could not be stored")
 
@@ -289,19 +305,19 @@ def _settlement_if_not_sent(task: QueuedJob, held: _WaitingDelivery) -> LeaseOut
     """Return a settlement if the expression rejected the delivery, failed or was postponed."""
     claimed = held.prepared.claimed
     match task.result:
-        case Rejected(condition):
+        case FilterRejected(condition):
             return filtered_out_settlement(claimed, condition)
-        case Failed(message):
+        case EvaluationFailed(message):
             return unsendable_settlement(
                 claimed, ErrorClass(f"{task.job.purpose}_failed"), escape_and_truncate(message)
             )
-        case Postponed(why, delay):
+        case EvaluationPostponed(why, delay):
             return release_settlement(claimed, EXPRESSION_POSTPONED_REASON, why, delay)
         case _:
             return None
 
 
-def _releases_if_edited(
+def _releases_for_edited_subscriptions(
     conn: Connection[Any], deliveries: dict[QueuedJob, PreparedDelivery]
 ) -> dict[QueuedJob, LeaseOutcome]:
     """Return releases for the deliveries whose subscription was edited meanwhile."""

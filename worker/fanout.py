@@ -14,12 +14,12 @@ from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError, UndecryptableError
-from fencepost.events import fingerprint
-from fencepost.expressions.lanes import Lanes
-from fencepost.expressions.sandbox import InputEvent, Job, Rejected
-from fencepost.expressions.source import find_fields_used, reads_refs
+from fencepost.events import idempotency_fingerprint
+from fencepost.expressions.lanes import EvaluationScheduler
+from fencepost.expressions.sandbox import EvaluationJob, FilterRejected, InputEvent
+from fencepost.expressions.source import any_reads_event_refs, find_fields_used
 from fencepost.store.connections import is_through_pooler
-from fencepost.store.history.events import RefHashKey, RefsIndex, get_hash_key
+from fencepost.store.history.events import RefHashKey, RefsIndex, get_or_create_ref_hash_key
 from fencepost.store.sending import fanout, refused_rows
 from fencepost.store.sending.fanout import (
     FanOutResult,
@@ -39,11 +39,11 @@ MAX_DELIVERIES_PER_BATCH = 20_000
 BUSY_POLL_SECONDS = 0.02
 """Polling interval while busy, so that events are fanned out in batches."""
 
-BUSY_EVENTS_PER_SECOND = 250
+POLL_ABOVE_EVENTS_PER_SECOND = 250
 """Above this event rate, the fan-out polls the outbox instead of waiting for notifications."""
 
-BUSY_BURST_EVENTS = 30
-"""How many events may arrive beyond ``BUSY_EVENTS_PER_SECOND`` before the fan-out polls."""
+MAX_BURST_EVENTS_BEFORE_POLLING = 30
+"""How many events may arrive beyond ``POLL_ABOVE_EVENTS_PER_SECOND`` before the fan-out polls."""
 
 IGNORE_NOTIFY_SECONDS = 2.0
 """How long a worker ignores notifications after another worker took the fan-out lock first."""
@@ -65,8 +65,8 @@ NOTIFY_REQUEST_TTL_SECONDS: Final = 30
 
 MIN_POLL_SECONDS: Final = 0.001
 # While it waits for a NOTIFY, the listener checks this often whether the worker is stopping.
-_STOP_CHECK_SECONDS: Final = 0.2
-NOTIFY_SELF_TEST_SECONDS = 30.0
+_SHUTDOWN_CHECK_SECONDS: Final = 0.2
+NOTIFY_TEST_INTERVAL_SECONDS = 30.0
 """How often the listener sends itself a test notification."""
 
 
@@ -96,9 +96,9 @@ class FanOut:
         keyring: Keyring,
         worker_id: str,
         on_new: Callable[[], None],
-        idle_wait: IdleWait,
+        idle_wait: OutboxPollScheduler,
         direct: Callable[[Connection[Any], _BatchWriter], FanOutResult] = _write_without_leasing,
-        lanes: Lanes | None = None,
+        lanes: EvaluationScheduler | None = None,
         on_unchecked: Callable[[], None] = lambda: None,
     ) -> None:
         self._db = db
@@ -106,31 +106,31 @@ class FanOut:
         self._worker_id = worker_id
         self._on_new = on_new
         self._idle_wait = idle_wait
-        self._direct = direct
-        self._lanes = lanes or Lanes()
+        self._write_and_lease = direct
+        self._lanes = lanes or EvaluationScheduler()
         self._on_unchecked = on_unchecked
-        self._seen: OutboxPoll | None = None
+        self._last_poll: OutboxPoll | None = None
         self._hash_key: RefHashKey | None = None
         # True if the last batch made too many deliveries for the fan-out to lease any itself.
-        self._is_heavy = False
-        self._opened = 0
+        self._has_many_deliveries = False
+        self._connection_count = 0
         self._last_tenant = ""
 
     def __call__(self) -> float:
         """Fan out one batch and return the seconds until the next."""
         with self._db.use() as conn:
-            if self._db.opened != self._opened:
+            if self._db.opened != self._connection_count:
                 # After a reconnect, ask producers for NOTIFY again: a crash loses that request.
-                self._idle_wait.reset()
-                self._opened = self._db.opened
-                self._seen = None
+                self._idle_wait.forget_notify_request()
+                self._connection_count = self._db.opened
+                self._last_poll = None
             # After a notification, reuse the last poll of the outbox instead of polling again. A
             # stale poll can only delay the next sleep.
-            poll = self._seen if self._idle_wait.consume_notification() else None
+            poll = self._last_poll if self._idle_wait.consume_notification() else None
             if poll is None:
-                poll = self._seen = fanout.poll_outbox(conn)
+                poll = self._last_poll = fanout.poll_outbox(conn)
                 if not poll.is_waiting:
-                    return self._idle_wait.rest(conn, poll)
+                    return self._idle_wait.wait_seconds_when_idle(conn, poll)
             if not self._keyring.can_seal:
                 return MISSING_KEY_POLL_SECONDS
             try:
@@ -143,35 +143,39 @@ class FanOut:
                 if is_server_error or isinstance(error, RECONNECT_ERRORS):
                     raise
                 log.warning("outbox.batch_failed error=%r", refused_rows.first_line_of_error(error))
-            return self._fan_out_in_parts(conn)
+            return self._fan_out_isolating_bad_rows(conn)
 
     def _fan_out_in_one_write(self, conn: Connection[Any], poll: OutboxPoll) -> float | None:
         """Fan out a batch in one write, and return the wait. Return None if it must be split."""
-        rows, empties_outbox = self._read(conn, lock=False)
+        rows, empties_outbox = self._read_outbox_batch(conn, lock=False)
         if any(row.was_refused for row in rows):
             return None
         if not rows:
             return self._finish_batch(conn, poll, rows, empties_outbox=empties_outbox)
         write = self._prepare_batch_writer(conn, rows)
-        result = write(fanout.NO_LEASE_ALLOWANCE) if self._is_heavy else self._direct(conn, write)
+        result = (
+            write(fanout.NO_LEASE_ALLOWANCE)
+            if self._has_many_deliveries
+            else self._write_and_lease(conn, write)
+        )
         match result.outcome:
             case "taken":
                 return self._idle_wait.defer_to_lock_holder()
             case "locked":
                 return None
             case "too_many":
-                self._is_heavy = True
+                self._has_many_deliveries = True
                 return self._fan_out_in_one_write(conn, poll)
             case "done":
-                self._is_heavy &= (
-                    result.deliveries > fanout.MAX_DELIVERIES_PER_TENANT or not empties_outbox
+                self._has_many_deliveries &= (
+                    result.deliveries > fanout.TENANT_DELIVERIES_PER_BATCH or not empties_outbox
                 )
         if result.deliveries > len(result.claimed):
             self._on_new()
-        poll = self._seen = replace(poll, last_silent=result.last_silent)
+        poll = self._last_poll = replace(poll, last_silent=result.last_silent)
         return self._finish_batch(conn, poll, rows, empties_outbox=empties_outbox)
 
-    def _fan_out_in_parts(self, conn: Connection[Any]) -> float:
+    def _fan_out_isolating_bad_rows(self, conn: Connection[Any]) -> float:
         """Fan out a batch in a transaction, skipping locked events and those that fail."""
 
         def write_part(part: Sequence[OutboxRow]) -> list[FanOutResult]:
@@ -179,16 +183,16 @@ class FanOut:
             # rolled back with a failed part of the batch.
             self._hash_key = None
             retried = [row.event_id for row in part if row.was_refused]
-            refused_rows.clear_written_rows(conn, "fan-out", retried)
+            refused_rows.clear_refusals_of_rows(conn, "fan-out", retried)
             writer = self._prepare_batch_writer(conn, part)
             return [writer(fanout.NO_LEASE_ALLOWANCE)]
 
         # Poll again, in case a producer has skipped its NOTIFY since the last poll.
-        poll = self._seen = fanout.poll_outbox(conn)
+        poll = self._last_poll = fanout.poll_outbox(conn)
         with conn.transaction():
             if not fanout.try_lock_fan_out(conn):
                 return self._idle_wait.defer_to_lock_holder()
-            rows, empties_outbox = self._read(conn, lock=True)
+            rows, empties_outbox = self._read_outbox_batch(conn, lock=True)
             refused_rows.limit_lock_waits(conn)
             parts, errors = refused_rows.write_batch_bisecting(conn, rows, write_part)
             refused_rows.record_refused_rows(
@@ -212,7 +216,9 @@ class FanOut:
         wait = self._idle_wait.wait_seconds_after_batch(conn, poll, events=len(rows), newest=newest)
         return wait if empties_outbox else 0
 
-    def _read(self, conn: Connection[Any], *, lock: bool) -> tuple[Sequence[OutboxRow], bool]:
+    def _read_outbox_batch(
+        self, conn: Connection[Any], *, lock: bool
+    ) -> tuple[Sequence[OutboxRow], bool]:
         """Return the next batch of outbox rows, and whether it empties the outbox."""
         candidates = fanout.read_outbox(
             conn, MAX_BATCH_SIZE, max_bytes=fanout.MAX_INLINE_PAYLOAD_BYTES, lock=lock
@@ -226,7 +232,7 @@ class FanOut:
                 lock=lock,
             )
         rows: Sequence[OutboxRow] = candidates
-        if lock or self._is_heavy or any(row.needs_large_payload for row in candidates):
+        if lock or self._has_many_deliveries or any(row.must_load_payload for row in candidates):
             rows = fanout.load_large_payloads(
                 conn,
                 fanout.rows_within_delivery_limit(
@@ -241,9 +247,9 @@ class FanOut:
     ) -> _BatchWriter:
         """Encrypt payloads, hash references and apply filters. Return a function for the write."""
         sealed = [self._seal_payload(row) for row in rows]
-        refs = self._index_refs(conn, rows)
+        refs = self._build_reference_index(conn, rows)
         filterable_rows = [row for row in rows if row.may_be_filtered and not row.is_for_one]
-        filtered = self._find_filtered_out(conn, filterable_rows) if filterable_rows else []
+        filtered = self._find_filtered_out_events(conn, filterable_rows) if filterable_rows else []
 
         def write_batch(leasing: LeaseAllowance) -> FanOutResult:
             result = fanout.fan_out(
@@ -256,19 +262,21 @@ class FanOut:
             )
             if rows and result.outcome == "done":
                 log.debug("outbox.fanned_out events=%d deliveries=%d", len(rows), result.deliveries)
-                hooks.reach("fanned_out", rows)
+                hooks.run_hook("fanned_out", rows)
             return result
 
         return write_batch
 
-    def _index_refs(self, conn: Connection[Any], rows: Sequence[OutboxRow]) -> RefsIndex | None:
+    def _build_reference_index(
+        self, conn: Connection[Any], rows: Sequence[OutboxRow]
+    ) -> RefsIndex | None:
         stored = [refs for row in rows if (refs := row.refs)]
         if not stored:
             return None
-        self._hash_key = self._hash_key or get_hash_key(conn, self._keyring)
+        self._hash_key = self._hash_key or get_or_create_ref_hash_key(conn, self._keyring)
         return RefsIndex.of(stored, self._keyring, self._hash_key)
 
-    def _find_filtered_out(
+    def _find_filtered_out_events(
         self, conn: Connection[Any], rows: Sequence[OutboxRow]
     ) -> list[FilteredOutEvent]:
         """Return the event and subscription pairs that a quickly evaluated filter rejects.
@@ -282,26 +290,30 @@ class FanOut:
             reads_payload = any(find_fields_used(text).reads_payload for text in texts)
             try:
                 payload = self._unseal_payload(row) if reads_payload else b""
-                refs = row.refs.open(self._keyring) if row.refs and reads_refs(*texts) else {}
+                refs = (
+                    row.refs.decrypt(self._keyring)
+                    if row.refs and any_reads_event_refs(*texts)
+                    else {}
+                )
             except (KeyUnavailableError, UndecryptableError):
                 continue
             subject = InputEvent(
                 row.event_id, row.event_type, row.tenant, row.created_at, payload, refs
             )
             for id_, tenant, text in filters:
-                jobs.append(Job("filter", text, subject, tenant))
+                jobs.append(EvaluationJob("filter", text, subject, tenant))
                 subscriptions.append(id_)
         results = self._lanes.evaluate_quick_jobs(jobs)
         return [
             FilteredOutEvent(job.subject.id, id_, result.condition)
             for job, id_, result in zip(jobs, subscriptions, results, strict=True)
-            if isinstance(result, Rejected)
+            if isinstance(result, FilterRejected)
         ]
 
     def _unseal_payload(self, row: OutboxRow) -> bytes:
         if row.payload is not None:
             return row.payload
-        return self._keyring.open_payload(
+        return self._keyring.unseal_payload(
             row.stored or b"",
             event_id=row.event_id,
             content_type=row.content_type,
@@ -319,7 +331,7 @@ class FanOut:
         )
         mac = None
         if row.is_keyed:
-            mac = fingerprint(
+            mac = idempotency_fingerprint(
                 self._keyring,
                 event_type=row.event_type,
                 content_type=row.content_type,
@@ -328,7 +340,7 @@ class FanOut:
         return row, NewlySealedPayload(key_id, sealed, mac)
 
 
-class IdleWait:
+class OutboxPollScheduler:
     """Sleeps until a producer notifies, without missing an event.
 
     Producers send NOTIFY only while a worker requests it by setting a flag, the "sleep mark". They
@@ -347,8 +359,8 @@ class IdleWait:
     while another is notifying skips its own NOTIFY, and records that in a second sequence. The
     worker that wakes sees that sequence change, and repeats both steps.
 
-    The mark stays while events are few. Above ``BUSY_EVENTS_PER_SECOND`` the worker that fans out
-    clears it and polls, and repeats both steps before it sleeps again. A worker that loses the
+    The mark stays while events are few. Above ``POLL_ABOVE_EVENTS_PER_SECOND`` the worker that fans
+    out clears it and polls, and repeats both steps before it sleeps again. A worker that loses the
     fan-out lock stops listening for a while, so that an event wakes only one worker. If that worker
     dies, or notifications silently fail, other workers find the event in ``FALLBACK_POLL_SECONDS``.
     """
@@ -363,43 +375,46 @@ class IdleWait:
     ) -> None:
         self._is_quiet = is_quiet
         self._on_work = on_work
-        self._last_silent: int | None = None
+        self._last_skipped_notify: int | None = None
         self._is_listening = is_listening
         self._clock = clock
-        self._fell_asleep: int | None = None
-        self._marked_at = 0.0
-        self._pause = MIN_POLL_SECONDS
-        self._was_rung = False
-        self._newest: int | None = None
-        self._standby_until = -math.inf
+        self._request_transaction_id: int | None = None
+        self._notify_requested_at = 0.0
+        self._poll_seconds = MIN_POLL_SECONDS
+        self._was_notified = False
+        self._newest_outbox_id: int | None = None
+        self._ignore_notify_until = -math.inf
         # A leaky bucket measures the event rate. Store the time at which the bucket will be empty,
-        # if it drains at BUSY_EVENTS_PER_SECOND.
-        self._empty_at = self._counted_at = clock()
+        # if it drains at POLL_ABOVE_EVENTS_PER_SECOND.
+        self._bucket_empty_at = self._counted_at = clock()
 
     @property
     def wants_notifications(self) -> bool:
         """Whether a notification should end the wait."""
-        return self._clock() >= self._standby_until and not self._is_busy
+        return self._clock() >= self._ignore_notify_until and not self._is_event_rate_high
 
     @property
-    def _is_busy(self) -> bool:
-        return self._empty_at - self._clock() > BUSY_BURST_EVENTS / BUSY_EVENTS_PER_SECOND
+    def _is_event_rate_high(self) -> bool:
+        return (
+            self._bucket_empty_at - self._clock()
+            > MAX_BURST_EVENTS_BEFORE_POLLING / POLL_ABOVE_EVENTS_PER_SECOND
+        )
 
-    def ring(self) -> None:
+    def record_notification(self) -> None:
         """Record a notification."""
-        self._was_rung = True
+        self._was_notified = True
         self._on_work()
 
     def consume_notification(self) -> bool:
         """Return whether there was a notification since the last call."""
-        was_notified = self._was_rung
-        self._was_rung = False
+        was_notified = self._was_notified
+        self._was_notified = False
         return was_notified
 
     def defer_to_lock_holder(self) -> float:
         """Stop listening for a while, as another worker is fanning out. Return the poll delay."""
         self._on_work()
-        self._standby_until = self._clock() + IGNORE_NOTIFY_SECONDS
+        self._ignore_notify_until = self._clock() + IGNORE_NOTIFY_SECONDS
         return NO_NOTIFY_POLL_SECONDS
 
     def wait_seconds_after_batch(
@@ -407,60 +422,66 @@ class IdleWait:
     ) -> float:
         """Return the wait after fanning out all that was waiting, up to outbox id ``newest``."""
         self._on_work()
-        self._standby_until = -math.inf
+        self._ignore_notify_until = -math.inf
         # The batch was empty: the waiting events are locked, or an earlier batch took them.
         if newest is None:
             return BUSY_POLL_SECONDS
         # Count published events by the growth of the outbox id, to include other workers' batches.
-        published = max(events, newest - (self._newest or newest))
-        self._newest = newest
+        published = max(events, newest - (self._newest_outbox_id or newest))
+        self._newest_outbox_id = newest
         now = self._clock()
-        empty_at = max(self._empty_at, self._counted_at) + published / BUSY_EVENTS_PER_SECOND
-        self._empty_at = min(empty_at, now + 2 * BUSY_BURST_EVENTS / BUSY_EVENTS_PER_SECOND)
+        empty_at = (
+            max(self._bucket_empty_at, self._counted_at) + published / POLL_ABOVE_EVENTS_PER_SECOND
+        )
+        self._bucket_empty_at = min(
+            empty_at, now + 2 * MAX_BURST_EVENTS_BEFORE_POLLING / POLL_ABOVE_EVENTS_PER_SECOND
+        )
         self._counted_at = now
-        if self._is_busy:
-            self.wake(conn, poll)
+        if self._is_event_rate_high:
+            self.cancel_notify_request(conn, poll)
             # Wait longer if other workers took some of the events, so that adding workers does not
             # shrink the batches.
             return min(NO_NOTIFY_POLL_SECONDS, BUSY_POLL_SECONDS * published / events)
-        return self.rest(conn, poll) if self._is_listening() else BUSY_POLL_SECONDS
+        return (
+            self.wait_seconds_when_idle(conn, poll) if self._is_listening() else BUSY_POLL_SECONDS
+        )
 
-    def rest(self, conn: Connection[Any], poll: OutboxPoll) -> float:
+    def wait_seconds_when_idle(self, conn: Connection[Any], poll: OutboxPoll) -> float:
         """Return the wait after a poll that found nothing. ``conn`` must be in autocommit."""
-        if self._is_busy:
+        if self._is_event_rate_high:
             return BUSY_POLL_SECONDS
         if not self._is_listening():
-            self.reset()
+            self.forget_notify_request()
             return NO_NOTIFY_POLL_SECONDS
         now = self._clock()
-        if not poll.is_marked and now - self._marked_at >= FALLBACK_POLL_SECONDS:
+        if not poll.is_marked and now - self._notify_requested_at >= FALLBACK_POLL_SECONDS:
             self._on_work()  # a busy worker cancelled the request for NOTIFY, so there is work
-            self.reset()
-        if self._fell_asleep is None or poll.last_silent != self._last_silent:
-            self._last_silent = poll.last_silent
-            self._fell_asleep = fanout.request_notifications(
+            self.forget_notify_request()
+        if self._request_transaction_id is None or poll.last_silent != self._last_skipped_notify:
+            self._last_skipped_notify = poll.last_silent
+            self._request_transaction_id = fanout.request_notifications(
                 conn, seconds=NOTIFY_REQUEST_TTL_SECONDS
             )
-            self._marked_at = now
-            self._pause = MIN_POLL_SECONDS
+            self._notify_requested_at = now
+            self._poll_seconds = MIN_POLL_SECONDS
             return 0
-        if now - self._marked_at >= NOTIFY_REQUEST_TTL_SECONDS / 2:
+        if now - self._notify_requested_at >= NOTIFY_REQUEST_TTL_SECONDS / 2:
             fanout.renew_notification_request(conn, seconds=NOTIFY_REQUEST_TTL_SECONDS)
-            self._marked_at = now
-        if poll.oldest_running > self._fell_asleep:
+            self._notify_requested_at = now
+        if poll.oldest_running > self._request_transaction_id:
             return LONG_IDLE_POLL_SECONDS if self._is_quiet() else FALLBACK_POLL_SECONDS
-        self._pause = min(FALLBACK_POLL_SECONDS, 2 * self._pause)
-        return self._pause
+        self._poll_seconds = min(FALLBACK_POLL_SECONDS, 2 * self._poll_seconds)
+        return self._poll_seconds
 
-    def wake(self, conn: Connection[Any], poll: OutboxPoll) -> None:
+    def cancel_notify_request(self, conn: Connection[Any], poll: OutboxPoll) -> None:
         """Cancel the request for NOTIFY (the sleep mark), so that producers stop notifying."""
-        self.reset()
+        self.forget_notify_request()
         if poll.is_marked:
             fanout.cancel_notification_request(conn)
 
-    def reset(self) -> None:
+    def forget_notify_request(self) -> None:
         """Make the next wait ask producers for NOTIFY again (step 1 in the class docstring)."""
-        self._fell_asleep = None
+        self._request_transaction_id = None
 
 
 class NotifyListener:
@@ -485,87 +506,87 @@ class NotifyListener:
         self._notifier = notifier
         self._on_notify = on_notify
         self._clock = clock
-        self._begun = 0
+        self._connection_count = 0
         self._may_listen = False
-        self._listens = False
-        self._has_news = False
-        self._tested_at = self._heard_at = -math.inf
+        self._is_listening = False
+        self._has_notification = False
+        self._test_sent_at = self._test_received_at = -math.inf
 
     @property
-    def works(self) -> bool:
+    def is_notify_working(self) -> bool:
         """Whether a test notification arrived recently."""
-        return self._clock() - self._heard_at < 2 * NOTIFY_SELF_TEST_SECONDS
+        return self._clock() - self._test_received_at < 2 * NOTIFY_TEST_INTERVAL_SECONDS
 
-    def wait(self, seconds: float, *, is_wanted: bool = True) -> float:
+    def wait_for_notification(self, seconds: float, *, is_wanted: bool = True) -> float:
         """Wait up to ``seconds`` for a notification and return 0.
 
         If this connection is not listening, return ``seconds`` at once, for the caller to wait.
         """
         try:
             with self._db.use() as conn:
-                if self._db.opened != self._begun:
-                    self._begin(conn)
+                if self._db.opened != self._connection_count:
+                    self._set_up_new_connection(conn)
                 should_listen = is_wanted and self._may_listen
-                if self._listens != should_listen:
-                    if self._listens:
-                        fanout.unlisten(conn)
+                if self._is_listening != should_listen:
+                    if self._is_listening:
+                        fanout.stop_listening(conn)
                     else:
                         fanout.listen_for_notifications(conn)
-                    self._listens = not self._listens
+                    self._is_listening = not self._is_listening
                     # After LISTEN, poll at once: earlier commits sent this connection no NOTIFY.
-                    self._has_news = self._listens
-                if not self._listens:
+                    self._has_notification = self._is_listening
+                if not self._is_listening:
                     return seconds
                 self._send_test_notify_if_due()
-                self._receive(conn, seconds)
+                self._wait_on_socket(conn, seconds)
         except Exception:
-            self._heard_at = -math.inf
+            self._test_received_at = -math.inf
             raise
-        self._has_news = False
+        self._has_notification = False
         return 0
 
-    def _begin(self, conn: Connection[Any]) -> None:
-        self._tested_at = self._heard_at = -math.inf
+    def _set_up_new_connection(self, conn: Connection[Any]) -> None:
+        self._test_sent_at = self._test_received_at = -math.inf
         self._may_listen = not is_through_pooler(conn)
-        self._listens = False
-        if self._begun:
+        self._is_listening = False
+        if self._connection_count:
             # After a reconnect, also reopen the connection that sends test notifications: the same
             # outage may have broken it.
             self._notifier.close()
-        self._begun = self._db.opened
+        self._connection_count = self._db.opened
         if not self._may_listen:
             log.info("doorbell.unheard reason=pooler")
         # This handler gets the notifications that arrive together with a statement's result.
         conn.add_notify_handler(lambda notice: self._on_notification(is_test=bool(notice.payload)))
 
-    def _receive(self, conn: Connection[Any], seconds: float) -> None:
+    def _wait_on_socket(self, conn: Connection[Any], seconds: float) -> None:
         # First read the notifications that libpq has buffered: polling the socket would miss them.
-        self._read(conn)
+        self._read_buffered_notifications(conn)
         poll = select.poll()
         poll.register(conn.fileno(), select.POLLIN)
-        while seconds >= 0 and not self._has_news and not self._is_stopping():
-            if poll.poll(1000 * min(seconds, _STOP_CHECK_SECONDS)):
+        while seconds >= 0 and not self._has_notification and not self._is_stopping():
+            if poll.poll(1000 * min(seconds, _SHUTDOWN_CHECK_SECONDS)):
                 conn.pgconn.consume_input()
-                self._read(conn)
+                self._read_buffered_notifications(conn)
                 return
-            seconds -= _STOP_CHECK_SECONDS
+            seconds -= _SHUTDOWN_CHECK_SECONDS
 
-    def _read(self, conn: Connection[Any]) -> None:
+    def _read_buffered_notifications(self, conn: Connection[Any]) -> None:
         while notice := conn.pgconn.notifies():
             self._on_notification(is_test=bool(notice.extra))
 
     def _on_notification(self, *, is_test: bool) -> None:
         if is_test:
-            self._heard_at = self._clock()
+            self._test_received_at = self._clock()
         else:
-            self._has_news = True
+            self._has_notification = True
             self._on_notify()
 
     def _send_test_notify_if_due(self) -> None:
         now = self._clock()
-        if now - self._tested_at >= NOTIFY_SELF_TEST_SECONDS:
+        if now - self._test_sent_at >= NOTIFY_TEST_INTERVAL_SECONDS:
             # Record the time before sending the test NOTIFY, so that a failing test is not repeated
             # at once and does not keep the fan-out in backoff.
-            self._tested_at = now
+            self._test_sent_at = now
             with self._notifier.use() as conn:
                 fanout.send_test_notification(conn)

@@ -18,7 +18,7 @@ from fencepost.worker.loop import StepConnection
 
 log = logging.getLogger(__name__)
 
-REPORT_INTERVAL_SECONDS: Final = 2.0
+OWNER_REPORT_INTERVAL_SECONDS: Final = 2.0
 MEMBERSHIP_CHECK_SECONDS: Final = 15.0
 """How often a database that is not in a fleet checks whether it has joined one."""
 TENANT_MOVE_CHECK_SECONDS: Final = 5.0
@@ -39,7 +39,7 @@ class ReportToOwnerStep:
         self._db = db
         self._url = url
         self._schema = schema
-        self._is_away = False
+        self._is_owner_unreachable = False
 
     def __call__(self) -> float:
         """Report once. If the owner is unreachable, the reports stay queued for a later call."""
@@ -47,9 +47,9 @@ class ReportToOwnerStep:
             nodes = fleet.read_fleet(conn)
             if not nodes:
                 return MEMBERSHIP_CHECK_SECONDS
-            if nodes.here.is_owner:
-                return REPORT_INTERVAL_SECONDS
-            pause = 0.0 if missed.create_missed_deliveries(conn) else REPORT_INTERVAL_SECONDS
+            if nodes.this_node.is_owner:
+                return OWNER_REPORT_INTERVAL_SECONDS
+            pause = 0.0 if missed.create_missed_deliveries(conn) else OWNER_REPORT_INTERVAL_SECONDS
             if not fleet.is_report_to_owner_due(conn):
                 return pause
             url = nodes.owner.url(self._url)
@@ -64,14 +64,14 @@ class ReportToOwnerStep:
                     with suppress(UndefinedTable):
                         edits.hold_work_for_missing_edits(conn, owner)
             except DatabaseUnavailableError as error:
-                if not self._is_away and not conn.broken:
+                if not self._is_owner_unreachable and not conn.broken:
                     log.warning("owner.away node=%s error=%r", nodes.owner.name, str(error))
-                    self._is_away = True
+                    self._is_owner_unreachable = True
                 return pause
-        if self._is_away:
+        if self._is_owner_unreachable:
             log.info("owner.back node=%s", nodes.owner.name)
-            self._is_away = False
-        return 0.0 if report_count == fleet.MAX_CHANGE_REPORTS else pause
+            self._is_owner_unreachable = False
+        return 0.0 if report_count == fleet.MAX_REPORTS_PER_BATCH else pause
 
 
 class RecoverTenantMovesStep:
@@ -87,7 +87,7 @@ class RecoverTenantMovesStep:
         self._schema = schema
         self._worker_id = worker_id
         self._thread: threading.Thread | None = None
-        self._interrupted: set[str] = set()
+        self._interrupted_tenants: set[str] = set()
         self._last_error = ""
 
     def __call__(self) -> float:
@@ -96,7 +96,7 @@ class RecoverTenantMovesStep:
             if not fleet.read_fleet(conn):
                 return MEMBERSHIP_CHECK_SECONDS
             if not moves.has_unfinished_move(conn):
-                self._interrupted = set()
+                self._interrupted_tenants = set()
                 self._last_error = ""
             elif not (self._thread and self._thread.is_alive()):
                 self._thread = threading.Thread(target=self._run, name="moves", daemon=True)
@@ -109,27 +109,31 @@ class RecoverTenantMovesStep:
             with closing(
                 moves.TenantMover(self._url, in_schema=self._schema, actor=actor)
             ) as mover:
-                self._end_all(mover)
+                self._resolve_interrupted_moves(mover)
         except (FencepostError, psycopg.Error) as error:
-            self._note(error)
+            self._log_error_once(error)
 
-    def _end_all(self, mover: moves.TenantMover) -> None:
+    def _resolve_interrupted_moves(self, mover: moves.TenantMover) -> None:
         """Finish or undo the tenant moves that were already interrupted at the previous check.
 
         The delay gives an operator time to resume a move.
         """
-        previous_tenants = self._interrupted
-        self._interrupted = {m.tenant for m in moves.list_moves(mover.owner) if not m.is_running}
-        for tenant in sorted(previous_tenants & self._interrupted):
+        previous_tenants = self._interrupted_tenants
+        self._interrupted_tenants = {
+            m.tenant
+            for m in moves.list_unfinished_moves(mover.owner_connection)
+            if not m.is_running
+        }
+        for tenant in sorted(previous_tenants & self._interrupted_tenants):
             try:
                 for _ in mover.resolve_interrupted_move(tenant):
                     pass
             except (FencepostError, psycopg.Error) as error:
-                self._note(error)
+                self._log_error_once(error)
             else:
                 log.warning("move.ended tenant=%r", tenant)
 
-    def _note(self, error: Exception) -> None:
+    def _log_error_once(self, error: Exception) -> None:
         reason = " ".join(str(error).split())
         if reason != self._last_error:
             self._last_error = reason

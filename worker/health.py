@@ -13,12 +13,12 @@ from psycopg import Connection
 from fencepost.errors import DatabaseUnavailableError, WrongNodeError
 from fencepost.health.alerts import Measurement
 from fencepost.health.incidents import PauseCause
-from fencepost.health.messages import describe_alert
+from fencepost.health.messages import alert_to_mail_item
 from fencepost.health.notices import Notice
-from fencepost.publish import Producer, publish_own
+from fencepost.publish import Producer, publish_internal_events
 from fencepost.store.connections import connect, set_short_lock_timeout, translate_database_errors
 from fencepost.store.fleet import Node, read_fleet
-from fencepost.store.fleet.nodes import reach
+from fencepost.store.fleet.nodes import open_node_connections
 from fencepost.store.health import alerts, mail, notices, tracking
 from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, Conventions
 from fencepost.worker.loop import StepConnection
@@ -50,10 +50,10 @@ class TrackIncidentsStep:
     def __call__(self) -> float:
         """Update the incidents from one batch of trail rows, unless another worker is doing so."""
         with self._db.use() as conn:
-            is_behind = self.track(conn) is False
+            is_behind = self.update_incidents(conn) is False
         return 0 if is_behind else INCIDENT_POLL_SECONDS
 
-    def track(self, conn: Connection[Any]) -> bool | None:
+    def update_incidents(self, conn: Connection[Any]) -> bool | None:
         """Update the incidents from one batch of trail rows.
 
         Return whether the incidents are now current, or None if another worker holds their lock.
@@ -88,13 +88,13 @@ class UpdateAlertsStep:
         self._db = db
         self._url = url
         self._producer = producer
-        self._keep = keep
+        self._retention = keep
 
     def __call__(self) -> float:
         """Evaluate the alerts if that is due and no other worker is doing it."""
         with self._db.use() as conn:
             if self._producer.keyring.can_seal and alerts.is_evaluation_due(conn):
-                self._incidents.track(conn)
+                self._incidents.update_incidents(conn)
                 # Query the other nodes before taking the alerts' lock, because it can take seconds.
                 node_problems = self._read_node_problems(conn)
                 with conn.transaction():
@@ -104,14 +104,14 @@ class UpdateAlertsStep:
                     changed = alerts.open_and_close_alerts(
                         conn, [*alerts.read_threshold_breaches(conn), *node_problems]
                     )
-                    alerts.delete_old_alerts(conn, keep=self._keep)
+                    alerts.delete_old_alerts(conn, keep=self._retention)
                     if changed:
                         from fencepost.shapes.convert import alert_json  # noqa: PLC0415 - uses 2 MB
 
                         events = [(alert.kind.event_type, alert_json(alert)) for alert in changed]
-                        publish_own(conn, events, producer=self._producer)
+                        publish_internal_events(conn, events, producer=self._producer)
                         mail.queue_for_operators(
-                            conn, self._emails, [*map(describe_alert, changed)]
+                            conn, self._emails, [*map(alert_to_mail_item, changed)]
                         )
                 for alert in changed:
                     state = "closed" if alert.closed_at else "opened"
@@ -121,7 +121,7 @@ class UpdateAlertsStep:
     def _read_node_problems(self, conn: Connection[Any]) -> Sequence[Measurement]:
         if not (fleet := read_fleet(conn)):
             return ()
-        with reach(
+        with open_node_connections(
             fleet, conn, lambda node: _connect_to_node(node, self._url, self._producer.schema)
         ) as reached:
             return alerts.read_node_problems(reached)
@@ -161,21 +161,21 @@ class SendNoticesStep:
         # If a tenant starts moving to another node meanwhile, the transaction rolls back, and the
         # new node sends that tenant's notices.
         with suppress(WrongNodeError), translate_database_errors(), self._db.use() as conn:
-            if not self._incidents.track(conn):
+            if not self._incidents.update_incidents(conn):
                 return INCIDENT_POLL_SECONDS
             with conn.transaction():
                 set_short_lock_timeout(conn)
                 if not tracking.try_lock_incidents(conn):
                     return INCIDENT_POLL_SECONDS
-                self._tell(conn)
+                self._send_due_notices(conn)
         return alerts.EVALUATION_INTERVAL.total_seconds()
 
-    def _tell(self, conn: Connection[Any]) -> None:
-        if due := self._without_pauses_by_customers(conn, notices.claim_notices(conn)):
+    def _send_due_notices(self, conn: Connection[Any]) -> None:
+        if due := self._drop_notices_of_own_pauses(conn, notices.claim_notices(conn)):
             notices.publish_notices(conn, due, self._producer, self._conventions)
         notices_to_mail = [*notices.claim_legacy_notices(conn), *due]
         if notices_to_mail and self._operators is not None:
-            notices.mail_notices(conn, notices_to_mail, self._operators)
+            notices.queue_notice_mail(conn, notices_to_mail, self._operators)
         for notice in due:
             if notice.is_about_certificate and notice.due_at:
                 log.warning(
@@ -185,7 +185,7 @@ class SendNoticesStep:
                     notice.due_at.isoformat(),
                 )
 
-    def _without_pauses_by_customers(
+    def _drop_notices_of_own_pauses(
         self, conn: Connection[Any], due: Sequence[Notice]
     ) -> Sequence[Notice]:
         """Drop the notices of pauses that customers made themselves.
@@ -196,7 +196,7 @@ class SendNoticesStep:
         if not manual:
             return due
         fleet = read_fleet(conn)
-        if not fleet or fleet.here.is_owner:
+        if not fleet or fleet.this_node.is_owner:
             return due
         ids = [notice.subscription_id for notice in manual]
         try:

@@ -15,17 +15,26 @@ from psycopg import Connection
 
 from fencepost.models import WORKER_HEARTBEAT_TIMEOUT, Lease
 from fencepost.store.connections import is_outage
-from fencepost.store.sending.leases import read_server_start, reap_expired, renew_many
+from fencepost.store.sending.leases import (
+    read_server_start_and_now,
+    reclaim_expired_leases,
+    renew_leases,
+)
 from fencepost.store.sending.refused_rows import record_refused_rows, write_batch_bisecting
-from fencepost.store.sending.workers import Beat, SlowdownReport, record_heartbeat, write_slowdowns
+from fencepost.store.sending.workers import (
+    HeartbeatReport,
+    SlowdownReport,
+    record_heartbeat,
+    write_slowdowns,
+)
 from fencepost.worker import hooks, metrics
 from fencepost.worker.in_flight import InFlight
 from fencepost.worker.loop import RECONNECT_ERRORS, StepConnection
 
 log = logging.getLogger(__name__)
 
-MAX_BATCH_SIZE = 200
-SLOWDOWN_REPORT_SECONDS = 2.0
+MAX_LEASES_PER_BATCH = 200
+SLOWDOWN_REPORT_INTERVAL_SECONDS = 2.0
 
 _LATE_HEARTBEAT_MARKER = -1
 """The reaper's connection count after late heartbeats. Like a reconnect, it delays reaping."""
@@ -45,7 +54,7 @@ class Heartbeat:
         lease: timedelta,
         in_flight: InFlight,
         abort: Callable[[Lease], None],
-        describe: Callable[[], Beat],
+        describe: Callable[[], HeartbeatReport],
         clock: Callable[[], float],
         on_environments: Callable[[Sequence[str]], None] = lambda _names: None,
     ) -> None:
@@ -55,14 +64,14 @@ class Heartbeat:
         self._lease = lease
         self._in_flight = in_flight
         self._abort = abort
-        self._describe = describe
+        self._build_heartbeat = describe
         self._clock = clock
-        self._beaten_at = clock()
+        self._last_heartbeat_at = clock()
 
     @property
     def is_fresh(self) -> bool:
         """Whether the last heartbeat is recent enough to trust that new leases will be renewed."""
-        return self._clock() - self._beaten_at < self._lease.total_seconds() * 2 / 3
+        return self._clock() - self._last_heartbeat_at < self._lease.total_seconds() * 2 / 3
 
     def __call__(self) -> float:
         """Send one heartbeat and return the seconds until the next.
@@ -72,18 +81,18 @@ class Heartbeat:
         """
         began = self._clock()
         with self._db.use() as conn:
-            self._report(conn)
+            self._record_worker_heartbeat(conn)
             leases = self._in_flight.leases_to_renew()
-            for first in range(0, len(leases), MAX_BATCH_SIZE):
-                lost_leases = self._renew_leases(conn, leases[first : first + MAX_BATCH_SIZE])
-                for lease in self._in_flight.lose(lost_leases):
+            for first in range(0, len(leases), MAX_LEASES_PER_BATCH):
+                lost_leases = self._renew_leases(conn, leases[first : first + MAX_LEASES_PER_BATCH])
+                for lease in self._in_flight.mark_leases_lost(lost_leases):
                     metrics.LOST_LEASES_COUNTER.inc()
                     log.warning(
                         "lease.lost delivery=%s token=%d", lease.delivery_id, lease.fencing_token
                     )
                     self._abort(lease)
-        self._beaten_at = began
-        hooks.reach("beat", None)
+        self._last_heartbeat_at = began
+        hooks.run_hook("beat", None)
         # Wait a third of the timeout, so that two heartbeats may fail before a lease expires or the
         # worker counts as gone.
         return min(self._lease, WORKER_HEARTBEAT_TIMEOUT).total_seconds() / 3
@@ -94,21 +103,21 @@ class Heartbeat:
         A lease expires if the database refuses to renew it, but other workers do not reap it while
         this worker sends heartbeats.
         """
-        renew = partial(renew_many, conn, worker_id=self._worker_id, lease=self._lease)
+        renew = partial(renew_leases, conn, worker_id=self._worker_id, lease=self._lease)
         lost, refused = write_batch_bisecting(conn, leases, renew)
         record_refused_rows(conn, "renew", {lease.delivery_id: error for lease, error in refused})
         return lost
 
-    def _report(self, conn: Connection[Any]) -> None:
+    def _record_worker_heartbeat(self, conn: Connection[Any]) -> None:
         try:
-            self._on_environments(record_heartbeat(conn, self._describe()))
+            self._on_environments(record_heartbeat(conn, self._build_heartbeat()))
         except psycopg.Error as error:
             if is_outage(error) or isinstance(error, RECONNECT_ERRORS):
                 raise
             log.warning("registry.refused error=%s", error.diag.message_primary)
 
 
-class ReportThrottlingStep:
+class ReportSlowdownsStep:
     """Records the subscriptions that this worker has slowed down, for the dashboard to show."""
 
     def __init__(
@@ -118,23 +127,23 @@ class ReportThrottlingStep:
         self._worker_id = worker_id
         self._in_flight = in_flight
         self._clock = clock
-        self._written: dict[UUID, SlowdownReport] | None = {}
+        self._stored_slowdowns: dict[UUID, SlowdownReport] | None = {}
 
     def __call__(self) -> float:
         """Write the slowdowns that changed since the last call, and return the wait."""
-        current = self._in_flight.slowdowns()
-        if current != self._written:
-            written = self._written or {}
+        current = self._in_flight.slowed_down_subscriptions()
+        if current != self._stored_slowdowns:
+            written = self._stored_slowdowns or {}
             # Treat the stored slowdowns as unknown until the write succeeds, because a write that
             # raises may still have committed.
-            self._written = None
+            self._stored_slowdowns = None
             changed = dict(current.items() - written.items())
             with self._db.use() as conn:
                 write_slowdowns(
                     conn, changed, current=current, worker_id=self._worker_id, now=self._clock()
                 )
-            self._written = current
-        return SLOWDOWN_REPORT_SECONDS
+            self._stored_slowdowns = current
+        return SLOWDOWN_REPORT_INTERVAL_SECONDS
 
 
 class ExpiredLeaseReaper:
@@ -164,34 +173,34 @@ class ExpiredLeaseReaper:
         self._worker_id = worker_id
         self._lease = lease
         self._may_reap = may_reap
-        self._kept = kept
+        self._own_leases = kept
         self._on_new = on_new
         self._rng = rng
-        self._seen = 0
-        self._holds_until: datetime | None = None
+        self._connection_count = 0
+        self._grace_period_ends_at: datetime | None = None
         self._interval = max(0.2, min(2.0, lease.total_seconds() / 10))
 
     def __call__(self) -> float:
         """Reap one batch and return the seconds until the next."""
         with self._db.use() as conn:
             if not self._may_reap():
-                self._seen = _LATE_HEARTBEAT_MARKER
+                self._connection_count = _LATE_HEARTBEAT_MARKER
                 return self._interval
-            if self._db.opened != self._seen or self._holds_until is not None:
-                started_at, now = read_server_start(conn)
-                if self._db.opened != self._seen:
-                    since = started_at if self._seen == 0 else now
-                    self._holds_until = max(since, started_at) + self._lease
-                    self._seen = self._db.opened
-                if self._holds_until is not None and now < self._holds_until:
-                    return min((self._holds_until - now).total_seconds(), 1.0)
-                self._holds_until = None
-            reaped = reap_expired(
+            if self._db.opened != self._connection_count or self._grace_period_ends_at is not None:
+                started_at, now = read_server_start_and_now(conn)
+                if self._db.opened != self._connection_count:
+                    since = started_at if self._connection_count == 0 else now
+                    self._grace_period_ends_at = max(since, started_at) + self._lease
+                    self._connection_count = self._db.opened
+                if self._grace_period_ends_at is not None and now < self._grace_period_ends_at:
+                    return min((self._grace_period_ends_at - now).total_seconds(), 1.0)
+                self._grace_period_ends_at = None
+            reaped = reclaim_expired_leases(
                 conn,
                 worker_id=self._worker_id,
-                exempt_leases=self._kept(),
+                exempt_leases=self._own_leases(),
                 silence=self._lease * 2 / 3,
-                batch=MAX_BATCH_SIZE,
+                batch=MAX_LEASES_PER_BATCH,
                 rng=self._rng,
             )
         for row in reaped:
@@ -201,6 +210,6 @@ class ExpiredLeaseReaper:
                 row.id, row.holder, row.from_state, row.current_state,
             )  # fmt: skip
         if reaped:
-            hooks.reach("reaped", reaped)
+            hooks.run_hook("reaped", reaped)
             self._on_new()
-        return 0 if len(reaped) == MAX_BATCH_SIZE else self._interval
+        return 0 if len(reaped) == MAX_LEASES_PER_BATCH else self._interval

@@ -10,18 +10,18 @@ HOOK_POINTS: Final = frozenset(
 )
 """The hook points. Each is reached right after its statement commits or its response is read."""
 
-Listener = Callable[[object], None]
-_listeners: dict[str, Listener] = {}
+HookCallback = Callable[[object], None]
+_callbacks_by_hook: dict[str, HookCallback] = {}
 
 
-def listen(hook_point: str, listener: Listener) -> None:
+def register_hook(hook_point: str, listener: HookCallback) -> None:
     """Call ``listener`` whenever the worker reaches a hook point, in the thread that reaches it."""
     if hook_point not in HOOK_POINTS:
         raise ValueError(f"unknown moment {hook_point!r}")
-    _listeners[hook_point] = listener
+    _callbacks_by_hook[hook_point] = listener
 
 
-def reach(hook_point: str, argument: object) -> None:
+def run_hook(hook_point: str, argument: object) -> None:
     """Call the listener that a test has registered for a hook point, if there is one."""
-    if _listeners and (listener := _listeners.get(hook_point)):
+    if _callbacks_by_hook and (listener := _callbacks_by_hook.get(hook_point)):
         listener(argument)

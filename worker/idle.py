@@ -6,17 +6,17 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from fencepost.store.sending.workers import has_work
+from fencepost.store.sending.workers import has_work_to_poll_for
 from fencepost.worker.loop import Step, StepConnection
 
 IDLE_AFTER_SECONDS: Final = 5.0
 """After this long without work, a worker polls the database much less often."""
 
-IDLE_WORK_POLL_SECONDS: Final = 10.0
+POLL_WHILE_IDLE_SECONDS: Final = 10.0
 """How often an idle worker looks for work that no notification announces."""
 
 IDLE_STEP_INTERVAL_SECONDS: Final = 300.0
-_TICK_SECONDS: Final = 1.0
+_IDLE_CHECK_INTERVAL_SECONDS: Final = 1.0
 
 
 class IdleDetector:
@@ -39,11 +39,11 @@ class IdleDetector:
         self._found_idle_at = -math.inf
 
     @property
-    def holds(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether the worker has had no work for a while, and a NOTIFY would wake it."""
         return self._found_idle_at > self._active_at and self.is_notified()
 
-    def end(self) -> None:
+    def mark_active(self) -> None:
         """Return to polling at the usual rate, because there is or may be work."""
         self._active_at = self._clock()
 
@@ -51,18 +51,18 @@ class IdleDetector:
         """Check the database for work periodically, and call ``while_quiet`` if there is none."""
         now = self._clock()
         if not self.is_notified():
-            self.end()
+            self.mark_active()
         elif now >= max(
-            self._active_at + IDLE_AFTER_SECONDS, self._found_idle_at + IDLE_WORK_POLL_SECONDS
+            self._active_at + IDLE_AFTER_SECONDS, self._found_idle_at + POLL_WHILE_IDLE_SECONDS
         ):
             with self._db.use() as conn:
-                if has_work(conn):
-                    self.end()
+                if has_work_to_poll_for(conn):
+                    self.mark_active()
                 else:
                     self._found_idle_at = now
-        if self.holds:
+        if self.is_idle:
             self._while_quiet()
-        return _TICK_SECONDS
+        return _IDLE_CHECK_INTERVAL_SECONDS
 
     def run_less_often_when_idle(
         self, step: Step, seconds: float = IDLE_STEP_INTERVAL_SECONDS
@@ -78,7 +78,7 @@ class IdleDetector:
         def throttled_step() -> float:
             nonlocal last_idle_run_at, pause
             now = self._clock()
-            was_quiet = self.holds
+            was_quiet = self.is_idle
             if was_quiet and last_idle_run_at > max(self._active_at, now - seconds):
                 return pause
             pause = step()

@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 FAILURES_BEFORE_REPORT: Final = 3
 """A job is reported as failing after this many consecutive failures."""
 
-_ON_HOLD_POLL_SECONDS: Final = 1.0
+_PAUSED_JOB_POLL_SECONDS: Final = 1.0
 
 
 class JobSupervisor:
@@ -31,7 +31,7 @@ class JobSupervisor:
         """The last error of each job that keeps failing."""
         self._environment = environment
 
-    def hold_if_wrong_environment(self, names: Sequence[str]) -> None:
+    def pause_if_wrong_environment(self, names: Sequence[str]) -> None:
         """Put all jobs on hold unless the database lists this worker's environment in ``names``."""
         hold = None if self._environment in names else explain_mismatch(self._environment, names)
         if hold and hold != self.hold:
@@ -41,7 +41,7 @@ class JobSupervisor:
             log.info("worker.released")
         self.hold = hold
 
-    def watch(self, name: str, step: Step) -> Step:
+    def track_failures(self, name: str, step: Step) -> Step:
         """Wrap a step to count its failures. A database outage does not count."""
         failures = 0
 
@@ -62,10 +62,10 @@ class JobSupervisor:
 
         return tracked_step
 
-    def add(self, name: str, step: Step) -> Step:
+    def make_supervised_step(self, name: str, step: Step) -> Step:
         """Wrap a step to count its failures, and to skip it while jobs are on hold."""
-        tracked_step = self.watch(name, step)
-        return lambda: _ON_HOLD_POLL_SECONDS if self.hold else tracked_step()
+        tracked_step = self.track_failures(name, step)
+        return lambda: _PAUSED_JOB_POLL_SECONDS if self.hold else tracked_step()
 
 
 def _describe_error(error: Exception) -> str:

@@ -19,7 +19,13 @@ import psycopg
 from psycopg import Connection
 
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.store.connections import STATEMENT_TIMEOUT, Role, connect, is_outage, prefer_indexes
+from fencepost.store.connections import (
+    STATEMENT_TIMEOUT,
+    DatabaseRole,
+    connect,
+    is_outage,
+    prefer_indexes,
+)
 
 log = logging.getLogger(__name__)
 
@@ -30,7 +36,7 @@ MAX_BACKOFF_SECONDS = 10.0
 """Bounds of the exponential backoff after a step fails, in seconds."""
 
 SKIP_FAILED_STEP_SECONDS: Final = 5.0
-"""How long ``RoundRobin`` skips a step that failed."""
+"""How long ``RoundRobinSteps`` skips a step that failed."""
 
 RECONNECT_ERRORS = (
     # "cached plan must not change result type": a migration broke a prepared statement.
@@ -111,7 +117,7 @@ class Loop:
             except Exception as error:  # noqa: BLE001 - a failing step must not stop the worker
                 failures += 1
                 pause = backoff_seconds(failures, self._rng, max_seconds=self._longest_pause)
-                self._report(error, failures, pause)
+                self._log_step_failure(error, failures, pause)
             else:
                 if failures:
                     log.info("loop.recovered loop=%s failures=%d", self.name, failures)
@@ -122,7 +128,7 @@ class Loop:
                 wake_event = self._stopping if failures else self._woken
                 wake_event.wait(pause)
 
-    def _report(self, error: Exception, failures: int, pause: float) -> None:
+    def _log_step_failure(self, error: Exception, failures: int, pause: float) -> None:
         if isinstance(error, DatabaseUnavailableError):
             if str(error) != self.outage:
                 log.warning("database.away loop=%s error=%s", self.name, error)
@@ -134,7 +140,7 @@ class Loop:
         )  # fmt: skip
 
 
-class RoundRobin:
+class RoundRobinSteps:
     """Runs several steps in one loop, most overdue first.
 
     Errors propagate to the loop, but a failing step does not starve the others.
@@ -142,22 +148,22 @@ class RoundRobin:
 
     def __init__(self, *steps: Step, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._due = dict.fromkeys(steps, -math.inf)
+        self._due_at = dict.fromkeys(steps, -math.inf)
 
     def __call__(self) -> float:
         """Call the steps that are due and return the seconds until the next one is."""
-        for step in sorted(self._due, key=self._due.__getitem__):
+        for step in sorted(self._due_at, key=self._due_at.__getitem__):
             now = self._clock()
-            if self._due[step] <= now:
+            if self._due_at[step] <= now:
                 # Postpone the step beforehand, so that it is skipped for a while if it raises.
-                self._due[step] = now + SKIP_FAILED_STEP_SECONDS
+                self._due_at[step] = now + SKIP_FAILED_STEP_SECONDS
                 try:
-                    self._due[step] = now + step()
+                    self._due_at[step] = now + step()
                 except DatabaseUnavailableError:
                     # A database outage is not the step's fault, so the step stays due.
-                    self._due[step] = now
+                    self._due_at[step] = now
                     raise
-        return max(0.0, min(self._due.values()) - self._clock())
+        return max(0.0, min(self._due_at.values()) - self._clock())
 
 
 class StepConnection:
@@ -170,18 +176,18 @@ class StepConnection:
         self,
         url: str,
         *,
-        role: Role = "worker",
+        role: DatabaseRole = "worker",
         schema: str = "public",
         name: str,
         statement_limit: timedelta = STATEMENT_TIMEOUT,
         prefers_indexes: bool = False,
         patience: float = 0,
     ) -> None:
-        self._open: Callable[[], Connection[Any]] = lambda: connect(
+        self._open_connection: Callable[[], Connection[Any]] = lambda: connect(
             url, role=role, schema=schema, name=name, statement_limit=statement_limit
         )
-        self._patience = patience
-        self._returned = threading.Condition()
+        self._max_wait_seconds = patience
+        self._connection_returned = threading.Condition()
         self._idle: list[Connection[Any]] = []  # a stack: the most recently used is taken first
         self._is_connected = False
         self._prefers_indexes = prefers_indexes
@@ -212,32 +218,32 @@ class StepConnection:
                 conn.close()
             raise
         finally:
-            self._return_connection(conn)
+            self._put_back_connection(conn)
 
     def close(self, *, keep: int = 0) -> None:
         """Close all but ``keep`` idle connections. A later use reconnects."""
-        with self._returned:
+        with self._connection_returned:
             self._is_connected &= keep > 0
             while len(self._idle) > keep:
                 self._idle.pop(0).close()
 
     def _take_idle_connection(self) -> Connection[Any] | None:
-        with self._returned:
+        with self._connection_returned:
             if self._is_connected:
-                self._returned.wait_for(lambda: self._idle, self._patience)
+                self._connection_returned.wait_for(lambda: self._idle, self._max_wait_seconds)
             return self._idle.pop() if self._idle else None
 
     def _connect(self) -> Connection[Any]:
-        conn = self._open()
-        with self._returned:
+        conn = self._open_connection()
+        with self._connection_returned:
             if not self._is_connected:
                 self.opened += 1
             self._is_connected = True
         return conn
 
-    def _return_connection(self, conn: Connection[Any]) -> None:
-        with self._returned:
+    def _put_back_connection(self, conn: Connection[Any]) -> None:
+        with self._connection_returned:
             self._idle.append(conn)
             if conn.closed or not self._is_connected:
                 self.close()  # whatever broke one connection has probably broken the others
-            self._returned.notify()
+            self._connection_returned.notify()

@@ -23,11 +23,11 @@ from fencepost.worker.loop import StepConnection
 log = logging.getLogger(__name__)
 
 IDLE_POLL_SECONDS: Final = 5.0
-_MAX_ITEMS_PER_MESSAGE: Final = 50
+_MAX_NOTICES_PER_EMAIL: Final = 50
 _MAX_SUBJECT_LENGTH: Final = 200
 _DEFAULT_ACCENT_COLOR: Final = "#0b5fd0"
 
-_templates: Final = Environment(
+_jinja_environment: Final = Environment(
     loader=FileSystemLoader(resource_path("templates") / "mail"),
     autoescape=select_autoescape(),
     trim_blocks=True,
@@ -35,7 +35,7 @@ _templates: Final = Environment(
 )
 
 
-class SendMail:
+class SendMailStep:
     """The step that sends queued e-mails, one at a time. Each e-mail is sent at least once."""
 
     def __init__(
@@ -48,21 +48,23 @@ class SendMail:
     def __call__(self) -> float:
         """Send the next message that is due."""
         with self._db.use() as conn:
-            if (queued_mail := mail.claim(conn, self._environment)) is None:
+            if (queued_mail := mail.claim_message(conn, self._environment)) is None:
                 return IDLE_POLL_SECONDS
             if not self._is_recipient_subscribed(queued_mail):
                 mail.delete_message(conn, queued_mail)
                 return 0
         settings = self._settings
         domain = settings.mail_from.rpartition("@")[2]
-        failure = smtp.send(settings.smtp_url or "", compose(queued_mail, settings), domain=domain)
+        failure = smtp.send(
+            settings.smtp_url or "", compose_email(queued_mail, settings), domain=domain
+        )
         error, is_final = failure or (None, True)
         if error:
             log.warning(
                 "mail.failed id=%s attempt=%d error=%r", queued_mail.id, queued_mail.attempts, error
             )
         with self._db.use() as conn:
-            mail.settle(conn, queued_mail, error, is_final=is_final)
+            mail.record_send_outcome(conn, queued_mail, error, is_final=is_final)
         return 0 if is_final else IDLE_POLL_SECONDS
 
     def _is_recipient_subscribed(self, queued_mail: Mail) -> bool:
@@ -71,7 +73,7 @@ class SendMail:
         return queued_mail.recipient in self._settings.alert_emails
 
 
-def compose(queued_mail: Mail, settings: Settings) -> EmailMessage:
+def compose_email(queued_mail: Mail, settings: Settings) -> EmailMessage:
     """Write a message in plain text and HTML. A retry has the same Message-ID."""
     name = (
         settings.portal_name if queued_mail.tenant else f"Fencepost {settings.environment}".strip()
@@ -95,14 +97,14 @@ def compose(queued_mail: Mail, settings: Settings) -> EmailMessage:
         "name": name,
         "account": queued_mail.tenant,
         "is_test": queued_mail.is_test,
-        "items": queued_mail.items[-_MAX_ITEMS_PER_MESSAGE:],
-        "more": len(queued_mail.items[:-_MAX_ITEMS_PER_MESSAGE]),
+        "items": queued_mail.items[-_MAX_NOTICES_PER_EMAIL:],
+        "more": len(queued_mail.items[:-_MAX_NOTICES_PER_EMAIL]),
         "link": queued_mail.tenant
         and settings.portal_page.replace("{tenant}", quote(queued_mail.tenant, safe="")),
         "dashboard_url": settings.dashboard_url,
         "logo": queued_mail.tenant and "://" in settings.portal_logo and settings.portal_logo,
         "accent": (queued_mail.tenant and settings.portal_accent) or _DEFAULT_ACCENT_COLOR,
     }
-    message.set_content(_templates.get_template("message.txt").render(context))
-    message.add_alternative(_templates.get_template("message.html").render(context), "html")
+    message.set_content(_jinja_environment.get_template("message.txt").render(context))
+    message.add_alternative(_jinja_environment.get_template("message.html").render(context), "html")
     return message

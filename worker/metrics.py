@@ -30,7 +30,7 @@ WORKER_READY_GAUGE = Gauge(
 )
 
 
-class _Server(ThreadingMixIn, WSGIServer):
+class _MetricsServer(ThreadingMixIn, WSGIServer):
     """Uses a thread per connection, so that an idle client does not block other clients."""
 
     daemon_threads = True
@@ -42,7 +42,7 @@ class _Server(ThreadingMixIn, WSGIServer):
             log.error("metrics.request_failed", exc_info=error)
 
 
-class _IPv6Server(_Server):
+class _IPv6Server(_MetricsServer):
     address_family = socket.AF_INET6
 
 
@@ -53,7 +53,7 @@ class _SilentRequestHandler(WSGIRequestHandler):
         """Do not log scrapes."""
 
 
-def serve(host: str, port: int, *, is_healthy: Callable[[], bool]) -> WSGIServer:
+def start_metrics_server(host: str, port: int, *, is_healthy: Callable[[], bool]) -> WSGIServer:
     """Serve /metrics and /healthz in a thread. Raise SettingsError if the port cannot be bound."""
     WORKER_READY_GAUGE.set_function(is_healthy)
     metrics = make_wsgi_app()
@@ -73,7 +73,7 @@ def serve(host: str, port: int, *, is_healthy: Callable[[], bool]) -> WSGIServer
         return [b"not found\n"]
 
     try:
-        server_class = _IPv6Server if ":" in host else _Server
+        server_class = _IPv6Server if ":" in host else _MetricsServer
         server = make_server(host, port, wsgi_app, server_class, _SilentRequestHandler)
     except OSError as error:
         raise SettingsError(

@@ -24,11 +24,11 @@ from fencepost.caches import put_with_eviction
 from fencepost.deliveries.retry import (
     SUCCESS_STATUSES,
     escape_and_truncate,
-    header,
+    get_response_header,
     parse_retry_after,
 )
 from fencepost.events import type_of_test_event
-from fencepost.models import AttemptResult, ErrorClass, FailureCode, Lease, Outgoing
+from fencepost.models import AttemptResult, ErrorClass, FailureCode, Lease, OutgoingRequest
 from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.subscriptions.credentials import OAuth2Client
 from fencepost.subscriptions.request import user_agent
@@ -36,37 +36,37 @@ from fencepost.worker.in_flight import InFlight
 from fencepost.worker.prepare import MAX_CACHED_ENDPOINTS, PreparedDelivery, release_settlement
 from fencepost.worker.send import client_certificate_and_key
 from fencepost.worker.transport.base import Transport
-from fencepost.worker.transport.call import MAX_BODY_READ_BYTES, LongResponseRequest
+from fencepost.worker.transport.call import MAX_RESPONSE_BODY_READ_BYTES, LongResponseRequest
 
 log = logging.getLogger(__name__)
 
-MIN_RETRY_SECONDS = 1.0
-MAX_RETRY_SECONDS = 60.0
+MIN_TOKEN_RETRY_SECONDS = 1.0
+MAX_TOKEN_RETRY_SECONDS = 60.0
 """Bounds of the wait after a failed token request, which is a quarter of the outage so far.
 
 During the wait, attempts fail with the last token request's error.
 """
 
-MAX_URGENT_RETRY_SECONDS: Final = 10.0
+MAX_URGENT_TOKEN_RETRY_SECONDS: Final = 10.0
 """The longest wait between token requests for a test, a replay or a last attempt."""
 
 MAX_RETRY_AFTER_SECONDS: Final = 3600.0
 
-MIN_KEEP_REJECTED_SECONDS = 10.0
-MAX_KEEP_REJECTED_SECONDS = 6 * 3600.0
+MIN_KEEP_REJECTED_TOKEN_SECONDS = 10.0
+MAX_KEEP_REJECTED_TOKEN_SECONDS = 6 * 3600.0
 """Bounds of how long a token is kept although an endpoint has rejected it.
 
 The first rejected token is replaced at once. If the replacements are rejected too, each is kept
 twice as long as the last, because providers count and charge for tokens.
 """
 
-LIKELY_EXPIRED_AGE_SECONDS: Final = 300.0
+TOKEN_LIKELY_EXPIRED_SECONDS: Final = 300.0
 """A token first rejected after this age has probably expired, so it is replaced without backoff."""
 
-DEFAULT_LIFETIME_SECONDS = 600.0
+DEFAULT_TOKEN_LIFETIME_SECONDS = 600.0
 """The lifetime assumed for an access token that comes without a usable ``expires_in``."""
 
-MAX_LIFETIME_SECONDS = 86_400.0
+MAX_TOKEN_LIFETIME_SECONDS = 86_400.0
 
 RENEW_AT_LIFETIME_FRACTION = 0.75
 """After this fraction of an access token's lifetime, a new token is requested."""
@@ -79,9 +79,9 @@ The remainder leaves time for a request to reach the endpoint.
 
 _ACCESS_TOKEN_PATTERN: Final = re.compile(r"[!-~]{1,32768}")
 _ERROR_CODE_PATTERN: Final = re.compile(r"[A-Za-z_.-]{1,60}")
-_MAX_DESCRIPTION_LENGTH: Final = 300
+_MAX_ERROR_DESCRIPTION_LENGTH: Final = 300
 # Text with this many consecutive characters of a secret counts as leaking it.
-_SECRET_FRAGMENT_LENGTH: Final = 8
+_MIN_LEAKED_SECRET_LENGTH: Final = 8
 
 _NON_BEARER_TOKEN_TYPES: Final = frozenset({"dpop", "pop", "mac", "n_a"})
 """Token types that need a proof with each request, or are not access tokens.
@@ -141,13 +141,15 @@ class TokenCache:
         self._in_flight = in_flight
         self._on_answer = on_answer
         self._clock = clock
-        self._grants: dict[object, _TokenState] = {}  # least recently used first
+        self._token_states: dict[object, _TokenState] = {}  # least recently used first
         # The lock is reentrant, because a closed transport may call back in the calling thread.
         self._lock = threading.RLock()
         # The deliveries that wait for a token, each with the time at which it began to wait.
         self.waiting: list[tuple[PreparedDelivery, float]] = []
 
-    def admit(self, batch: Sequence[PreparedDelivery] = ()) -> list[PreparedDelivery]:
+    def attach_tokens_or_queue(
+        self, batch: Sequence[PreparedDelivery] = ()
+    ) -> list[PreparedDelivery]:
         """Return the deliveries whose attempt can begin.
 
         A returned delivery that needs a token has it in its headers, or has ``failure`` set.
@@ -177,17 +179,17 @@ class TokenCache:
                     self._queue_until_token_arrives(delivery, since, now)
         return ready
 
-    def give_up(self) -> list[LeaseOutcome]:
+    def release_waiting_deliveries(self) -> list[LeaseOutcome]:
         """Release the waiting deliveries, because the worker is stopping."""
         waiting = self.waiting
         self.waiting = []
         return [release_settlement(delivery.claimed, "draining") for delivery, _ in waiting]
 
-    def drop(self, delivery: PreparedDelivery) -> timedelta:
+    def record_token_failure(self, delivery: PreparedDelivery) -> timedelta:
         """Record that an attempt's token was missing or rejected. Return the wait for a new one.
 
-        If the new token is more than ``MAX_RETRY_SECONDS`` away, a rejected attempt does not wait
-        for it, because the endpoint rather than the token may be at fault.
+        If the new token is more than ``MAX_TOKEN_RETRY_SECONDS`` away, a rejected attempt does not
+        wait for it, because the endpoint rather than the token may be at fault.
         """
         with self._lock:
             now = self._clock()
@@ -198,20 +200,21 @@ class TokenCache:
             if state.header not in delivery.endpoint.headers:
                 return timedelta()  # the rejected token has already been replaced
             if not state.is_refused:
-                self._refuse(state, now)
+                self._mark_token_rejected(state, now)
             wait = state.usable_until - now
-            return timedelta(seconds=wait if 0 < wait <= MAX_RETRY_SECONDS else 0)
+            return timedelta(seconds=wait if 0 < wait <= MAX_TOKEN_RETRY_SECONDS else 0)
 
-    def _refuse(self, state: _TokenState, now: float) -> None:
-        if now - state.issued_at > LIKELY_EXPIRED_AGE_SECONDS:
+    def _mark_token_rejected(self, state: _TokenState, now: float) -> None:
+        if now - state.issued_at > TOKEN_LIKELY_EXPIRED_SECONDS:
             state.kept_for = 0
         state.usable_until = min(state.usable_until, max(now, state.issued_at + state.kept_for))
         if state.failure is None:
             state.asks_at = min(state.asks_at, state.usable_until)
-            state.urgent_at = state.issued_at + MAX_URGENT_RETRY_SECONDS
+            state.urgent_at = state.issued_at + MAX_URGENT_TOKEN_RETRY_SECONDS
         state.is_refused = True
         state.kept_for = min(
-            MAX_KEEP_REJECTED_SECONDS, max(MIN_KEEP_REJECTED_SECONDS, 2 * state.kept_for)
+            MAX_KEEP_REJECTED_TOKEN_SECONDS,
+            max(MIN_KEEP_REJECTED_TOKEN_SECONDS, 2 * state.kept_for),
         )
 
     def _token_state_for(self, delivery: PreparedDelivery) -> _TokenState:
@@ -224,8 +227,8 @@ class TokenCache:
             endpoint.sealed.deadline_seconds,
             delivery.claimed.tenant,
         )
-        state = self._grants.get(key, _TokenState())
-        put_with_eviction(self._grants, key, state, limit=MAX_CACHED_ENDPOINTS)
+        state = self._token_states.get(key, _TokenState())
+        put_with_eviction(self._token_states, key, state, limit=MAX_CACHED_ENDPOINTS)
         return state
 
     def _queue_until_token_arrives(
@@ -236,8 +239,8 @@ class TokenCache:
             max_request_seconds = self._transport.deadline + (
                 delivery.endpoint.sealed.deadline_seconds or 0
             )
-            self._in_flight.extend(
-                delivery.claimed.lease, until=now + max_request_seconds + MAX_RETRY_SECONDS
+            self._in_flight.extend_lease_renewal(
+                delivery.claimed.lease, until=now + max_request_seconds + MAX_TOKEN_RETRY_SECONDS
             )
         delivery.has_waited = True
         self.waiting.append((delivery, min(since, now)))
@@ -255,7 +258,8 @@ class TokenCache:
         if is_urgent or now >= state.asks_at:
             state.is_asking = True
             self._transport.send(
-                token_request(delivery), partial(self._on_token_response, delivery, state, now)
+                build_token_request(delivery),
+                partial(self._on_token_response, delivery, state, now),
             )
 
     def _on_token_response(
@@ -263,35 +267,41 @@ class TokenCache:
         delivery: PreparedDelivery,
         state: _TokenState,
         requested_at: float,
-        _request: Outgoing,
+        _request: OutgoingRequest,
         reply: AttemptResult,
     ) -> None:
         with self._lock:
             now = state.answered_at = self._clock()
             state.is_asking = False
             try:
-                token, lifetime = read_token(reply, cast("OAuth2Client", delivery.endpoint.oauth2))
+                token, lifetime = parse_token_response(
+                    reply, cast("OAuth2Client", delivery.endpoint.oauth2)
+                )
             except NoTokenError as error:
-                failure = _reply_for_missing_token(reply, str(error))
+                failure = _result_for_missing_token(reply, str(error))
                 if state.failure is None or state.failure.detail != failure.detail:
                     id_ = delivery.claimed.subscription_id
                     log.warning("token.unavailable subscription=%s reason=%r", id_, str(error))
                 if state.failing_since is None:
                     state.failing_since = requested_at
-                backoff = max(MIN_RETRY_SECONDS, (now - state.failing_since) / 4)
+                backoff = max(MIN_TOKEN_RETRY_SECONDS, (now - state.failing_since) / 4)
                 retry_after = _retry_after_seconds(reply)
                 state.failure = failure
-                state.asks_at = now + max(retry_after, min(MAX_RETRY_SECONDS, backoff))
-                state.urgent_at = now + max(retry_after, min(MAX_URGENT_RETRY_SECONDS, backoff))
+                state.asks_at = now + max(retry_after, min(MAX_TOKEN_RETRY_SECONDS, backoff))
+                state.urgent_at = now + max(
+                    retry_after, min(MAX_URGENT_TOKEN_RETRY_SECONDS, backoff)
+                )
             else:
                 if not state.is_refused:
                     state.kept_for = 0
                 state.header = "Authorization", f"Bearer {token}"
                 state.usable_until = max(
-                    requested_at + lifetime * USABLE_LIFETIME_FRACTION, now + MIN_RETRY_SECONDS
+                    requested_at + lifetime * USABLE_LIFETIME_FRACTION,
+                    now + MIN_TOKEN_RETRY_SECONDS,
                 )
                 state.asks_at = max(
-                    requested_at + lifetime * RENEW_AT_LIFETIME_FRACTION, now + MIN_RETRY_SECONDS
+                    requested_at + lifetime * RENEW_AT_LIFETIME_FRACTION,
+                    now + MIN_TOKEN_RETRY_SECONDS,
                 )
                 state.issued_at = now
                 state.urgent_at = math.inf
@@ -312,7 +322,7 @@ def _needs_token_urgently(delivery: PreparedDelivery, *, has_no_token: bool) -> 
     return is_replay or bool(type_of_test_event(claimed.event_type)) or (is_last and has_no_token)
 
 
-def _reply_for_missing_token(reply: AttemptResult, message: str) -> AttemptResult:
+def _result_for_missing_token(reply: AttemptResult, message: str) -> AttemptResult:
     """Turn a failed token request into its deliveries' result. A local error stays local."""
     if reply.error is ErrorClass.LOCAL_ERROR:
         detail: dict[str, object] = {"proxy": True} if "proxy" in reply.detail else {}
@@ -329,11 +339,11 @@ def _reply_for_missing_token(reply: AttemptResult, message: str) -> AttemptResul
 
 
 def _retry_after_seconds(reply: AttemptResult) -> float:
-    wait = parse_retry_after(header(reply, "retry-after"), datetime.now(UTC))
+    wait = parse_retry_after(get_response_header(reply, "retry-after"), datetime.now(UTC))
     return min(MAX_RETRY_AFTER_SECONDS, wait.total_seconds()) if wait else 0
 
 
-def token_request(delivery: PreparedDelivery) -> Outgoing:
+def build_token_request(delivery: PreparedDelivery) -> OutgoingRequest:
     """Build the token request (RFC 6749, 4.4.2), under the same network rules as the delivery."""
     client = cast("OAuth2Client", delivery.endpoint.oauth2)
     sealed = delivery.endpoint.sealed
@@ -386,7 +396,7 @@ def _describe_no_response(reply: AttemptResult) -> str:
     return f"the token server {_NO_RESPONSE_REASONS.get(reply.error, 'gave no HTTP answer')}"
 
 
-def read_token(reply: AttemptResult, client: OAuth2Client) -> tuple[str, float]:
+def parse_token_response(reply: AttemptResult, client: OAuth2Client) -> tuple[str, float]:
     """Return the access token and its life in seconds, or raise NoTokenError."""
     if reply.status is None:
         raise NoTokenError(f"{_describe_no_response(reply)}: {reply.message}")
@@ -399,8 +409,8 @@ def read_token(reply: AttemptResult, client: OAuth2Client) -> tuple[str, float]:
     if reply.status not in SUCCESS_STATUSES:
         raise NoTokenError(message_prefix)
     if not isinstance(fields, dict):
-        too_long = f"more than {MAX_BODY_READ_BYTES // 1024} KiB"
-        problem = too_long if len(reply.body) >= MAX_BODY_READ_BYTES else "no JSON object"
+        too_long = f"more than {MAX_RESPONSE_BODY_READ_BYTES // 1024} KiB"
+        problem = too_long if len(reply.body) >= MAX_RESPONSE_BODY_READ_BYTES else "no JSON object"
         raise NoTokenError(f"{message_prefix} with {problem}; {reply.message or 'check token_url'}")
     token = fields.get("access_token")
     if not isinstance(token, str) or not _ACCESS_TOKEN_PATTERN.fullmatch(token):
@@ -413,8 +423,8 @@ def read_token(reply: AttemptResult, client: OAuth2Client) -> tuple[str, float]:
     with suppress(TypeError, ValueError, OverflowError):
         lifetime = float(fields.get("expires_in", 0))  # some servers send expires_in as a string
         if lifetime > 0:
-            return token, min(lifetime, MAX_LIFETIME_SECONDS)
-    return token, DEFAULT_LIFETIME_SECONDS
+            return token, min(lifetime, MAX_TOKEN_LIFETIME_SECONDS)
+    return token, DEFAULT_TOKEN_LIFETIME_SECONDS
 
 
 def _format_oauth_error(fields: Mapping[str, Any], client: OAuth2Client) -> str:
@@ -428,16 +438,16 @@ def _format_oauth_error(fields: Mapping[str, Any], client: OAuth2Client) -> str:
     description = " ".join(description.split())
     if not description or _reveals_secret(description, client):
         return f"({code})"
-    return f"({code}): {escape_and_truncate(description, limit=_MAX_DESCRIPTION_LENGTH)}"
+    return f"({code}): {escape_and_truncate(description, limit=_MAX_ERROR_DESCRIPTION_LENGTH)}"
 
 
 def _reveals_secret(text: str, client: OAuth2Client) -> bool:
     """Return whether a text has a piece of the secret, in any form in which it was sent."""
     secret = client.client_secret
-    visible_text = text[: _MAX_DESCRIPTION_LENGTH + _SECRET_FRAGMENT_LENGTH]
+    visible_text = text[: _MAX_ERROR_DESCRIPTION_LENGTH + _MIN_LEAKED_SECRET_LENGTH]
     forms = secret, quote(secret, safe=""), urlencode({"": secret})[1:], _basic_credentials(client)
     return any(
-        form[at : at + _SECRET_FRAGMENT_LENGTH] in visible_text
+        form[at : at + _MIN_LEAKED_SECRET_LENGTH] in visible_text
         for form in forms
-        for at in range(max(1, len(form) - _SECRET_FRAGMENT_LENGTH + 1))
+        for at in range(max(1, len(form) - _MIN_LEAKED_SECRET_LENGTH + 1))
     )

@@ -12,12 +12,12 @@ from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.expressions.sandbox import (
     OUT_OF_MEMORY_RESULT,
     TOO_SLOW_RESULT,
-    Failed,
+    EvaluationFailed,
+    EvaluationJob,
+    EvaluationPostponed,
+    EvaluationResult,
+    FilterRejected,
     InputEvent,
-    Job,
-    Postponed,
-    Rejected,
-    Result,
     Sandbox,
 )
 from fencepost.store.publishing import payload_checks
@@ -38,7 +38,7 @@ IDLE_POLL_SECONDS: Final = 60.0
 """How often to poll for checks that other workers queued. A local fan-out ends the wait early."""
 
 
-class PayloadChecks:
+class PayloadSchemaCheckStep:
     """Records the payloads that do not match their type's JSON Schema.
 
     It also checks types whose schema is enforced, because not every producer can enforce it. The
@@ -50,46 +50,50 @@ class PayloadChecks:
         self._keyring = keyring
         self._clock = clock
         self._sandbox = Sandbox(is_gentle=True)
-        self._taken: list[tuple[UncheckedEvent, Job]] = []
-        self._is_slow = False
+        self._claimed_events: list[tuple[UncheckedEvent, EvaluationJob]] = []
+        self._is_second_try = False
         self._worked_at = -math.inf
 
     def __call__(self) -> float:
         """Check a batch of payloads against their schemas. Return the seconds until the next."""
-        if not self._taken and not self._claim_unchecked_events():
+        if not self._claimed_events and not self._claim_unchecked_events():
             if self._clock() - self._worked_at >= IDLE_POLL_SECONDS:
                 self.close()
             return IDLE_POLL_SECONDS
         self._worked_at = self._clock()
-        if self._taken:
-            self._check()
+        if self._claimed_events:
+            self._check_claimed_payloads()
         return 0
 
     def close(self) -> None:
         """Stop the sandbox process. The next check starts it again."""
         self._sandbox.close()
 
-    def _check(self) -> None:
-        limit = SECOND_TRY_CPU_SECONDS if self._is_slow else FIRST_TRY_CPU_SECONDS
-        results = self._sandbox.run_some([job for _, job in self._taken], budget=0.25, limit=limit)
+    def _check_claimed_payloads(self) -> None:
+        limit = SECOND_TRY_CPU_SECONDS if self._is_second_try else FIRST_TRY_CPU_SECONDS
+        results = self._sandbox.run_within_time_budget(
+            [job for _, job in self._claimed_events], budget=0.25, limit=limit
+        )
         checked = []
         slow_event_ids = []
-        for (event, _), (result, _) in zip(self._taken, results, strict=False):
-            if result is TOO_SLOW_RESULT and not self._is_slow:
+        for (event, _), (result, _) in zip(self._claimed_events, results, strict=False):
+            if result is TOO_SLOW_RESULT and not self._is_second_try:
                 slow_event_ids.append(event.id)
-            elif not isinstance(result, Postponed):  # postponed checks stay queued and are retried
+            elif not isinstance(
+                result, EvaluationPostponed
+            ):  # postponed checks stay queued and are retried
                 checked.append((event, _describe_check_failure(result)))
-        del self._taken[: len(results)]
-        self._finish(checked)
+        del self._claimed_events[: len(results)]
+        self._store_check_results(checked)
         if slow_event_ids:
             with self._db.use() as conn:
-                payload_checks.requeue_as_slow(conn, slow_event_ids)
+                payload_checks.requeue_as_slow_checks(conn, slow_event_ids)
 
     def _claim_unchecked_events(self) -> bool:
         """Take the next unchecked events and create their jobs. Return whether there were any."""
         with self._db.use() as conn:
             events = payload_checks.claim_unchecked_events(conn, BATCH_SIZE, is_slow=False)
-            self._is_slow = not events
+            self._is_second_try = not events
             if not events:
                 events = payload_checks.claim_unchecked_events(conn, 1, is_slow=True)
             if not events:
@@ -101,7 +105,7 @@ class PayloadChecks:
                 skipped.append((event, None))
                 continue
             try:
-                payload = self._keyring.open_payload(
+                payload = self._keyring.unseal_payload(
                     event.sealed,
                     event_id=event.id,
                     content_type=event.content_type,
@@ -113,11 +117,13 @@ class PayloadChecks:
                 subject = InputEvent(
                     event.id, event.event_type, event.tenant, event.created_at, payload
                 )
-                self._taken.append((event, Job("schema", schemas[event.event_type], subject)))
-        self._finish(skipped)
+                self._claimed_events.append(
+                    (event, EvaluationJob("schema", schemas[event.event_type], subject))
+                )
+        self._store_check_results(skipped)
         return True
 
-    def _finish(self, checked: list[tuple[UncheckedEvent, str | None]]) -> None:
+    def _store_check_results(self, checked: list[tuple[UncheckedEvent, str | None]]) -> None:
         if checked:
             with self._db.use() as conn:
                 payload_checks.finish_checks(conn, checked)
@@ -125,9 +131,9 @@ class PayloadChecks:
             log.warning("schema.findings count=%d event=%s first=%r", len(findings), *findings[0])
 
 
-def _describe_check_failure(result: Result) -> str | None:
+def _describe_check_failure(result: EvaluationResult) -> str | None:
     if result in (TOO_SLOW_RESULT, OUT_OF_MEMORY_RESULT):
         return "not checked: it took too much time or memory"
-    if isinstance(result, Failed):
+    if isinstance(result, EvaluationFailed):
         return f"not checked: {result.message}"
-    return result.condition if isinstance(result, Rejected) else None
+    return result.condition if isinstance(result, FilterRejected) else None

@@ -51,13 +51,13 @@ class PayloadMemoryBudget:
     def __init__(self, in_flight: InFlight, *, budget: int) -> None:
         self._in_flight = in_flight
         self._budget = budget
-        self._used = 0
-        self._used_by: Counter[str | None] = Counter()
-        self._copies: dict[UUID, _SharedPayload] = {}
-        self._started: dict[Lease, _MemoryRequest] = {}
+        self._used_bytes = 0
+        self._used_bytes_by_tenant: Counter[str | None] = Counter()
+        self._shared_payloads: dict[UUID, _SharedPayload] = {}
+        self._reservations: dict[Lease, _MemoryRequest] = {}
         self.waiting: dict[Lease, _MemoryRequest] = {}
 
-    def admit(
+    def reserve_and_load_payloads(
         self,
         conn: Connection[Any],
         claims: Sequence[ClaimedDelivery],
@@ -72,14 +72,14 @@ class PayloadMemoryBudget:
         }
         if not large_sizes:
             return claims
-        self._free_finished_deliveries()
+        self._free_memory_of_finished()
         admitted = []
         for claimed in claims:
             endpoint = endpoints.get(claimed.subscription_id)
             size = large_sizes.get(claimed.event_id)
-            if size and endpoint and claimed.lease not in self._started:
+            if size and endpoint and claimed.lease not in self._reservations:
                 request = _MemoryRequest(claimed, size, endpoint.keeps_bodies)
-                if not self._start(request):
+                if not self._try_reserve_memory(request):
                     self.waiting[claimed.lease] = request
                     continue
             admitted.append(claimed)
@@ -94,7 +94,7 @@ class PayloadMemoryBudget:
         payloads: dict[UUID, SealedPayload],
     ) -> None:
         """Read each large payload once, and let all of its deliveries use that copy."""
-        copies = {id_: copy for id_ in large if (copy := self._copies.get(id_))}
+        copies = {id_: copy for id_ in large if (copy := self._shared_payloads.get(id_))}
         wanted = {claimed.event_id for claimed in admitted} & copies.keys()
         unread = {id_ for id_ in wanted if not copies[id_].payload and payloads[id_].sealed is None}
         for part in _batch_ids_by_size({id_: large[id_] for id_ in unread}):
@@ -104,68 +104,72 @@ class PayloadMemoryBudget:
             copy.payload = copy.payload or payloads[id_]
             payloads[id_] = copy.payload
 
-    def admit_deliveries_that_fit(self, *, until: float) -> list[ClaimedDelivery]:
+    def take_deliveries_that_fit(self, *, until: float) -> list[ClaimedDelivery]:
         """Free finished deliveries' bytes, and return the waiting deliveries that now fit.
 
         Their payloads are not loaded yet. The leases of all waiting deliveries are renewed up to
         the local time ``until``.
         """
-        if not (self._started or self.waiting):
+        if not (self._reservations or self.waiting):
             return []
-        self._free_finished_deliveries()
+        self._free_memory_of_finished()
         for lease in self.waiting:
-            self._in_flight.extend(lease, until=until)
-        return [request.claimed for request in list(self.waiting.values()) if self._start(request)]
+            self._in_flight.extend_lease_renewal(lease, until=until)
+        return [
+            request.claimed
+            for request in list(self.waiting.values())
+            if self._try_reserve_memory(request)
+        ]
 
-    def give_up(self) -> list[ClaimedDelivery]:
+    def take_waiting_deliveries(self) -> list[ClaimedDelivery]:
         """Remove and return the deliveries that wait for memory."""
-        self._free_finished_deliveries()
+        self._free_memory_of_finished()
         waiting = self.waiting
         self.waiting = {}
         return [request.claimed for request in waiting.values()]
 
-    def _start(self, request: _MemoryRequest) -> bool:
+    def _try_reserve_memory(self, request: _MemoryRequest) -> bool:
         """Reserve a delivery's bytes, and return whether they fit.
 
         A payload that exceeds the whole budget fits when nothing else is reserved.
         """
         claimed = request.claimed
-        copy = self._copies.get(claimed.event_id)
+        copy = self._shared_payloads.get(claimed.event_id)
         size = request.size if copy is None else 0
         if request.has_own_body:
             size += request.size
-        tenant_bytes = self._used_by[claimed.tenant]
-        bytes_left = self._budget - self._used - size
-        if size and self._used:
+        tenant_bytes = self._used_bytes_by_tenant[claimed.tenant]
+        bytes_left = self._budget - self._used_bytes - size
+        if size and self._used_bytes:
             exceeds_tenant_share = tenant_bytes and tenant_bytes + size > 2 * bytes_left
             if bytes_left < 0 or exceeds_tenant_share:
                 return False
         if copy is None:
-            copy = self._copies[claimed.event_id] = _SharedPayload(claimed.tenant)
+            copy = self._shared_payloads[claimed.event_id] = _SharedPayload(claimed.tenant)
         copy.users += 1
-        self._count(claimed.tenant, size)
-        self._started[claimed.lease] = request
+        self._add_to_used_bytes(claimed.tenant, size)
+        self._reservations[claimed.lease] = request
         self.waiting.pop(claimed.lease, None)
         return True
 
-    def _free_finished_deliveries(self) -> None:
-        for lease in self._in_flight.ended(self.waiting):
+    def _free_memory_of_finished(self) -> None:
+        for lease in self._in_flight.finished_leases(self.waiting):
             del self.waiting[lease]
-        for lease in self._in_flight.ended(self._started):
-            request = self._started.pop(lease)
+        for lease in self._in_flight.finished_leases(self._reservations):
+            request = self._reservations.pop(lease)
             own_body_size = request.size if request.has_own_body else 0
-            self._count(request.claimed.tenant, -own_body_size)
-            copy = self._copies[request.claimed.event_id]
+            self._add_to_used_bytes(request.claimed.tenant, -own_body_size)
+            copy = self._shared_payloads[request.claimed.event_id]
             copy.users -= 1
             if not copy.users:
-                del self._copies[request.claimed.event_id]
-                self._count(copy.tenant, -request.size)
+                del self._shared_payloads[request.claimed.event_id]
+                self._add_to_used_bytes(copy.tenant, -request.size)
 
-    def _count(self, tenant: str | None, size: int) -> None:
-        self._used += size
-        self._used_by[tenant] += size
-        if not self._used_by[tenant]:
-            del self._used_by[tenant]
+    def _add_to_used_bytes(self, tenant: str | None, size: int) -> None:
+        self._used_bytes += size
+        self._used_bytes_by_tenant[tenant] += size
+        if not self._used_bytes_by_tenant[tenant]:
+            del self._used_bytes_by_tenant[tenant]
 
 
 def _batch_ids_by_size(sizes: Mapping[UUID, int]) -> Iterator[list[UUID]]:

@@ -16,8 +16,8 @@ from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError, KeyUnavailableError, UndecryptableError
-from fencepost.expressions.sandbox import InputEvent, Job
-from fencepost.expressions.source import reads_refs
+from fencepost.expressions.sandbox import EvaluationJob, InputEvent
+from fencepost.expressions.source import any_reads_event_refs
 from fencepost.models import AttemptResult, ErrorClass, Lease
 from fencepost.settings import Settings
 from fencepost.store.configuration.event_types import read_type_labels
@@ -43,7 +43,7 @@ from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, Conventions
 from fencepost.subscriptions.credentials import ClientCertificate, OAuth2Client
 from fencepost.subscriptions.headers import check_headers
 from fencepost.subscriptions.options import OPTIONS
-from fencepost.subscriptions.signing import SCHEMES, Signature
+from fencepost.subscriptions.signing import SCHEMES, SignatureFormat
 from fencepost.subscriptions.urls import check_url
 
 log = logging.getLogger(__name__)
@@ -67,7 +67,7 @@ MIN_MISSING_KEY_DELAY: Final = timedelta(seconds=30)
 MAX_MISSING_KEY_DELAY: Final = timedelta(minutes=10)
 """Bounds of the delay for a delivery whose key is missing."""
 
-UNSUPPORTED_MESSAGE = "this version cannot prepare it; see its log"
+CANNOT_PREPARE_MESSAGE = "this version cannot prepare it; see its log"
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +81,7 @@ class DecryptedEndpoint:
     oauth2: OAuth2Client | None = None
     certificate: ClientCertificate | None = None
     conventions: Conventions = DEFAULT_CONVENTIONS
-    signature: Signature = field(init=False)
+    signature: SignatureFormat = field(init=False)
     sends_secret: bool = field(init=False)
 
     def __post_init__(self) -> None:
@@ -106,7 +106,7 @@ class PreparedDelivery:
     # The delivery waited for an OAuth2 token, so its subscription may have been edited since.
     has_waited: bool = False
     failure: AttemptResult | None = None  # set if the attempt fails before any request is sent
-    jobs: list[Job] = field(default_factory=list, repr=False)
+    jobs: list[EvaluationJob] = field(default_factory=list, repr=False)
     """The filter and transformation that ``ExpressionQueue`` has yet to evaluate."""
 
 
@@ -164,20 +164,22 @@ def _delivery_needs_event_data(delivery: PreparedDelivery) -> object:
     return sealed.is_for_every_tenant or sealed.header_templates or _needs_expression_jobs(delivery)
 
 
-def _needs_filter(delivery: PreparedDelivery) -> bool:
+def _needs_filter_evaluation(delivery: PreparedDelivery) -> bool:
     return delivery.endpoint.sealed.filter is not None and delivery.claimed.attempt_count == 0
 
 
-def _needs_refs(delivery: PreparedDelivery) -> bool:
+def _needs_event_references(delivery: PreparedDelivery) -> bool:
     sealed = delivery.endpoint.sealed
-    return delivery.claimed.first_attempt_at is None and reads_refs(sealed.filter, sealed.transform)
+    return delivery.claimed.first_attempt_at is None and any_reads_event_refs(
+        sealed.filter, sealed.transform
+    )
 
 
 def _needs_expression_jobs(delivery: PreparedDelivery) -> bool:
-    return _needs_filter(delivery) or delivery.endpoint.sealed.keeps_bodies
+    return _needs_filter_evaluation(delivery) or delivery.endpoint.sealed.keeps_bodies
 
 
-class Preparer:
+class DeliveryPreparer:
     """Decrypts payloads and endpoints for batches of claims."""
 
     def __init__(
@@ -190,16 +192,16 @@ class Preparer:
     ) -> None:
         self._conventions = settings.conventions
         self._rules = settings.endpoint_rules
-        self._tenant_rules = self._rules.for_customers()
+        self._tenant_rules = self._rules.with_customer_safe_errors()
         self._keyring = keyring
         self._endpoint_keyring = endpoint_keyring
-        self._key_waits = MissingKeyBackoff(clock)
-        self._opened: dict[UUID, DecryptedEndpoint] = {}
+        self._key_backoff = MissingKeyBackoff(clock)
+        self._decrypted_endpoints: dict[UUID, DecryptedEndpoint] = {}
         # The release reasons already logged. The set stays small: one entry for each missing key
         # or unknown signature scheme.
-        self._logged: set[tuple[str | None, str | None]] = set()
+        self._logged_reasons: set[tuple[str | None, str | None]] = set()
 
-    def prepare(
+    def prepare_deliveries(
         self, conn: Connection[Any], claims: Sequence[ClaimedDelivery]
     ) -> tuple[list[PreparedDelivery], list[LeaseOutcome]]:
         """Return the deliveries that can be sent, and settlements for the rest."""
@@ -216,8 +218,10 @@ class Preparer:
     ) -> tuple[list[PreparedDelivery], list[LeaseOutcome]]:
         """Prepare claimed deliveries from payloads and endpoints that have already been read."""
         for id_, sealed in endpoints.items():
-            if id_ in self._opened and self._opened[id_].sealed != sealed:
-                del self._opened[id_]  # the subscription was edited, so decrypt it again
+            if id_ in self._decrypted_endpoints and self._decrypted_endpoints[id_].sealed != sealed:
+                del self._decrypted_endpoints[
+                    id_
+                ]  # the subscription was edited, so decrypt it again
         ready: list[PreparedDelivery] = []
         settlements: list[LeaseOutcome] = []
         for claimed in claims:
@@ -227,7 +231,7 @@ class Preparer:
                 )
             except Exception:  # one bad row must not fail the batch
                 log.exception("delivery.unprepared delivery=%s", claimed.lease.delivery_id)
-                prepared = release_settlement(claimed, "unsupported", UNSUPPORTED_MESSAGE)
+                prepared = release_settlement(claimed, "unsupported", CANNOT_PREPARE_MESSAGE)
             if isinstance(prepared, PreparedDelivery):
                 ready.append(prepared)
             else:
@@ -310,7 +314,7 @@ class Preparer:
             lines = delivery.endpoint.sealed.header_templates
             stored = refs.get(claimed.event_id) if templates.needs_event_refs(lines) else None
             try:
-                decrypted_refs = stored.open(self._keyring) if stored else {}
+                decrypted_refs = stored.decrypt(self._keyring) if stored else {}
             except (KeyUnavailableError, UndecryptableError) as error:
                 settlements[claimed.lease] = self._settlement_for_decryption_error(claimed, error)
                 continue
@@ -338,7 +342,12 @@ class Preparer:
         reuse it.
         """
         refs = read_stored_refs(
-            conn, {delivery.claimed.event_id for delivery in deliveries if _needs_refs(delivery)}
+            conn,
+            {
+                delivery.claimed.event_id
+                for delivery in deliveries
+                if _needs_event_references(delivery)
+            },
         )
         settlements: dict[Lease, LeaseOutcome] = {}
         stale_body_ids = []
@@ -346,7 +355,7 @@ class Preparer:
             claimed = delivery.claimed
             sealed = delivery.endpoint.sealed
             event = contexts[claimed.lease.delivery_id]
-            stored = refs.get(claimed.event_id) if _needs_refs(delivery) else None
+            stored = refs.get(claimed.event_id) if _needs_event_references(delivery) else None
             is_retry = claimed.first_attempt_at is not None
             try:
                 subject = self._expression_input(delivery, event, stored)
@@ -358,18 +367,22 @@ class Preparer:
             except (KeyUnavailableError, UndecryptableError) as error:
                 settlements[claimed.lease] = self._settlement_for_decryption_error(claimed, error)
                 continue
-            if sealed.filter and _needs_filter(delivery) and not event.is_for_one:
-                delivery.jobs.append(Job("filter", sealed.filter, subject, claimed.tenant))
+            if sealed.filter and _needs_filter_evaluation(delivery) and not event.is_for_one:
+                delivery.jobs.append(
+                    EvaluationJob("filter", sealed.filter, subject, claimed.tenant)
+                )
             if is_retry:
                 continue
             if sealed.transform:
-                text = chat.transform_expression(sealed.transform)
+                text = chat.resolve_transform(sealed.transform)
                 content_type = sealed.transform_content_type
-                delivery.jobs.append(Job("transform", text, subject, claimed.tenant, content_type))
+                delivery.jobs.append(
+                    EvaluationJob("transform", text, subject, claimed.tenant, content_type)
+                )
             elif event.sealed is not None:
                 stale_body_ids.append(event.delivery_id)
         if stale_body_ids:
-            bodies.drop_bodies(conn, stale_body_ids)
+            bodies.delete_transformed_bodies(conn, stale_body_ids)
         return settlements
 
     def _expression_input(
@@ -384,7 +397,7 @@ class Preparer:
             event.tenant,
             event.created_at,
             delivery.body,
-            refs.open(self._keyring) if refs else {},
+            refs.decrypt(self._keyring) if refs else {},
         )
 
     def _settlement_for_decryption_error(
@@ -393,7 +406,10 @@ class Preparer:
         message = str(error)
         if isinstance(error, KeyUnavailableError):
             return release_settlement(
-                claimed, KEY_UNAVAILABLE_REASON, message, self._key_waits.after(message)
+                claimed,
+                KEY_UNAVAILABLE_REASON,
+                message,
+                self._key_backoff.delay_after_failure(message),
             )
         return unsendable_settlement(claimed, ErrorClass.PAYLOAD_UNDECRYPTABLE, message)
 
@@ -403,9 +419,9 @@ class Preparer:
         if (
             settlement.cause is Cause.RELEASE
             and settlement.message
-            and reason_and_message not in self._logged
+            and reason_and_message not in self._logged_reasons
         ):
-            self._logged.add(reason_and_message)
+            self._logged_reasons.add(reason_and_message)
             log.warning("delivery.given_back reason=%s message=%s", *reason_and_message)
 
     def _prepare_delivery(  # noqa: PLR0911 - one return per reason not to send
@@ -433,9 +449,9 @@ class Preparer:
                 claimed, "unsupported", f"signature scheme {sealed.signature_scheme}"
             )
         try:
-            endpoint = self._opened.get(sealed.id) or self._open(sealed)
+            endpoint = self._decrypted_endpoints.get(sealed.id) or self._decrypt_endpoint(sealed)
             if payload.opened is None:
-                payload.opened = self._keyring.open_payload(
+                payload.opened = self._keyring.unseal_payload(
                     payload.sealed,
                     event_id=claimed.event_id,
                     content_type=payload.content_type,
@@ -451,20 +467,20 @@ class Preparer:
             kind = ErrorClass.INVALID_URL if error.field == "url" else ErrorClass.INVALID_HEADER
             return unsendable_settlement(claimed, kind, str(error))
 
-    def _open(self, sealed: SealedEndpoint) -> DecryptedEndpoint:
+    def _decrypt_endpoint(self, sealed: SealedEndpoint) -> DecryptedEndpoint:
         """Decrypt and cache an endpoint. Validate it again, in case the row was edited by hand."""
         ring = self._endpoint_keyring
         id_ = str(sealed.id)
-        url = ring.open(sealed.endpoint_sealed, context=("endpoint", id_)).decode()
+        url = ring.unseal(sealed.endpoint_sealed, context=("endpoint", id_)).decode()
         check_url(url, self._tenant_rules if sealed.has_tenant else self._rules)
-        OPTIONS["http_method"].read(sealed.http_method)
+        OPTIONS["http_method"].validate_or_default(sealed.http_method)
         templates.check_templates(sealed.header_templates)
         headers: dict[str, str] = {}
         if sealed.headers_sealed is not None:
             headers = unseal_headers(ring, sealed.id, sealed.headers_sealed)
-            check_headers(headers, reserved_names=sealed.signature.names)
+            check_headers(headers, reserved_names=sealed.signature.header_names)
         secrets = tuple(
-            ring.open(secret, context=("signing-secret", id_, str(secret_id))).decode()
+            ring.unseal(secret, context=("signing-secret", id_, str(secret_id))).decode()
             for secret_id, secret in zip(sealed.secret_ids, sealed.secrets_sealed, strict=True)
         )
         oauth2 = certificate = None
@@ -475,7 +491,9 @@ class Preparer:
         endpoint = DecryptedEndpoint(
             sealed, url, tuple(headers.items()), secrets, oauth2, certificate, self._conventions
         )
-        put_with_eviction(self._opened, sealed.id, endpoint, limit=MAX_CACHED_ENDPOINTS)
+        put_with_eviction(
+            self._decrypted_endpoints, sealed.id, endpoint, limit=MAX_CACHED_ENDPOINTS
+        )
         return endpoint
 
 
@@ -488,14 +506,16 @@ class MissingKeyBackoff:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._seen: dict[str, tuple[float, float]] = {}  # first and last failure time, by reason
+        self._failure_times: dict[
+            str, tuple[float, float]
+        ] = {}  # first and last failure time, by reason
 
-    def after(self, reason: str) -> timedelta:
+    def delay_after_failure(self, reason: str) -> timedelta:
         """Record another failure for this missing key, and return the delay before a retry."""
         now = self._clock()
-        first, last = self._seen.get(reason, (now, now))
+        first, last = self._failure_times.get(reason, (now, now))
         if now - last > 2 * MAX_MISSING_KEY_DELAY.total_seconds():
             first = now  # a long gap means that the key was available, so restart the backoff
-        self._seen[reason] = (first, now)
+        self._failure_times[reason] = (first, now)
         delay = timedelta(seconds=(now - first) / 4)
         return max(MIN_MISSING_KEY_DELAY, min(MAX_MISSING_KEY_DELAY, delay))

@@ -8,7 +8,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.deliveries.reasons import DetectionPoint, reason_for_code
+from fencepost.deliveries.reasons import ReasonOrigin, reason_for_code
 from fencepost.deliveries.states import Cause
 from fencepost.models import ErrorClass
 from fencepost.store.health.diagnoses import (
@@ -24,10 +24,10 @@ class ReleaseReasonRecorder:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._noted: set[tuple[UUID, str]] = set()
-        self._until = 0.0
+        self._recorded_reasons: set[tuple[UUID, str]] = set()
+        self._interval_ends_at = 0.0
 
-    def note(
+    def record_reasons(
         self,
         conn: Connection[Any],
         outcomes: Sequence[LeaseOutcome],
@@ -35,9 +35,9 @@ class ReleaseReasonRecorder:
     ) -> None:
         """Record the releases and local failures among the outcomes that were just written."""
         now = self._clock()
-        if now >= self._until:
-            self._noted = set()
-            self._until = now + RELEASE_RECORD_INTERVAL.total_seconds()
+        if now >= self._interval_ends_at:
+            self._recorded_reasons = set()
+            self._interval_ends_at = now + RELEASE_RECORD_INTERVAL.total_seconds()
         releases = []
         for outcome, subscription_id in zip(outcomes, subscription_ids, strict=True):
             is_local_or_release = outcome.is_ours or outcome.cause is Cause.RELEASE
@@ -47,10 +47,10 @@ class ReleaseReasonRecorder:
                 # Do not record a release for a brief row lock, which is usually another claim's.
                 continue
             reason = outcome.reason or ErrorClass.LOCAL_ERROR
-            if (subscription_id, reason) in self._noted:
+            if (subscription_id, reason) in self._recorded_reasons:
                 continue
-            if reason_for_code(reason).source is not DetectionPoint.PAUSE:
-                self._noted.add((subscription_id, reason))
+            if reason_for_code(reason).source is not ReasonOrigin.PAUSE:
+                self._recorded_reasons.add((subscription_id, reason))
                 releases.append(
                     ReleasedDelivery(outcome.lease.delivery_id, reason, outcome.message)
                 )

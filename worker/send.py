@@ -14,10 +14,10 @@ from typing import Final
 
 from fencepost.deliveries.retry import (
     SUCCESS_STATUSES,
-    Outcome,
+    AttemptVerdict,
+    ClassifiedAttempt,
     RetryPolicy,
     SuccessCriteria,
-    Verdict,
     classify_reply,
     parse_retry_after,
     status_with_phrase,
@@ -25,8 +25,8 @@ from fencepost.deliveries.retry import (
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.events import trace_id, type_of_test_event
-from fencepost.logs import LineBatch
-from fencepost.models import AttemptResult, ErrorClass, FailureCode, Lease, Outgoing
+from fencepost.logs import LogLineBatch
+from fencepost.models import AttemptResult, ErrorClass, FailureCode, Lease, OutgoingRequest
 from fencepost.store.history.deliveries import seal_response
 from fencepost.store.sending.leases import AttemptStartResult, SealedEndpoint
 from fencepost.store.sending.settlements import LeaseOutcome
@@ -46,7 +46,7 @@ from fencepost.worker.transport.call import LongResponseRequest
 
 log = logging.getLogger(__name__)
 
-DATABASE_REFUSAL_DELAY = timedelta(minutes=1)
+DATABASE_REFUSAL_RETRY_DELAY = timedelta(minutes=1)
 """Retry delay after the database refused to record an attempt."""
 
 INTERNAL_ERROR_RETRY_DELAY = timedelta(minutes=1)
@@ -73,7 +73,9 @@ class SentRequest:
     attempted: AttemptStartResult
 
 
-def outgoing(prepared: PreparedDelivery, attempted: AttemptStartResult) -> Outgoing:
+def build_signed_request(
+    prepared: PreparedDelivery, attempted: AttemptStartResult
+) -> OutgoingRequest:
     """Build and sign the request, with the timestamp of its ATTEMPTED row."""
     claimed = prepared.claimed
     endpoint = prepared.endpoint
@@ -87,7 +89,7 @@ def outgoing(prepared: PreparedDelivery, attempted: AttemptStartResult) -> Outgo
     if sealed.header_templates:
         signer = templates.SigningInputs(endpoint.secrets, prepared.body)
         values = prepared.header_parts or {}
-        template_headers = templates.render(
+        template_headers = templates.render_headers(
             sealed.header_templates, values, timestamp=timestamp, signer=signer
         )
         custom = (*custom, *template_headers)
@@ -96,7 +98,7 @@ def outgoing(prepared: PreparedDelivery, attempted: AttemptStartResult) -> Outgo
     )
     # Ask Discord to confirm the message, with 200 instead of 204.
     wants_confirmation = sealed.transform == "discord" and not sealed.success_statuses
-    request_class = LongResponseRequest if needs_response_body else Outgoing
+    request_class = LongResponseRequest if needs_response_body else OutgoingRequest
     return request_class(
         lease=claimed.lease,
         url=chat.with_discord_wait_param(endpoint.url) if wants_confirmation else endpoint.url,
@@ -132,7 +134,7 @@ def client_certificate_and_key(endpoint: DecryptedEndpoint) -> tuple[str, str] |
     return None if certificate is None else (certificate.certificate, certificate.key)
 
 
-def _escaped_forms_pattern(character: str) -> str:
+def _pattern_for_escaped_character(character: str) -> str:
     """Return a regex that matches a character, plain or escaped as in JSON, a URL or HTML."""
     if character.isalnum():
         return character
@@ -141,10 +143,10 @@ def _escaped_forms_pattern(character: str) -> str:
     return rf"(?i:\\u{code:04x}|%{code:02x}|&#?\w{{2,6}};|\\?{plain})"
 
 
-def without_secrets(reply: AttemptResult, secrets: Sequence[str]) -> AttemptResult:
+def mask_secrets_in_response(reply: AttemptResult, secrets: Sequence[str]) -> AttemptResult:
     """Mask the secrets in a response that echoes the request's headers, as debug pages do."""
     pattern = re.compile(
-        "|".join("".join(map(_escaped_forms_pattern, secret)) for secret in secrets)
+        "|".join("".join(map(_pattern_for_escaped_character, secret)) for secret in secrets)
     )
 
     def mask_secrets(text: str) -> str:
@@ -203,13 +205,13 @@ class Sender:
         self._in_flight = in_flight
         self._settle = settle
         self._keyring = endpoint_keyring
-        self._keep = keep_responses
+        self._keep_responses = keep_responses
         self._rng = rng
-        self._report = report
-        self._on_free = on_free
+        self._log_attempt = report
+        self._on_slot_freed = on_free
         self._drop_token = drop_token
-        self._excuse = excuse
-        self._proxy_waits = MissingKeyBackoff(clock)
+        self._blame_worker_if_stalled = excuse
+        self._proxy_backoff = MissingKeyBackoff(clock)
 
     def send(self, prepared: PreparedDelivery, attempted: AttemptStartResult) -> None:
         """Send one request, unless its ATTEMPTED row could not be written."""
@@ -221,7 +223,7 @@ class Sender:
             self._on_reply(sent, prepared.failure)
             return
         try:
-            request = outgoing(prepared, attempted)
+            request = build_signed_request(prepared, attempted)
             self._transport.send(request, lambda _, reply: self._on_reply(sent, reply))
         except Exception as error:  # a bug in one request must not fail the rest of the batch
             log.exception("delivery.unsent delivery=%s", prepared.claimed.lease.delivery_id)
@@ -239,13 +241,13 @@ class Sender:
             # Release the delivery with no delay: writing the release waits for the lock anyway.
             self._settle(release_settlement(claimed, "locked", delay=timedelta()))
         else:
-            self._settle(release_settlement(claimed, "refused", delay=DATABASE_REFUSAL_DELAY))
-        self._on_free()
+            self._settle(release_settlement(claimed, "refused", delay=DATABASE_REFUSAL_RETRY_DELAY))
+        self._on_slot_freed()
 
     def _on_reply(self, sent: SentRequest, reply: AttemptResult) -> None:
-        hooks.reach("answered", sent)
+        hooks.run_hook("answered", sent)
         if sent.prepared.endpoint.sends_secret:
-            reply = without_secrets(reply, sent.prepared.endpoint.secrets)
+            reply = mask_secrets_in_response(reply, sent.prepared.endpoint.secrets)
         was_lost = self._in_flight.free_slot(sent.prepared.claimed.lease)
         try:
             settlement = decide_attempt_outcome(sent, reply, rng=self._rng, was_lost=was_lost)
@@ -253,14 +255,16 @@ class Sender:
             log.exception("delivery.unjudged delivery=%s", sent.attempted.id)
             settlement = internal_error_settlement(sent, reply)
         if settlement.error is not None:
-            settlement = self._with_minimum_delay(sent.prepared, reply, self._excuse(settlement))
+            settlement = self._with_minimum_retry_delay(
+                sent.prepared, reply, self._blame_worker_if_stalled(settlement)
+            )
         self._adjust_concurrency(sent, settlement)
-        self._report(sent, settlement)
+        self._log_attempt(sent, settlement)
         self._settle(self._attach_sealed_response(sent, reply, settlement))
-        if not self._in_flight.has_enough_in_flight(sent.prepared.claimed.subscription_id):
-            self._on_free()
+        if not self._in_flight.should_claims_skip(sent.prepared.claimed.subscription_id):
+            self._on_slot_freed()
 
-    def _with_minimum_delay(
+    def _with_minimum_retry_delay(
         self, prepared: PreparedDelivery, reply: AttemptResult, failure: LeaseOutcome
     ) -> LeaseOutcome:
         """Delay a retry until a new OAuth2 token can be fetched, or the proxy may be back."""
@@ -270,10 +274,10 @@ class Sender:
         if needs_token and prepared.endpoint.oauth2:
             min_delay = self._drop_token(prepared)
         elif failure.is_ours and "proxy" in reply.detail:
-            self._in_flight.pause_claims_for(
+            self._in_flight.pause_subscription_claims(
                 prepared.claimed.subscription_id, PROXY_FAILURE_PAUSE_SECONDS
             )
-            min_delay = self._proxy_waits.after("proxy")
+            min_delay = self._proxy_backoff.delay_after_failure("proxy")
         else:
             return failure
         if failure.delay is None:
@@ -284,7 +288,9 @@ class Sender:
         """Shrink the share of an overloaded or unreachable receiver, and grow a healthy one's."""
         claimed = sent.prepared.claimed
         if settlement.error is None:
-            self._in_flight.learn(claimed.subscription_id, None, latency_ms=settlement.latency_ms)
+            self._in_flight.adapt_concurrency(
+                claimed.subscription_id, None, latency_ms=settlement.latency_ms
+            )
             return
         if settlement.is_ours or settlement.was_aborted or type_of_test_event(claimed.event_type):
             return
@@ -294,15 +300,15 @@ class Sender:
         if timed_out or settlement.cause in (Cause.RETRY, Cause.EXHAUST):
             error = ErrorClass.TIMEOUT if timed_out else settlement.error
             failure = SlowdownCause(error, settlement.status, settlement.reason == "retry_after")
-        self._in_flight.learn(claimed.subscription_id, failure, tenant=claimed.tenant)
+        self._in_flight.adapt_concurrency(claimed.subscription_id, failure, tenant=claimed.tenant)
 
     def _attach_sealed_response(
         self, sent: SentRequest, reply: AttemptResult, settlement: LeaseOutcome
     ) -> LeaseOutcome:
         """Attach the encrypted response, if it is to be stored."""
-        if reply.status is None or self._keep == "none":
+        if reply.status is None or self._keep_responses == "none":
             return settlement
-        is_routine = settlement.cause is Cause.SUCCEED and self._keep != "all"
+        is_routine = settlement.cause is Cause.SUCCEED and self._keep_responses != "all"
         if is_routine and not type_of_test_event(sent.prepared.claimed.event_type):
             return settlement
         attempted = sent.attempted
@@ -327,7 +333,7 @@ def decide_attempt_outcome(
         preset=sealed.retry_preset,
         success=success,
     )
-    if outcome.verdict is Verdict.DELIVERED:
+    if outcome.verdict is AttemptVerdict.DELIVERED:
         return _delivered_settlement(claimed.lease, reply)
     cause, delay, reason = _retry_decision(sent, reply, outcome, rng)
     return LeaseOutcome(
@@ -392,9 +398,9 @@ def internal_error_settlement(sent: SentRequest, reply: AttemptResult) -> LeaseO
 
 
 def _retry_decision(
-    sent: SentRequest, reply: AttemptResult, outcome: Outcome, rng: random.Random
+    sent: SentRequest, reply: AttemptResult, outcome: ClassifiedAttempt, rng: random.Random
 ) -> tuple[Cause, timedelta | None, str | None]:
-    if outcome.verdict is Verdict.REJECT:
+    if outcome.verdict is AttemptVerdict.REJECT:
         return Cause.REJECT, None, "not_retryable"
     claimed = sent.prepared.claimed
     sealed = sent.prepared.endpoint.sealed
@@ -432,7 +438,7 @@ class AttemptLog:
     def __init__(self) -> None:
         self._lines: Final[deque[tuple[object, ...]]] = deque()
 
-    def note(self, sent: SentRequest, settlement: LeaseOutcome) -> None:
+    def buffer_attempt(self, sent: SentRequest, settlement: LeaseOutcome) -> None:
         """Buffer an attempt's log line, which contains no URL path, payload or secret."""
         claimed = sent.prepared.claimed
         lease = claimed.lease
@@ -454,10 +460,10 @@ class AttemptLog:
             )
         )
 
-    def write(self) -> None:
+    def flush_to_log(self) -> None:
         """Log the buffered lines as one record."""
         lines = []
         while self._lines:
             lines.append(self._lines.popleft())
         if lines:
-            log.info(LineBatch(_ATTEMPT_LOG_FORMAT, lines))
+            log.info(LogLineBatch(_ATTEMPT_LOG_FORMAT, lines))

@@ -17,14 +17,14 @@ from psycopg import Connection
 from fencepost.deliveries.states import Cause
 from fencepost.models import Lease
 from fencepost.store.sending.refused_rows import (
-    is_transient,
+    is_transient_error,
     record_refused_rows,
     transient_retry_delay,
     write_batch_bisecting,
 )
 from fencepost.store.sending.settlements import (
     LeaseOutcome,
-    SettleResult,
+    OutcomeWriteResult,
     pause_after_410_gone,
     record_lease_outcomes,
     record_missing_keys,
@@ -38,7 +38,7 @@ from fencepost.worker.releases import ReleaseReasonRecorder
 log = logging.getLogger(__name__)
 
 MAX_BATCH_SIZE = 400
-IDLE_WAIT_SECONDS = 0.5
+EMPTY_QUEUE_WAIT_SECONDS = 0.5
 
 LOCKED_ROW_RETRY_SECONDS = 0.1
 """The delay before writing an outcome again, if its delivery's row was locked."""
@@ -52,7 +52,7 @@ TARGET_BATCH_SIZE = 200
 BATCH_LINGER_SECONDS = 0.04
 """The longest that an outcome waits for more outcomes to fill its batch."""
 
-_T = TypeVar("_T")
+_ItemT = TypeVar("_ItemT")
 
 
 class DeferredOutcome(NamedTuple):
@@ -91,15 +91,15 @@ class OutcomeWriter:
         self._queue: BatchQueue[LeaseOutcome] = BatchQueue()
         self._batch: Sequence[LeaseOutcome] = ()
         self._deferred: dict[Lease, DeferredOutcome] = {}
-        self._releases = ReleaseReasonRecorder(clock)
-        self._still_to_pause: set[UUID] = set()
+        self._release_recorder = ReleaseReasonRecorder(clock)
+        self._subscriptions_to_pause: set[UUID] = set()
         self.is_well = True
         """Whether the last batch was written. Nothing is claimed while this is False."""
 
-    def put(self, settlement: LeaseOutcome) -> None:
+    def queue_outcome(self, settlement: LeaseOutcome) -> None:
         """Queue a settlement without blocking. ``InFlight`` bounds the length of the queue."""
         is_delivered = settlement.cause is Cause.SUCCEED
-        can_wait = self._in_flight.can_wait(settlement.lease, is_delivered=is_delivered)
+        can_wait = self._in_flight.may_batch_outcome(settlement.lease, is_delivered=is_delivered)
         self._queue.put(settlement, can_wait=can_wait)
 
     def __call__(self) -> float:
@@ -110,8 +110,8 @@ class OutcomeWriter:
         other, and its lease is renewed until it is written.
         """
         if not self._batch:
-            timeout = LOCKED_ROW_RETRY_SECONDS if self._deferred else IDLE_WAIT_SECONDS
-            self._batch = self._queue.take(maximum=MAX_BATCH_SIZE, within=timeout)
+            timeout = LOCKED_ROW_RETRY_SECONDS if self._deferred else EMPTY_QUEUE_WAIT_SECONDS
+            self._batch = self._queue.take_batch(maximum=MAX_BATCH_SIZE, within=timeout)
             self._on_taken()
         if self._batch:
             try:
@@ -124,48 +124,54 @@ class OutcomeWriter:
                 deferred.item for deferred in self._deferred.values() if deferred.retry_at <= now
             ]:
                 self._write(due[:MAX_BATCH_SIZE])
-        if self._still_to_pause:
+        if self._subscriptions_to_pause:
             with self._db.use() as conn:
-                self._still_to_pause = pause_after_410_gone(
-                    conn, self._still_to_pause, worker_id=self._worker_id
+                self._subscriptions_to_pause = pause_after_410_gone(
+                    conn, self._subscriptions_to_pause, worker_id=self._worker_id
                 )
         return 0
 
     def _write(self, batch: Sequence[LeaseOutcome]) -> None:
         with self._db.use() as conn:
-            settled, waits = self._settle(conn, batch)
+            settled, waits = self._write_with_fallback(conn, batch)
             self._batch = ()
-            written = self._defer_unwritten(batch, waits) if waits or self._deferred else batch
-            subscription_ids = self._in_flight.drop(outcome.lease for outcome in written)
+            written = (
+                self._defer_unwritten_outcomes(batch, waits) if waits or self._deferred else batch
+            )
+            subscription_ids = self._in_flight.remove_leases(outcome.lease for outcome in written)
             self._on_settled(any(outcome.delay is not None for outcome in written))
-            self._throughput.note(
+            self._throughput.record_latencies(
                 ms for outcome in written if (ms := outcome.latency_ms) is not None
             )
-            self._report(settled)
-            self._still_to_pause |= {row.still_to_pause for row in settled if row.still_to_pause}
-            hooks.reach("settled", settled)
+            self._log_and_count_results(settled)
+            self._subscriptions_to_pause |= {
+                row.still_to_pause for row in settled if row.still_to_pause
+            }
+            hooks.run_hook("settled", settled)
             if missing_keys := {
                 outcome.lease.delivery_id: outcome.message or ""
                 for outcome in written
                 if outcome.reason == KEY_UNAVAILABLE_REASON
             }:
                 record_missing_keys(conn, missing_keys)
-            self._releases.note(conn, written, subscription_ids)
+            self._release_recorder.record_reasons(conn, written, subscription_ids)
 
-    def _settle(
+    def _write_with_fallback(
         self, conn: Connection[Any], batch: Sequence[LeaseOutcome]
-    ) -> tuple[list[SettleResult], dict[Lease, float]]:
+    ) -> tuple[list[OutcomeWriteResult], dict[Lease, float]]:
         """Write a batch. Return the results, and the retry delay in seconds of each unwritten row.
 
         A refused row is tried once more without the receiver's response.
         """
-        settled, refused = self._try(conn, batch)
+        settled, refused = self._write_isolating_bad_rows(conn, batch)
         if without_responses := [
-            _without_response(item) for item, error in refused if not is_transient(error)
+            _without_response(item) for item, error in refused if not is_transient_error(error)
         ]:
-            retried, still_refused = self._try(conn, without_responses)
+            retried, still_refused = self._write_isolating_bad_rows(conn, without_responses)
             settled += retried
-            refused = [refusal for refusal in refused if is_transient(refusal[1])] + still_refused
+            refused = [
+                refusal for refusal in refused if is_transient_error(refusal[1])
+            ] + still_refused
         waits = {
             item.lease: self._retry_seconds_after_error(item.lease, error)
             for item, error in refused
@@ -176,17 +182,17 @@ class OutcomeWriter:
         return settled, waits
 
     def _retry_seconds_after_error(self, lease: Lease, error: psycopg.Error) -> float:
-        if is_transient(error):
-            return transient_retry_delay(self._errors(lease) + 1).total_seconds()
+        if is_transient_error(error):
+            return transient_retry_delay(self._failed_write_count(lease) + 1).total_seconds()
         return REFUSED_WRITE_RETRY_SECONDS
 
-    def _errors(self, lease: Lease) -> int:
+    def _failed_write_count(self, lease: Lease) -> int:
         earlier = self._deferred.get(lease)
         return earlier.errors if earlier else 0
 
-    def _try(
+    def _write_isolating_bad_rows(
         self, conn: Connection[Any], batch: Sequence[LeaseOutcome]
-    ) -> tuple[list[SettleResult], list[tuple[LeaseOutcome, psycopg.Error]]]:
+    ) -> tuple[list[OutcomeWriteResult], list[tuple[LeaseOutcome, psycopg.Error]]]:
         write = partial(record_lease_outcomes, conn, worker_id=self._worker_id)
         settled, refused = write_batch_bisecting(conn, batch, write)
         record_refused_rows(
@@ -194,14 +200,14 @@ class OutcomeWriter:
         )
         return settled, refused
 
-    def _defer_unwritten(
+    def _defer_unwritten_outcomes(
         self, batch: Sequence[LeaseOutcome], waits: Mapping[Lease, float]
     ) -> Sequence[LeaseOutcome]:
         """Schedule the unwritten outcomes for a retry and return the written ones."""
         now = self._clock()
         written = []
         for outcome in batch:
-            errors = self._errors(outcome.lease)
+            errors = self._failed_write_count(outcome.lease)
             # Remove the outcome first. If deferred again it goes last, so that retries take turns.
             self._deferred.pop(outcome.lease, None)
             if (wait := waits.get(outcome.lease)) is None:
@@ -212,7 +218,7 @@ class OutcomeWriter:
         self._in_flight.set_deferred_outcome_count(len(self._deferred))
         return written
 
-    def _report(self, settled: Sequence[SettleResult]) -> None:
+    def _log_and_count_results(self, settled: Sequence[OutcomeWriteResult]) -> None:
         metrics.SETTLED_LEASES_COUNTER.inc(sum(row.settled for row in settled))
         for row in settled:
             if row.fenced:
@@ -227,7 +233,7 @@ def _without_response(outcome: LeaseOutcome) -> LeaseOutcome:
     return replace(outcome, message="not recorded", detail={}, response=None)
 
 
-class BatchQueue(Generic[_T]):
+class BatchQueue(Generic[_ItemT]):
     """Multi-producer queue that one consumer drains in batches.
 
     The consumer is woken once per batch, because a wake-up costs more than handling an item. It
@@ -237,26 +243,26 @@ class BatchQueue(Generic[_T]):
     def __init__(
         self, *, enough: int = TARGET_BATCH_SIZE, linger: float = BATCH_LINGER_SECONDS
     ) -> None:
-        self._enough = enough
-        self._linger = linger
-        self._items: deque[_T] = deque()
+        self._target_size = enough
+        self._linger_seconds = linger
+        self._items: deque[_ItemT] = deque()
         self._is_urgent = False
         self._is_waiting = False
         self._wakeup = threading.Event()
 
-    def put(self, item: _T, *, can_wait: bool) -> None:
+    def put(self, item: _ItemT, *, can_wait: bool) -> None:
         """Add an item without blocking. If it cannot wait, the consumer takes its batch at once."""
         self._items.append(item)
         if not can_wait:
             self._is_urgent = True
         # No lock is needed: put() appends before it reads _is_waiting, and take() sets _is_waiting
         # before it reads the items, so at least one sees the other's write.
-        should_wake = not can_wait or self._is_waiting or len(self._items) >= self._enough
+        should_wake = not can_wait or self._is_waiting or len(self._items) >= self._target_size
         # Skip Event.set() if the event is already set, because set() takes a lock.
         if should_wake and not self._wakeup.is_set():
             self._wakeup.set()
 
-    def take(self, *, maximum: int, within: float) -> list[_T]:
+    def take_batch(self, *, maximum: int, within: float) -> list[_ItemT]:
         """Return up to ``maximum`` items in order, or an empty list if none arrives in time."""
         self._is_waiting = True
         if not self._items:
@@ -265,7 +271,7 @@ class BatchQueue(Generic[_T]):
                 self._wakeup.wait(within)
         self._is_waiting = False
         self._wakeup.clear()
-        if within and self._items and not self._is_urgent and len(self._items) < self._enough:
-            self._wakeup.wait(self._linger)
+        if within and self._items and not self._is_urgent and len(self._items) < self._target_size:
+            self._wakeup.wait(self._linger_seconds)
         self._is_urgent = False
         return [self._items.popleft() for _ in range(min(maximum, len(self._items)))]

@@ -11,9 +11,9 @@ from typing import Final, NamedTuple
 from urllib.parse import unquote, urlsplit
 
 from fencepost.text import escape_to_one_line
-from fencepost.trust import client_context
+from fencepost.trust import default_tls_context
 
-_TIMEOUT_SECONDS: Final = 15.0  # how long to wait for each reply of the mail server
+_SMTP_TIMEOUT_SECONDS: Final = 15.0  # how long to wait for each reply of the mail server
 _MAX_ERROR_LENGTH: Final = 300
 _FQDN_PATTERN: Final = re.compile(
     r"(?!localhost\.)([a-z0-9-]+\.)+[a-z][a-z0-9-]*(?<!\.localdomain)"
@@ -40,7 +40,7 @@ class SendFailure(NamedTuple):
 def send(url: str, message: EmailMessage, *, domain: str) -> SendFailure | None:
     """Send over verified TLS, unless the URL turns that off. ``domain`` is the sender's domain."""
     try:
-        _send(url, message, ehlo_host_name(domain))
+        _connect_and_send(url, message, ehlo_host_name(domain))
     except smtplib.SMTPRecipientsRefused as refused:
         ((code, text),) = refused.recipients.values()
         return _classify_rejection(code, text, knows_recipient=True)
@@ -50,9 +50,9 @@ def send(url: str, message: EmailMessage, *, domain: str) -> SendFailure | None:
             refused.smtp_code, refused.smtp_error, knows_recipient=knows_recipient
         )
     except smtplib.SMTPNotSupportedError as error:
-        return SendFailure(_as_ascii(f"the mail server cannot be used: {error}"))
+        return SendFailure(_printable_ascii_error(f"the mail server cannot be used: {error}"))
     except (OSError, UnicodeError) as fault:
-        return SendFailure(_as_ascii(f"no connection to the mail server: {fault}"))
+        return SendFailure(_printable_ascii_error(f"no connection to the mail server: {fault}"))
     return None
 
 
@@ -62,17 +62,17 @@ def ehlo_host_name(domain: str) -> str:
     return name if _FQDN_PATTERN.fullmatch(name) and not name.endswith(".arpa") else domain
 
 
-def _send(url: str, message: EmailMessage, ehlo_name: str) -> None:
+def _connect_and_send(url: str, message: EmailMessage, ehlo_name: str) -> None:
     parts = urlsplit(url)
     host = parts.hostname or ""
-    context = client_context(host)
+    context = default_tls_context(host)
     server: smtplib.SMTP
     if parts.scheme == "smtps":
         server = smtplib.SMTP_SSL(
-            host, parts.port or 465, ehlo_name, timeout=_TIMEOUT_SECONDS, context=context
+            host, parts.port or 465, ehlo_name, timeout=_SMTP_TIMEOUT_SECONDS, context=context
         )
     else:
-        server = smtplib.SMTP(host, parts.port or 587, ehlo_name, timeout=_TIMEOUT_SECONDS)
+        server = smtplib.SMTP(host, parts.port or 587, ehlo_name, timeout=_SMTP_TIMEOUT_SECONDS)
     with closing(server):
         if parts.scheme == "smtp" and parts.query != "tls=off":
             server.starttls(context=context)
@@ -88,8 +88,8 @@ def _classify_rejection(code: int, reply: bytes | str, *, knows_recipient: bool)
     enhanced = _ENHANCED_STATUS_PATTERN.match(text)
     is_bad_recipient = enhanced is not None and enhanced[0] in _BAD_RECIPIENT_CODES
     is_final = knows_recipient and is_bad_recipient and str(code).startswith("5")
-    return SendFailure(_as_ascii(f"the mail server answered {code} {text}"), is_final)
+    return SendFailure(_printable_ascii_error(f"the mail server answered {code} {text}"), is_final)
 
 
-def _as_ascii(text: str) -> str:
+def _printable_ascii_error(text: str) -> str:
     return escape_to_one_line(text).encode("ascii", "replace").decode()[:_MAX_ERROR_LENGTH]

@@ -11,7 +11,7 @@ from typing import Final
 from fencepost.deliveries.states import Cause
 from fencepost.store.sending.settlements import LeaseOutcome
 
-TICK_SECONDS: Final = 0.5
+STALL_CHECK_INTERVAL_SECONDS: Final = 0.5
 STALL_THRESHOLD_SECONDS: Final = 3.0
 """A longer gap between two calls of the detector means that the process was frozen, not busy."""
 
@@ -25,25 +25,27 @@ class StallDetector:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._ticked_at = math.inf
-        self._woke_at = -math.inf
+        self._checked_at = math.inf
+        self._stall_ended_at = -math.inf
 
     def __call__(self) -> float:
         """Record a stall if the last call was too long ago. Return the seconds until the next."""
         now = self._clock()
-        if now - self._ticked_at > STALL_THRESHOLD_SECONDS:
-            self._woke_at = now
-        self._ticked_at = now
-        return TICK_SECONDS
+        if now - self._checked_at > STALL_THRESHOLD_SECONDS:
+            self._stall_ended_at = now
+        self._checked_at = now
+        return STALL_CHECK_INTERVAL_SECONDS
 
     def blame_worker_if_stalled(self, failure: LeaseOutcome) -> LeaseOutcome:
         """Return a new failure, marked as the worker's fault if its request overlapped a stall."""
         now = self._clock()
         # Date the request slightly earlier: it may have been signed before a stall and sent after.
-        began_at = now - (failure.latency_ms or 0) / 1000 - TICK_SECONDS
+        began_at = now - (failure.latency_ms or 0) / 1000 - STALL_CHECK_INTERVAL_SECONDS
         # Also check how long ago the detector last ran: right after a stall, this thread may run
         # before the detector's thread has recorded the stall.
-        has_stalled = now - self._ticked_at > STALL_THRESHOLD_SECONDS or self._woke_at >= began_at
+        has_stalled = (
+            now - self._checked_at > STALL_THRESHOLD_SECONDS or self._stall_ended_at >= began_at
+        )
         if failure.is_ours or not has_stalled:
             return failure
         return replace(

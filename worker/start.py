@@ -29,10 +29,10 @@ from fencepost.worker.loop import RECONNECT_ERRORS, StepConnection
 from fencepost.worker.oauth import TokenCache
 from fencepost.worker.payloads import MAX_SMALL_PAYLOAD_BYTES, PayloadMemoryBudget
 from fencepost.worker.prepare import (
+    CANNOT_PREPARE_MESSAGE,
     MAX_CACHED_ENDPOINTS,
-    UNSUPPORTED_MESSAGE,
+    DeliveryPreparer,
     PreparedDelivery,
-    Preparer,
     lock_timeout_settlement,
     release_settlement,
 )
@@ -43,21 +43,23 @@ class SealedEndpointCache:
     """Caches sealed endpoints for as long as the database reports the same version."""
 
     def __init__(self) -> None:
-        self._known: dict[tuple[UUID, str], SealedEndpoint] = {}
+        self._endpoints: dict[tuple[UUID, str], SealedEndpoint] = {}
 
-    def read(
+    def get_endpoints(
         self, conn: Connection[Any], versions: Mapping[UUID, str]
     ) -> dict[UUID, SealedEndpoint]:
         """Return the endpoints by subscription id, each at least as new as its version."""
-        endpoints = {key[0]: cached for key in versions.items() if (cached := self._known.get(key))}
+        endpoints = {
+            key[0]: cached for key in versions.items() if (cached := self._endpoints.get(key))
+        }
         if len(endpoints) < len(versions):
-            if len(self._known) > MAX_CACHED_ENDPOINTS:
-                self._known.clear()
+            if len(self._endpoints) > MAX_CACHED_ENDPOINTS:
+                self._endpoints.clear()
             for id_, sealed in read_endpoints(conn, versions.keys() - endpoints.keys()).items():
                 endpoints[id_] = sealed
                 # Do not cache a tenant's pause: resuming the tenant does not change the version.
                 if not sealed.is_tenant_paused:
-                    self._known[id_, versions[id_]] = sealed
+                    self._endpoints[id_, versions[id_]] = sealed
         return endpoints
 
 
@@ -85,7 +87,7 @@ class DeliveryStarter:
         worker_id: str,
         lease: timedelta,
         in_flight: InFlight,
-        preparer: Preparer,
+        preparer: DeliveryPreparer,
         payloads: PayloadMemoryBudget,
         expressions: ExpressionQueue,
         tokens: TokenCache,
@@ -105,26 +107,28 @@ class DeliveryStarter:
         self._sender = sender
         self._settle = settle
         self.is_stopping = is_stopping
-        self._patience = patience
+        self._lease_renewal_seconds = patience
         self._clock = clock
         self._endpoints = SealedEndpointCache()
-        self._interrupted: deque[_DeliveryBatch] = deque()
-        self._preparing = threading.Lock()  # guards the preparer, payloads, expressions and tokens
+        self._interrupted_batches: deque[_DeliveryBatch] = deque()
+        self._prepare_lock = (
+            threading.Lock()
+        )  # guards the preparer, payloads, expressions and tokens
 
     @property
-    def until(self) -> float:
+    def renew_leases_until(self) -> float:
         """The local time up to which a lease that is taken now is renewed."""
-        return self._clock() + self._patience
+        return self._clock() + self._lease_renewal_seconds
 
     @property
     def has_interrupted_batch(self) -> bool:
         """Whether a batch of leased deliveries was interrupted and waits to be resumed."""
-        return bool(self._interrupted)
+        return bool(self._interrupted_batches)
 
     @property
-    def is_empty(self) -> bool:
+    def has_no_waiting_deliveries(self) -> bool:
         """Whether no delivery is waiting for the database, a token, an expression or memory."""
-        is_waiting = self._interrupted or self._tokens.waiting or self._payloads.waiting
+        is_waiting = self._interrupted_batches or self._tokens.waiting or self._payloads.waiting
         return not is_waiting and self._expressions.is_empty
 
     def subscriptions_awaiting_memory(self) -> list[UUID]:
@@ -133,38 +137,48 @@ class DeliveryStarter:
             request.claimed.subscription_id for request in self._payloads.waiting.copy().values()
         ]
 
-    def start(
+    def start_deliveries(
         self,
         conn: Connection[Any],
         leased: Sequence[ClaimedDelivery],
         fan_out_result: FanOutResult | None = None,
     ) -> None:
         """Prepare and send leased deliveries. After an error, they are kept to be resumed."""
-        hooks.reach("claimed", leased)
-        self._prepare_and_send_batch(conn, _DeliveryBatch(leased, until=self.until), fan_out_result)
+        hooks.run_hook("claimed", leased)
+        self._prepare_and_send_batch(
+            conn, _DeliveryBatch(leased, until=self.renew_leases_until), fan_out_result
+        )
 
-    def resume(self, db: StepConnection) -> None:
+    def resume_waiting_deliveries(self, db: StepConnection) -> None:
         """Continue deliveries that waited for the database, a token, an expression or memory."""
         self._finish_interrupted_batches(db)
-        batch = _DeliveryBatch(until=self.until)
-        with self._preparing:
+        batch = _DeliveryBatch(until=self.renew_leases_until)
+        with self._prepare_lock:
             if self._tokens.waiting or self._expressions.has_results:
                 batch.ready = self._select_ready_to_send(())
-            batch.taken = self._payloads.admit_deliveries_that_fit(until=batch.until)
+            batch.taken = self._payloads.take_deliveries_that_fit(until=batch.until)
         if batch.taken or batch.ready:
-            self._interrupted.append(batch)
+            self._interrupted_batches.append(batch)
             self._finish_interrupted_batches(db)
 
-    def give_up(self, db: StepConnection) -> None:
+    def release_waiting_deliveries(self, db: StepConnection) -> None:
         """Finish interrupted batches and release all other waiting deliveries, for shutdown."""
-        self._end([*self._expressions.give_up(), *self._tokens.give_up()])
+        self._settle_without_sending(
+            [
+                *self._expressions.release_all_deliveries(),
+                *self._tokens.release_waiting_deliveries(),
+            ]
+        )
         self._finish_interrupted_batches(db)
-        self._end(release_settlement(claimed, "draining") for claimed in self._payloads.give_up())
+        self._settle_without_sending(
+            release_settlement(claimed, "draining")
+            for claimed in self._payloads.take_waiting_deliveries()
+        )
 
     def _finish_interrupted_batches(self, db: StepConnection) -> None:
-        while self._interrupted:
+        while self._interrupted_batches:
             with db.use() as conn:
-                self._prepare_and_send_batch(conn, self._interrupted.popleft())
+                self._prepare_and_send_batch(conn, self._interrupted_batches.popleft())
 
     def _prepare_and_send_batch(
         self,
@@ -177,10 +191,10 @@ class DeliveryStarter:
                 self._prepare_batch(conn, batch, fan_out_result)
             self._release_if_endpoint_edited(conn, batch)
             if batch.ready:
-                self._send(conn, batch)
+                self._record_attempts_and_send(conn, batch)
         finally:
             if batch.taken or batch.ready:
-                self._interrupted.append(batch)
+                self._interrupted_batches.append(batch)
 
     def _prepare_batch(
         self, conn: Connection[Any], batch: _DeliveryBatch, fan_out_result: FanOutResult | None
@@ -188,7 +202,9 @@ class DeliveryStarter:
         claims = batch.taken
         batch.taken = ()
         if self.is_stopping():
-            self._end(release_settlement(claimed, "draining") for claimed in claims)
+            self._settle_without_sending(
+                release_settlement(claimed, "draining") for claimed in claims
+            )
             return
         try:
             if fan_out_result is None:
@@ -197,35 +213,35 @@ class DeliveryStarter:
                 endpoints = read_endpoints(conn, {claimed.subscription_id for claimed in claims})
             else:
                 payloads = fan_out_result.payloads
-                endpoints = self._endpoints.read(conn, fan_out_result.endpoint_versions)
-            with self._preparing:
-                claims = self._payloads.admit(conn, claims, payloads, endpoints)
+                endpoints = self._endpoints.get_endpoints(conn, fan_out_result.endpoint_versions)
+            with self._prepare_lock:
+                claims = self._payloads.reserve_and_load_payloads(conn, claims, payloads, endpoints)
                 ready, settlements = self._preparer.prepare_from_rows(
                     conn, claims, payloads, endpoints
                 )
         except (psycopg.OperationalError, *RECONNECT_ERRORS):
             # After a transient database error, retry the batch as long as its leases are renewed.
             if self._clock() > batch.until:
-                self._in_flight.drop(claimed.lease for claimed in claims)
+                self._in_flight.remove_leases(claimed.lease for claimed in claims)
             else:
                 batch.taken = claims
             raise
         except Exception:
             # Release the deliveries. If their leases expired instead, they would be suspected of
             # crashing workers.
-            self._end(
-                release_settlement(claimed, "unsupported", UNSUPPORTED_MESSAGE)
+            self._settle_without_sending(
+                release_settlement(claimed, "unsupported", CANNOT_PREPARE_MESSAGE)
                 for claimed in claims
             )
             raise
-        self._end(settlements)
-        with self._preparing:
+        self._settle_without_sending(settlements)
+        with self._prepare_lock:
             batch.ready += self._select_ready_to_send(ready)
 
     def _select_ready_to_send(self, prepared: Sequence[PreparedDelivery]) -> list[PreparedDelivery]:
-        evaluated, settlements = self._expressions.admit(prepared)
-        self._end(settlements)
-        return self._tokens.admit(evaluated)
+        evaluated, settlements = self._expressions.enqueue_and_take_ready(prepared)
+        self._settle_without_sending(settlements)
+        return self._tokens.attach_tokens_or_queue(evaluated)
 
     def _release_if_endpoint_edited(self, conn: Connection[Any], batch: _DeliveryBatch) -> None:
         """Release the deliveries whose subscription changed while they waited for a token."""
@@ -235,9 +251,11 @@ class DeliveryStarter:
         for delivery in waited:
             if current.get(delivery.claimed.subscription_id) != delivery.endpoint.sealed:
                 batch.ready.remove(delivery)
-                self._end([release_settlement(delivery.claimed, "edited", delay=timedelta())])
+                self._settle_without_sending(
+                    [release_settlement(delivery.claimed, "edited", delay=timedelta())]
+                )
 
-    def _send(self, conn: Connection[Any], batch: _DeliveryBatch) -> None:
+    def _record_attempts_and_send(self, conn: Connection[Any], batch: _DeliveryBatch) -> None:
         """Record the attempts, then send their requests.
 
         If the connection fails, the write may or may not have committed, so the batch is retried.
@@ -252,7 +270,7 @@ class DeliveryStarter:
         attempted = record_attempt_starts(
             conn, attempts, worker_id=self._worker_id, lease=self._lease
         )
-        hooks.reach("attempted", attempted)
+        hooks.run_hook("attempted", attempted)
         batch.ready = []
         now = self._clock()
         # If this process stalled for a whole lease, another worker may have taken these deliveries.
@@ -261,19 +279,25 @@ class DeliveryStarter:
             row = attempted.get(delivery.claimed.lease.delivery_id)
             if row is None:
                 metrics.FENCED_WRITES_COUNTER.inc()
-                self._in_flight.drop([delivery.claimed.lease])  # the lease was lost
+                self._in_flight.remove_leases([delivery.claimed.lease])  # the lease was lost
             elif row.is_repeat:
-                self._end([unsent_settlement(delivery, "the database went away")])
+                self._settle_without_sending(
+                    [unsent_settlement(delivery, "the database went away")]
+                )
             elif row.has_timed_out:
-                self._end([lock_timeout_settlement(delivery.claimed)])
+                self._settle_without_sending([lock_timeout_settlement(delivery.claimed)])
             elif is_late:
-                self._end([unsent_settlement(delivery, "the lease ran out")])
+                self._settle_without_sending([unsent_settlement(delivery, "the lease ran out")])
             else:
-                renewal_seconds = self._patience + (delivery.endpoint.sealed.deadline_seconds or 0)
-                self._in_flight.extend(delivery.claimed.lease, until=now + renewal_seconds)
+                renewal_seconds = self._lease_renewal_seconds + (
+                    delivery.endpoint.sealed.deadline_seconds or 0
+                )
+                self._in_flight.extend_lease_renewal(
+                    delivery.claimed.lease, until=now + renewal_seconds
+                )
                 self._sender.send(delivery, row)
 
-    def _end(self, settlements: Iterable[LeaseOutcome]) -> None:
+    def _settle_without_sending(self, settlements: Iterable[LeaseOutcome]) -> None:
         for settlement in settlements:
             self._in_flight.free_slot(settlement.lease)
             self._settle(settlement)

@@ -25,15 +25,15 @@ class SystemdStatusStep:
 
     def __call__(self) -> float:
         """Send the status line to systemd."""
-        self.service.show(self.line())
+        self.service.set_status(self.status_line())
         return _UPDATE_INTERVAL_SECONDS
 
-    def line(self) -> str:
+    def status_line(self) -> str:
         """Return the status line, with the first reason for waiting if there is one."""
         reasons = [
             *(loop.outage for loop in self.loops),
             self.hold(),
-            *(ring.trouble for ring in self.keyrings),
+            *(ring.kms_error for ring in self.keyrings),
         ]
         reason = next(filter(None, reasons), None)
         return f"Waiting: {reason}" if reason else f"Delivering as {self.worker_id}"

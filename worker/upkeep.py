@@ -28,21 +28,21 @@ from fencepost.store.sending import workers
 from fencepost.store.sending.refused_rows import delete_stale_refusals
 from fencepost.store.sending.settlements import prune_missing_key_records
 from fencepost.store.statistics import backlog, rollups
-from fencepost.store.statistics.rollups import Progress
+from fencepost.store.statistics.rollups import RollupProgress
 from fencepost.worker.loop import StepConnection
 
 log = logging.getLogger(__name__)
 
 IDLE_POLL_SECONDS: Final = 60.0
-DLQ_RECOUNT_SECONDS: Final = 10.0
+DLQ_RECOUNT_INTERVAL_SECONDS: Final = 10.0
 ERASURE_POLL_SECONDS: Final = 5.0
 STATEMENT_TIMEOUT: Final = timedelta(minutes=2)
 
 ROLLUP_INTERVAL: Final = timedelta(seconds=5)
 """Time between rollups, across all workers."""
 
-MIN_ROLLUP_TRANSACTIONS = 16
-FIRST_ROLLUP_TRANSACTIONS = 1024
+MIN_TRANSACTIONS_PER_ROLLUP = 16
+INITIAL_TRANSACTIONS_PER_ROLLUP = 1024
 """The minimum and the initial number of transactions that one rollup adds to the statistics."""
 
 TARGET_ROWS_PER_ROLLUP: Final = 50_000
@@ -54,15 +54,15 @@ class DeleteStaleRecordsStep:
 
     def __init__(self, db: StepConnection, *, keep: timedelta) -> None:
         self._db = db
-        self._keep = keep
+        self._retention = keep
 
     def __call__(self) -> float:
         """Run every task. An error is raised only after the remaining tasks have run."""
         with self._db.use() as conn, ExitStack() as tasks:
             tasks.callback(delete_expired_keys, conn)
-            tasks.callback(mail.delete_old_mail, conn, keep=self._keep)
-            tasks.callback(delete_old_incidents, conn, keep=self._keep)
-            tasks.callback(refusals.delete_old_discarded, conn, keep=self._keep)
+            tasks.callback(mail.delete_old_mail, conn, keep=self._retention)
+            tasks.callback(delete_old_incidents, conn, keep=self._retention)
+            tasks.callback(refusals.delete_old_discarded, conn, keep=self._retention)
             tasks.callback(refusals.erase_for_removed_tenants, conn)
             for delete in (
                 delete_stale_refusals,
@@ -74,7 +74,7 @@ class DeleteStaleRecordsStep:
         return IDLE_POLL_SECONDS
 
 
-class IndexMissedReferencesStep:
+class IndexEventReferencesStep:
     """Indexes the event references that a fan-out skipped because it lacked their key."""
 
     def __init__(self, db: StepConnection, keyring: Keyring) -> None:
@@ -90,7 +90,7 @@ class IndexMissedReferencesStep:
         return 0 if has_more else IDLE_POLL_SECONDS
 
 
-class RollupStep:
+class StatisticsRollupStep:
     """Adds the transactions committed since the last rollup to the statistics.
 
     Their row count is not known in advance, so the batch size adapts: it doubles after a run with
@@ -99,14 +99,14 @@ class RollupStep:
 
     def __init__(self, db: StepConnection, *, keep: timedelta) -> None:
         self._db = db
-        self._keep = keep
-        self._transactions = FIRST_ROLLUP_TRANSACTIONS
+        self._retention = keep
+        self._transactions = INITIAL_TRANSACTIONS_PER_ROLLUP
         self._is_behind = False
 
     def __call__(self) -> float:
         """Run one rollup and return the seconds until the next."""
         with self._db.use() as conn:
-            idle = rollups.read_time_since_last_run(conn)
+            idle = rollups.read_time_since_rollup(conn)
             if not self._is_behind and timedelta() <= idle < ROLLUP_INTERVAL:
                 return (ROLLUP_INTERVAL - idle).total_seconds()
             with conn.transaction():
@@ -114,29 +114,29 @@ class RollupStep:
                 set_short_lock_timeout(conn)
                 if not rollups.try_lock_rollups(conn):
                     return ROLLUP_INTERVAL.total_seconds()
-                self._is_behind = self._run(conn)
+                self._is_behind = self._roll_up_and_compact(conn)
         return 0.0 if self._is_behind else ROLLUP_INTERVAL.total_seconds()
 
-    def _run(self, conn: Connection[Any]) -> bool:
+    def _roll_up_and_compact(self, conn: Connection[Any]) -> bool:
         """Run a rollup and, if caught up, compact old statistics. Return whether work remains."""
-        progress = rollups.read_progress(conn)
+        progress = rollups.read_rollup_progress(conn)
         try:
-            result = rollups.roll_up(conn, transactions=self._transactions)
+            result = rollups.roll_up_new_trail_rows(conn, transactions=self._transactions)
         except Exception:
-            self._transactions = max(MIN_ROLLUP_TRANSACTIONS, self._transactions // 4)
+            self._transactions = max(MIN_TRANSACTIONS_PER_ROLLUP, self._transactions // 4)
             raise
         if result.rows > TARGET_ROWS_PER_ROLLUP:
-            self._transactions = max(MIN_ROLLUP_TRANSACTIONS, self._transactions // 2)
+            self._transactions = max(MIN_TRANSACTIONS_PER_ROLLUP, self._transactions // 2)
         if result.is_caught_up:
             return self._compact_rollups(conn, progress)
         if result.rows < TARGET_ROWS_PER_ROLLUP // 2:
             self._transactions *= 2
         return True
 
-    def _compact_rollups(self, conn: Connection[Any], progress: Progress) -> bool:
+    def _compact_rollups(self, conn: Connection[Any], progress: RollupProgress) -> bool:
         if progress.fold_before is not None:
             return not rollups.compact_minutes_to_hours(
-                conn, before=progress.fold_before, keep=self._keep
+                conn, before=progress.fold_before, keep=self._retention
             )
         if progress.whole_day is not None:
             rollups.write_day_and_longer_sums(conn, progress.whole_day)
@@ -150,14 +150,14 @@ class RetentionStep:
 
     def __init__(self, db: StepConnection, *, keep: timedelta, clock: Callable[[], float]) -> None:
         self._db = db
-        self._keep = keep
+        self._retention = keep
         self._clock = clock
 
     def __call__(self) -> float:
         """Delete a batch of events, or, when there are no more, a batch of their trails."""
         began = self._clock()
         with self._db.use() as conn:
-            expired = expire_events(conn, keep=self._keep)
+            expired = expire_events(conn, keep=self._retention)
             if expired.events:
                 log.info(
                     "retention.expired events=%d deliveries=%d", expired.events, expired.deliveries
@@ -168,7 +168,7 @@ class RetentionStep:
             with conn.transaction():
                 set_statement_timeout(conn, STATEMENT_TIMEOUT)
                 set_short_lock_timeout(conn)
-                has_more = expire_trail(conn, keep=self._keep)
+                has_more = expire_trail(conn, keep=self._retention)
         return self._clock() - began if has_more else IDLE_POLL_SECONDS
 
 
@@ -205,4 +205,4 @@ class CountDeadLettersStep:
                     set_statement_timeout(conn, STATEMENT_TIMEOUT)
                     set_short_lock_timeout(conn)
                     backlog.recount_dead_letters(conn)
-        return DLQ_RECOUNT_SECONDS
+        return DLQ_RECOUNT_INTERVAL_SECONDS

@@ -18,37 +18,37 @@ from psycopg.errors import ReadOnlySqlTransaction
 from fencepost import __version__
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.expressions.lanes import Lanes
+from fencepost.expressions.lanes import EvaluationScheduler
 from fencepost.publish import Producer
 from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.connections import STATEMENT_TIMEOUT
 from fencepost.store.installation import environment
 from fencepost.store.schema import check_revision
-from fencepost.store.sending.workers import Beat, record_heartbeat
+from fencepost.store.sending.workers import HeartbeatReport, record_heartbeat
 from fencepost.systemd import ServiceNotifier
 from fencepost.worker import health, metrics, upkeep
-from fencepost.worker.bulk import DiscardStep, ReplayStep
+from fencepost.worker.bulk import BulkDiscardStep, BulkReplayStep
 from fencepost.worker.claim import ClaimStep, ReplayThrottle
 from fencepost.worker.expressions import ExpressionQueue
-from fencepost.worker.fanout import FanOut, IdleWait, NotifyListener
+from fencepost.worker.fanout import FanOut, NotifyListener, OutboxPollScheduler
 from fencepost.worker.fleet import RecoverTenantMovesStep, ReportToOwnerStep
-from fencepost.worker.heartbeat import ExpiredLeaseReaper, Heartbeat, ReportThrottlingStep
-from fencepost.worker.idle import IDLE_WORK_POLL_SECONDS, IdleDetector
+from fencepost.worker.heartbeat import ExpiredLeaseReaper, Heartbeat, ReportSlowdownsStep
+from fencepost.worker.idle import POLL_WHILE_IDLE_SECONDS, IdleDetector
 from fencepost.worker.in_flight import InFlight, Throughput
 from fencepost.worker.jobs import JobSupervisor
 from fencepost.worker.loop import (
     MAX_BACKOFF_SECONDS,
     Loop,
-    RoundRobin,
+    RoundRobinSteps,
     Step,
     StepConnection,
     backoff_seconds,
 )
 from fencepost.worker.oauth import TokenCache
-from fencepost.worker.payload_checks import PayloadChecks
+from fencepost.worker.payload_checks import PayloadSchemaCheckStep
 from fencepost.worker.payloads import PayloadMemoryBudget
-from fencepost.worker.prepare import Preparer
+from fencepost.worker.prepare import DeliveryPreparer
 from fencepost.worker.relay.intake import RelayContext
 from fencepost.worker.relay.leases import SourceLeases
 from fencepost.worker.send import AttemptLog, Sender
@@ -61,10 +61,10 @@ from fencepost.worker.transport.base import Transport
 
 log = logging.getLogger(__name__)
 
-DRAIN_MARGIN_SECONDS = 10.0
+OUTCOME_WRITE_MARGIN_SECONDS = 10.0
 """Seconds allowed after a request's deadline for writing its outcome."""
 
-IDLE_ROLLUP_SECONDS: Final = 25.0
+IDLE_ROLLUP_INTERVAL_SECONDS: Final = 25.0
 """Interval between statistics rollups on an idle worker.
 
 Monitoring watches the age of the statistics, and this keeps it under half a minute.
@@ -90,20 +90,23 @@ class Worker:
         keyring = settings.keyring(key_store)
         endpoint_keyring = settings.endpoint_keyring(key_store)
         self._keyrings = (keyring, endpoint_keyring)
-        self._key_checks = [*keyring.checks("payloads"), *endpoint_keyring.checks("endpoints")]
+        self._key_checks = [
+            *keyring.key_check_values("payloads"),
+            *endpoint_keyring.key_check_values("endpoints"),
+        ]
         lease = timedelta(seconds=settings.lease_seconds)
         rng = self._rng = random.SystemRandom()
         self._connections: list[StepConnection] = []
-        self._claims = self._make_step_connection("claim", prefers_indexes=True)
-        self._upkeep = self._make_step_connection("upkeep", patience=0.1)
-        self._outcomes = self._make_step_connection("settle", prefers_indexes=True)
-        self._quiet = IdleDetector(
-            self._upkeep, while_quiet=self._close_spare_connections, clock=monotonic_seconds
+        self._claim_db = self._make_step_connection("claim", prefers_indexes=True)
+        self._upkeep_db = self._make_step_connection("upkeep", patience=0.1)
+        self._outcome_db = self._make_step_connection("settle", prefers_indexes=True)
+        self._idle_detector = IdleDetector(
+            self._upkeep_db, while_quiet=self._close_idle_db_connections, clock=monotonic_seconds
         )
         self._jobs = JobSupervisor(settings.environment)
         self._state = "running"
         self._is_stopping = threading.Event()
-        self._patience = settings.deadline_seconds + DRAIN_MARGIN_SECONDS
+        self._lease_renewal_seconds = settings.deadline_seconds + OUTCOME_WRITE_MARGIN_SECONDS
         self._transport = transport or make_transport(settings)
         self.in_flight = InFlight(
             concurrency=settings.concurrency,
@@ -113,13 +116,13 @@ class Worker:
         )
         self._throughput = Throughput(monotonic_seconds)
         self._attempt_log = AttemptLog()
-        self._lanes = Lanes()
-        self._settle = OutcomeWriter(
-            self._outcomes,
+        self._lanes = EvaluationScheduler()
+        self._outcome_writer = OutcomeWriter(
+            self._outcome_db,
             worker_id=self.worker_id,
             in_flight=self.in_flight,
             throughput=self._throughput,
-            on_taken=self._attempt_log.write,
+            on_taken=self._attempt_log.flush_to_log,
             on_settled=self._on_outcomes_written,
             clock=monotonic_seconds,
         )
@@ -130,17 +133,17 @@ class Worker:
             clock=monotonic_seconds,
         )
         stalls = StallDetector(monotonic_seconds)
-        self._stalls_loop = self._loop("stalls", stalls)
+        self._stalls_loop = self._make_step_thread("stalls", stalls)
         sender = Sender(
             self._transport,
             in_flight=self.in_flight,
-            settle=self._settle.put,
+            settle=self._outcome_writer.queue_outcome,
             endpoint_keyring=endpoint_keyring,
             keep_responses=settings.keep_responses,
             rng=rng,
-            report=self._attempt_log.note,
+            report=self._attempt_log.buffer_attempt,
             on_free=self._on_slot_freed,
-            drop_token=tokens.drop,
+            drop_token=tokens.record_token_failure,
             clock=monotonic_seconds,
             excuse=stalls.blame_worker_if_stalled,
         )
@@ -149,9 +152,9 @@ class Worker:
             worker_id=self.worker_id,
             lease=lease,
             in_flight=self.in_flight,
-            abort=self._transport.abort,
-            describe=self._describe,
-            on_environments=self._jobs.hold_if_wrong_environment,
+            abort=self._transport.abort_request,
+            describe=self._build_heartbeat,
+            on_environments=self._jobs.pause_if_wrong_environment,
             clock=monotonic_seconds,
         )
         throttle = ReplayThrottle(monotonic_seconds)
@@ -159,7 +162,7 @@ class Worker:
             worker_id=self.worker_id,
             lease=lease,
             in_flight=self.in_flight,
-            preparer=Preparer(
+            preparer=DeliveryPreparer(
                 settings,
                 keyring=keyring,
                 endpoint_keyring=endpoint_keyring,
@@ -169,13 +172,13 @@ class Worker:
             expressions=self._make_expression_queue(keyring),
             tokens=tokens,
             sender=sender,
-            settle=self._settle.put,
+            settle=self._outcome_writer.queue_outcome,
             is_stopping=self._is_stopping.is_set,
-            patience=self._patience,
+            patience=self._lease_renewal_seconds,
             clock=monotonic_seconds,
         )
-        self._claim = ClaimStep(
-            self._claims,
+        self._claim_step = ClaimStep(
+            self._claim_db,
             worker_id=self.worker_id,
             lease=lease,
             in_flight=self.in_flight,
@@ -187,7 +190,7 @@ class Worker:
             rng=rng,
         )
         reaper = ExpiredLeaseReaper(
-            self._upkeep,
+            self._upkeep_db,
             worker_id=self.worker_id,
             lease=lease,
             may_reap=lambda: self._heartbeat.is_fresh,
@@ -195,69 +198,87 @@ class Worker:
             on_new=self._wake_claim_loop,
             rng=rng,
         )
-        self._claim_loop = self._loop("claim", self._jobs.watch("claim", self._make_claim_step()))
-        self._settle_loop = self._loop("settle", self._jobs.watch("settle", self._settle))
-        self._heartbeat_loop = self._loop("heartbeat", self._heartbeat)
+        self._claim_loop = self._make_step_thread(
+            "claim", self._jobs.track_failures("claim", self._make_claim_step())
+        )
+        self._settle_loop = self._make_step_thread(
+            "settle", self._jobs.track_failures("settle", self._outcome_writer)
+        )
+        self._heartbeat_loop = self._make_step_thread("heartbeat", self._heartbeat)
         self._service = ServiceNotifier()
         watched = (self._claim_loop, self._settle_loop, self._heartbeat_loop)
-        self._watchdog_loop = self._loop(
-            "watchdog", Watchdog(self._service, watched, clock=monotonic_seconds)
+        self._watchdog_loop = self._make_step_thread(
+            "watchdog", SystemdWatchdogStep(self._service, watched, clock=monotonic_seconds)
         )
         self._status = SystemdStatusStep(
             self._service, self.worker_id, watched, self._keyrings, lambda: self._jobs.hold
         )
-        self._checks = PayloadChecks(self._upkeep, keyring=keyring, clock=monotonic_seconds)
-        checks_loop = self._loop("checks", self._jobs.add("schema checks", self._checks))
-        status_loops = [self._loop("status", self._status)] if self._service.is_managed else []
-        self._intake = [
+        self._payload_checks = PayloadSchemaCheckStep(
+            self._upkeep_db, keyring=keyring, clock=monotonic_seconds
+        )
+        checks_loop = self._make_step_thread(
+            "checks", self._jobs.make_supervised_step("schema checks", self._payload_checks)
+        )
+        status_loops = (
+            [self._make_step_thread("status", self._status)]
+            if self._service.is_run_by_systemd
+            else []
+        )
+        self._loops_stopped_first = [
             *status_loops,
             self._claim_loop,
             self._make_fan_out_loop(keyring, on_unchecked=checks_loop.wake),
             *self._lane_loops.values(),
             checks_loop,
-            self._loop("reaper", self._add_polling_job("reaper", reaper)),
-            self._loop("background", self._heavy_jobs(throttle)),
-            self._loop("upkeep", self._light_jobs(keyring)),
+            self._make_step_thread("reaper", self._make_polling_job("reaper", reaper)),
+            self._make_step_thread("background", self._make_heavy_database_jobs(throttle)),
+            self._make_step_thread("upkeep", self._make_quick_database_jobs(keyring)),
             self._make_source_leases_loop(keyring, endpoint_keyring),
         ]
         if settings.smtp_url:
-            from fencepost.worker.mail import SendMail  # noqa: PLC0415 - it loads Jinja
+            from fencepost.worker.mail import SendMailStep  # noqa: PLC0415 - it loads Jinja
 
-            send_mail = SendMail(self._upkeep, settings, environment=settings.environment)
-            self._intake.append(self._loop("mail", self._add_polling_job("mail", send_mail)))
+            send_mail = SendMailStep(self._upkeep_db, settings, environment=settings.environment)
+            self._loops_stopped_first.append(
+                self._make_step_thread("mail", self._make_polling_job("mail", send_mail))
+            )
 
-    def _add_polling_job(self, name: str, step: Step) -> Step:
-        return self._jobs.add(name, self._quiet.run_less_often_when_idle(step))
+    def _make_polling_job(self, name: str, step: Step) -> Step:
+        return self._jobs.make_supervised_step(
+            name, self._idle_detector.run_less_often_when_idle(step)
+        )
 
-    def _heavy_jobs(self, throttle: ReplayThrottle) -> RoundRobin:
+    def _make_heavy_database_jobs(self, throttle: ReplayThrottle) -> RoundRobinSteps:
         """Return the jobs with heavy statements. They take turns, leaving CPU for live traffic."""
-        db = self._upkeep
+        db = self._upkeep_db
         keep = timedelta(days=self._settings.retention_days)
-        replays = ReplayStep(
+        replays = BulkReplayStep(
             db,
             worker_id=self.worker_id,
             throttle=throttle,
             on_new=self._wake_claim_loop,
             clock=monotonic_seconds,
         )
-        rollups = self._quiet.run_less_often_when_idle(
-            upkeep.RollupStep(db, keep=keep), IDLE_ROLLUP_SECONDS
+        rollups = self._idle_detector.run_less_often_when_idle(
+            upkeep.StatisticsRollupStep(db, keep=keep), IDLE_ROLLUP_INTERVAL_SECONDS
         )
-        return RoundRobin(
-            self._add_polling_job("replays", replays),
-            self._jobs.add("statistics", rollups),
-            self._add_polling_job("discards", DiscardStep(db)),
-            self._add_polling_job("dead letter counts", upkeep.CountDeadLettersStep(db)),
-            self._add_polling_job("erasure", upkeep.TenantErasureStep(db, clock=monotonic_seconds)),
-            self._jobs.add(
+        return RoundRobinSteps(
+            self._make_polling_job("replays", replays),
+            self._jobs.make_supervised_step("statistics", rollups),
+            self._make_polling_job("discards", BulkDiscardStep(db)),
+            self._make_polling_job("dead letter counts", upkeep.CountDeadLettersStep(db)),
+            self._make_polling_job(
+                "erasure", upkeep.TenantErasureStep(db, clock=monotonic_seconds)
+            ),
+            self._jobs.make_supervised_step(
                 "retention", upkeep.RetentionStep(db, keep=keep, clock=monotonic_seconds)
             ),
             clock=monotonic_seconds,
         )
 
-    def _light_jobs(self, keyring: Keyring) -> RoundRobin:
+    def _make_quick_database_jobs(self, keyring: Keyring) -> RoundRobinSteps:
         """Return the quick jobs. They have a thread so that heavy jobs cannot delay them."""
-        db = self._upkeep
+        db = self._upkeep_db
         settings = self._settings
         producer = Producer(keyring, settings.schema, settings.node_name)
         keep = timedelta(days=settings.retention_days)
@@ -279,24 +300,24 @@ class Worker:
             operators=settings.alert_emails if settings.smtp_url else None,
             conventions=settings.conventions,
         )
-        slowdowns = ReportThrottlingStep(
+        slowdowns = ReportSlowdownsStep(
             db, worker_id=self.worker_id, in_flight=self.in_flight, clock=monotonic_seconds
         )
         moves = RecoverTenantMovesStep(
             db, url=url, schema=settings.schema, worker_id=self.worker_id
         )
-        return RoundRobin(
-            self._add_polling_job("upkeep", upkeep.DeleteStaleRecordsStep(db, keep=keep)),
-            self._add_polling_job("references", upkeep.IndexMissedReferencesStep(db, keyring)),
-            self._add_polling_job("incidents", incidents),
-            self._jobs.add("alerts", alerts),
-            self._jobs.add("notices", notices),
-            self._jobs.add("slowdowns", slowdowns),
-            self._add_polling_job(
+        return RoundRobinSteps(
+            self._make_polling_job("upkeep", upkeep.DeleteStaleRecordsStep(db, keep=keep)),
+            self._make_polling_job("references", upkeep.IndexEventReferencesStep(db, keyring)),
+            self._make_polling_job("incidents", incidents),
+            self._jobs.make_supervised_step("alerts", alerts),
+            self._jobs.make_supervised_step("notices", notices),
+            self._jobs.make_supervised_step("slowdowns", slowdowns),
+            self._make_polling_job(
                 "fleet reports", ReportToOwnerStep(db, url=url, schema=settings.schema)
             ),
-            self._add_polling_job("moves", moves),
-            self._jobs.watch("idle check", self._quiet),
+            self._make_polling_job("moves", moves),
+            self._jobs.track_failures("idle check", self._idle_detector),
             clock=monotonic_seconds,
         )
 
@@ -311,28 +332,32 @@ class Worker:
             clock=monotonic_seconds,
         )
         sources = self._sources = SourceLeases(
-            self._upkeep,
+            self._upkeep_db,
             context,
             worker_id=self.worker_id,
             lease=timedelta(seconds=settings.lease_seconds),
             endpoint_keyring=endpoint_keyring,
-            make_loop=self._loop,
+            make_loop=self._make_step_thread,
         )
-        throttled_step = self._quiet.run_less_often_when_idle(sources)
+        throttled_step = self._idle_detector.run_less_often_when_idle(sources)
 
         def source_leases_step() -> float:
             return sources() if sources.has_sources else throttled_step()
 
-        loop = self._loop("sources", self._jobs.add("sources", source_leases_step))
+        loop = self._make_step_thread(
+            "sources", self._jobs.make_supervised_step("sources", source_leases_step)
+        )
         sources.wake = loop.wake
         return loop
 
     def _make_claim_step(self) -> Step:
-        throttled_step = self._quiet.run_less_often_when_idle(self._claim, IDLE_WORK_POLL_SECONDS)
+        throttled_step = self._idle_detector.run_less_often_when_idle(
+            self._claim_step, POLL_WHILE_IDLE_SECONDS
+        )
 
         def claim_step() -> float:
-            if self._claim.expects_work:
-                self._quiet.end()
+            if self._claim_step.expects_work:
+                self._idle_detector.mark_active()
             return throttled_step()
 
         return claim_step
@@ -340,7 +365,7 @@ class Worker:
     def _may_claim(self) -> bool:
         # Claim nothing without encryption keys, because responses must be stored encrypted.
         has_keys = all(ring.can_seal for ring in self._keyrings)
-        return has_keys and self.is_well and not self._jobs.hold
+        return has_keys and self.is_healthy and not self._jobs.hold
 
     def _make_expression_queue(self, keyring: Keyring) -> ExpressionQueue:
         expressions = ExpressionQueue(
@@ -353,40 +378,40 @@ class Worker:
         )
         self._lane_loops: dict[bool, Loop] = {}
         for name, is_slow in (("quick_lane", False), ("slow_lane", True)):
-            step = partial(expressions.step, self._claims, is_slow=is_slow)
-            self._lane_loops[is_slow] = self._loop(name, step)
+            step = partial(expressions.evaluate_next_batch, self._claim_db, is_slow=is_slow)
+            self._lane_loops[is_slow] = self._make_step_thread(name, step)
         return expressions
 
     def _make_fan_out_loop(self, keyring: Keyring, *, on_unchecked: Callable[[], None]) -> Loop:
         db = self._make_step_connection("fanout", prefers_indexes=True)
         listener: NotifyListener
-        idle_wait = IdleWait(
-            is_listening=lambda: listener.works,
+        idle_wait = OutboxPollScheduler(
+            is_listening=lambda: listener.is_notify_working,
             clock=monotonic_seconds,
-            is_quiet=lambda: self._quiet.holds,
-            on_work=self._quiet.end,
+            is_quiet=lambda: self._idle_detector.is_idle,
+            on_work=self._idle_detector.mark_active,
         )
         listener = NotifyListener(
             db,
-            self._claims,
-            on_notify=idle_wait.ring,
+            self._claim_db,
+            on_notify=idle_wait.record_notification,
             clock=monotonic_seconds,
             is_stopping=self._is_stopping.is_set,
         )
-        self._quiet.is_notified = lambda: listener.works
+        self._idle_detector.is_notified = lambda: listener.is_notify_working
         fan_out = FanOut(
             db,
             keyring=keyring,
             worker_id=self.worker_id,
             on_new=self._wake_claim_loop,
             idle_wait=idle_wait,
-            direct=self._claim.direct,
+            direct=self._claim_step.fan_out_and_lease,
             lanes=self._lanes,
             on_unchecked=on_unchecked,
         )
-        loop = self._loop("fanout", self._jobs.add("fan-out", fan_out))
+        loop = self._make_step_thread("fanout", self._jobs.make_supervised_step("fan-out", fan_out))
         if self._settings.doorbell:
-            loop.listen = lambda pause: listener.wait(
+            loop.listen = lambda pause: listener.wait_for_notification(
                 pause, is_wanted=idle_wait.wants_notifications
             )
         return loop
@@ -403,7 +428,7 @@ class Worker:
         try:
             if not self._check_schema(stop):
                 return 0
-            self._start(at_exit)
+            self._start_threads_and_metrics(at_exit)
             # Wake every second, because Python runs signal handlers only in this thread. After
             # SIGCONT the kernel may deliver a pending SIGTERM to another thread, which would not
             # end the wait.
@@ -414,29 +439,36 @@ class Worker:
             self._transport.close(wait=0)
             self._stalls_loop.stop()
             self._lanes.close()
-            self._checks.close()
+            self._payload_checks.close()
             for db in self._connections:
                 db.close()
             at_exit.close()
 
-    def _start(self, at_exit: ExitStack) -> None:
+    def _start_threads_and_metrics(self, at_exit: ExitStack) -> None:
         metrics.IN_FLIGHT_GAUGE.set_function(lambda: self.in_flight.slots_used)
         if self._settings.worker_bind is not None:
             bind = self._settings.worker_bind
-            server = metrics.serve(bind.host, bind.port, is_healthy=lambda: self.is_well)
+            server = metrics.start_metrics_server(
+                bind.host, bind.port, is_healthy=lambda: self.is_healthy
+            )
             at_exit.callback(server.server_close)
             at_exit.callback(server.shutdown)
-        self._service.show(self._status.line(), "READY=1")
-        for loop in (self._stalls_loop, self._heartbeat_loop, self._settle_loop, *self._intake):
+        self._service.set_status(self._status.status_line(), "READY=1")
+        for loop in (
+            self._stalls_loop,
+            self._heartbeat_loop,
+            self._settle_loop,
+            *self._loops_stopped_first,
+        ):
             loop.start()
         if self._service.watchdog_seconds:
             self._watchdog_loop.start()
         log.info("worker.started worker=%s version=%s", self.worker_id, __version__)
 
     @property
-    def is_well(self) -> bool:
+    def is_healthy(self) -> bool:
         """Whether the worker can renew leases and write outcomes."""
-        return self._heartbeat.is_fresh and self._settle.is_well
+        return self._heartbeat.is_fresh and self._outcome_writer.is_well
 
     def _check_schema(self, stop: threading.Event) -> bool:
         """Wait for the database and check its schema. Return False if stopped while waiting."""
@@ -444,19 +476,19 @@ class Worker:
         reason: str | None = None
         while not stop.is_set():
             try:
-                with self._upkeep.use() as conn:
+                with self._upkeep_db.use() as conn:
                     check_revision(conn)
                     # A read-only standby cannot record this worker's environment. The first
                     # heartbeat after the standby's promotion records it instead.
                     with suppress(ReadOnlySqlTransaction):
                         names = environment.register_if_accepted(conn, self._settings.environment)
-                        self._jobs.hold_if_wrong_environment(names)
+                        self._jobs.pause_if_wrong_environment(names)
             except DatabaseUnavailableError as error:
                 previous_reason = reason
                 reason = str(error)
                 if reason != previous_reason:
                     log.warning("database.away loop=start error=%s", reason)
-                    self._service.show(f"Waiting: {reason}")
+                    self._service.set_status(f"Waiting: {reason}")
                 failures += 1
                 stop.wait(backoff_seconds(failures, self._rng))
             else:
@@ -471,41 +503,41 @@ class Worker:
         )
         self._state = "draining"
         self._is_stopping.set()
-        for loop in self._intake:
+        for loop in self._loops_stopped_first:
             loop.stop()
-        for loop in self._intake:
-            loop.join(self._patience)
+        for loop in self._loops_stopped_first:
+            loop.join(self._lease_renewal_seconds)
         with suppress(DatabaseUnavailableError):  # in an outage, the sources' leases expire instead
             self._sources.stop()
-        if not self._claim.is_done:
-            finish = self._loop("finish", self._claim.finish)
+        if not self._claim_step.is_drained:
+            finish = self._make_step_thread("finish", self._claim_step.drain_claimed_deliveries)
             finish.start()
-            self._claim.is_finished.wait(self._patience)
+            self._claim_step.is_finished.wait(self._lease_renewal_seconds)
             finish.stop()
-            finish.join(DRAIN_MARGIN_SECONDS)
+            finish.join(OUTCOME_WRITE_MARGIN_SECONDS)
         self._heartbeat_loop.wake()
-        is_empty = self.in_flight.wait_empty(
-            max(self._patience, self.in_flight.seconds_to_last_deadline())
+        is_empty = self.in_flight.wait_until_no_leases(
+            max(self._lease_renewal_seconds, self.in_flight.seconds_to_last_deadline())
         )
         self._transport.close(wait=0)
         self._settle_loop.stop()
-        self._settle_loop.join(DRAIN_MARGIN_SECONDS)
-        self._attempt_log.write()
+        self._settle_loop.join(OUTCOME_WRITE_MARGIN_SECONDS)
+        self._attempt_log.flush_to_log()
         self._heartbeat_loop.stop()
-        self._heartbeat_loop.join(DRAIN_MARGIN_SECONDS)
+        self._heartbeat_loop.join(OUTCOME_WRITE_MARGIN_SECONDS)
         self._state = "stopped"
         if not is_empty:
             log.error("worker.left_work worker=%s", self.worker_id)
             return 1
         try:
             with self._make_step_connection("stop").use() as conn:
-                record_heartbeat(conn, self._describe())
+                record_heartbeat(conn, self._build_heartbeat())
         except DatabaseUnavailableError:  # harmless: every outcome is already written
             log.warning("database.away loop=stop")
         log.info("worker.stopped worker=%s", self.worker_id)
         return 0
 
-    def _loop(self, name: str, step: Step) -> Loop:
+    def _make_step_thread(self, name: str, step: Step) -> Loop:
         # Cap the retry backoff: after a database outage, outcomes and heartbeats must be written
         # before other workers start reclaiming expired leases.
         max_backoff = min(MAX_BACKOFF_SECONDS, self._settings.lease_seconds / 6)
@@ -532,16 +564,16 @@ class Worker:
         self._connections.append(db)
         return db
 
-    def _close_spare_connections(self) -> None:
+    def _close_idle_db_connections(self) -> None:
         # Keep no idle connection for writing outcomes: an outcome is written after its request, so
         # reconnecting delays no request.
-        self._outcomes.close()
-        self._claims.close(keep=1)
-        self._upkeep.close(keep=1)
+        self._outcome_db.close()
+        self._claim_db.close(keep=1)
+        self._upkeep_db.close(keep=1)
 
-    def _describe(self) -> Beat:
-        per_minute, p95_ms = self._throughput.read()
-        return Beat(
+    def _build_heartbeat(self) -> HeartbeatReport:
+        per_minute, p95_ms = self._throughput.rate_and_p95_latency()
+        return HeartbeatReport(
             worker_id=self.worker_id,
             node=self._settings.node_name,
             version=__version__,
@@ -552,25 +584,25 @@ class Worker:
             attempts_per_minute=per_minute,
             p95_ms=p95_ms,
             trouble=self._jobs.hold
-            or next((why for ring in self._keyrings if (why := ring.trouble)), None),
+            or next((why for ring in self._keyrings if (why := ring.kms_error)), None),
             clock=time.time(),
             key_checks=self._key_checks,
-            conventions=self._settings.conventions.worker_overrides,
+            conventions=self._settings.conventions.non_default_send_settings,
             environment=self._settings.environment,
             failing_jobs=dict(self._jobs.failing),
         )
 
     def _on_outcomes_written(self, has_retries: bool) -> None:  # noqa: FBT001 - a callback
-        self._quiet.end()
-        if has_retries or self._claim.is_waiting_for_capacity:
+        self._idle_detector.mark_active()
+        if has_retries or self._claim_step.is_waiting_for_capacity:
             self._claim_loop.wake()
 
     def _on_slot_freed(self) -> None:
-        if self._claim.is_waiting_for_capacity:
+        if self._claim_step.is_waiting_for_capacity:
             self._claim_loop.wake()
 
     def _wake_claim_loop(self) -> None:
-        self._quiet.end()
+        self._idle_detector.mark_active()
         self._claim_loop.wake()
 
 
@@ -579,7 +611,7 @@ def monotonic_seconds() -> float:
     return time.clock_gettime(_MONOTONIC_CLOCK_ID)
 
 
-class Watchdog:
+class SystemdWatchdogStep:
     """Pings systemd's watchdog as long as all the given loops make progress.
 
     Loops keep running during a database outage, so an outage causes no restart.
@@ -590,18 +622,18 @@ class Watchdog:
     ) -> None:
         self._service = service
         self._clock = clock
-        self._seen = {loop: (loop.turns, clock()) for loop in loops}
+        self._last_progress = {loop: (loop.turns, clock()) for loop in loops}
 
     def __call__(self) -> float:
         """Ping the watchdog, unless a loop is stuck."""
         now = self._clock()
         max_stall_seconds = self._service.watchdog_seconds / 2
-        for loop, (turns, _) in self._seen.items():
+        for loop, (turns, _) in self._last_progress.items():
             if loop.turns != turns:
-                self._seen[loop] = loop.turns, now
+                self._last_progress[loop] = loop.turns, now
         hanging = [
             loop.name
-            for loop, (_, since) in self._seen.items()
+            for loop, (_, since) in self._last_progress.items()
             if now - since > max_stall_seconds and not loop.is_stopping
         ]
         if hanging:

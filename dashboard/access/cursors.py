@@ -14,22 +14,22 @@ from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 from fencepost.deliveries.filters import CursorCodec, KeysetPosition
 
 
-class TenantCursors(CursorCodec):
+class TenantCursorCodec(CursorCodec):
     """Pagination cursors that hide installation-wide sequence numbers from a tenant."""
 
     def __init__(self, secret: bytes, tenant: str) -> None:
         super().__init__(secret, tenant)
         self._secret: Final = secret
 
-    def write(self, position: KeysetPosition | None, *, scope: str) -> str | None:
+    def encode(self, position: KeysetPosition | None, *, scope: str) -> str | None:
         """Encode a cursor, and encrypt it if its position is not a UUID, such as a counter."""
-        text = super().write(position, scope=scope)
+        text = super().encode(position, scope=scope)
         is_counter = position is not None and not isinstance(position.id, UUID)
         return encrypt_cursor(self._secret, text) if text and is_counter else text
 
-    def read(self, text: str | None, *, scope: str, field: str) -> KeysetPosition | None:
+    def decode(self, text: str | None, *, scope: str, field: str) -> KeysetPosition | None:
         """Decode a cursor, whether it is encrypted or not."""
-        return super().read(text and decrypt_cursor(self._secret, text), scope=scope, field=field)
+        return super().decode(text and decrypt_cursor(self._secret, text), scope=scope, field=field)
 
 
 def encrypt_cursor(secret: bytes, text: str) -> str:

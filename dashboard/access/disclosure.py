@@ -44,13 +44,13 @@ def message_for_caller(error: Exception) -> str:
     generic_message = _GENERIC_MESSAGES.get(type(error))
     if generic_message is None or may_see_node_names():
         return str(error)
-    _log_once(str(error), int(time.monotonic() / 60))
-    has_own_name = has_app_context() and runtime().settings.conventions.has_own_name
+    _log_once_a_minute(str(error), int(time.monotonic() / 60))
+    has_own_name = has_app_context() and runtime().settings.conventions.has_custom_header_prefix
     if isinstance(error, SchemaError) and not has_own_name:
         return f"{generic_message} See `fencepost migrate`."
     return generic_message
 
 
 @lru_cache(maxsize=16)
-def _log_once(message: str, _minute: int) -> None:
+def _log_once_a_minute(message: str, _minute: int) -> None:
     log.warning("web.unavailable error=%s", message)

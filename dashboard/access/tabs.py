@@ -19,7 +19,7 @@ from fencepost.dashboard.runtime import PORTAL_ENVIRON_KEY, PORTAL_PATH, portal_
 
 # The WSGI environment holds the session cookie that the request's URL selects under this key.
 _COOKIE_ENVIRON_KEY: Final = "fencepost.portal_cookie"
-_NO_PREFIX_ENVIRON_KEY: Final = "fencepost.portal_keyless"
+_LACKS_LOGIN_PREFIX_KEY: Final = "fencepost.portal_keyless"
 _LOGIN_KEY_LENGTH: Final = 16
 _LOGIN_PREFIX_PATTERN: Final = re.compile(rf"/s/[0-9a-f]{{{_LOGIN_KEY_LENGTH}}}(?=[/?#]|\Z)")
 # A login link starts a new login, so its URL does not get the /s/<key> prefix of an existing login.
@@ -38,7 +38,7 @@ def mount_login_prefix(environ: WSGIEnvironment, cookie_prefix: str) -> WSGIEnvi
     return environ | {
         PORTAL_ENVIRON_KEY: root,
         _COOKIE_ENVIRON_KEY: cookie,
-        _NO_PREFIX_ENVIRON_KEY: is_keyless,
+        _LACKS_LOGIN_PREFIX_KEY: is_keyless,
         "SCRIPT_NAME": root + login_prefix,
         "PATH_INFO": path or "/",
     }
@@ -52,7 +52,7 @@ def current_session_cookie() -> str | None:
 
 def lacks_login_prefix() -> bool:
     """Return whether the URL has no login key, so that the browser's latest login is used."""
-    return bool(request.environ.get(_NO_PREFIX_ENVIRON_KEY))
+    return bool(request.environ.get(_LACKS_LOGIN_PREFIX_KEY))
 
 
 def login_root_path(session_cookie: str) -> str:
@@ -67,13 +67,15 @@ def with_login_prefix(url: str, session_cookie: str) -> str:
     return root + path
 
 
-def form_token() -> str | None:
+def current_csrf_token() -> str | None:
     """Return the CSRF token of this request's login. Logins in other tabs do not invalidate it."""
     cookie = current_session_cookie()
-    return form_token_of(cookie) if cookie and request.script_root != portal_root() else None
+    return (
+        csrf_token_of_session(cookie) if cookie and request.script_root != portal_root() else None
+    )
 
 
-def form_token_of(session_cookie: str) -> str:
+def csrf_token_of_session(session_cookie: str) -> str:
     """Return the CSRF token of a login."""
     return _hash_session_cookie("form", session_cookie)
 

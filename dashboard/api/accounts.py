@@ -13,13 +13,13 @@ from psycopg import Connection
 
 from fencepost import shapes
 from fencepost.access.accounts import hash_random_password
-from fencepost.dashboard.api.requests import accepts, takes
-from fencepost.dashboard.api.responses import Created, location
+from fencepost.dashboard.api.requests import accepts_json_body, takes_query
+from fencepost.dashboard.api.responses import CreatedResponse, location_header
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_role, resolve_acting_tenant
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import transaction
-from fencepost.dashboard.ui.names import read_id
+from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.errors import InvalidInputError
 from fencepost.models import User
 from fencepost.shapes.convert import new_token_json, token_json, user_json, user_with_sessions_json
@@ -37,23 +37,23 @@ def list_users() -> shapes.Listing[shapes.User]:
 
 @blueprint.post("/users")
 @requires_role("admin")
-@accepts(shapes.NewUser)
-def add_user(body: dict[str, Any]) -> Created[shapes.UserWithLogin]:
+@accepts_json_body(shapes.NewUser)
+def add_user(body: dict[str, Any]) -> CreatedResponse[shapes.UserWithLogin]:
     """Add a user. They set their password through the one-time ``login_url``."""
     unusable_hash = hash_random_password()
-    with ctx.acting("user.add", request_params=body) as (conn, actor):
+    with ctx.audited_action("user.add", request_params=body) as (conn, actor):
         user = accounts.add_user(
             conn, body["name"], password_hash=unusable_hash, role=body["role"], actor=actor
         )
         link = accounts.issue_login_link(conn, user.id, actor=actor)
-    return _user_with_login_url(user, link), 201, location(f"/api/v1/users/{user.id}")
+    return _user_with_login_url(user, link), 201, location_header(f"/api/v1/users/{user.id}")
 
 
 @blueprint.get("/users/<user_id>")
 @requires_role("admin")
 def read_user(user_id: str) -> shapes.UserWithSessions:
     """Get a user and their open sessions."""
-    id_ = read_id(user_id, "user")
+    id_ = parse_path_id(user_id, "user")
     with transaction() as conn:
         user = accounts.get_user(conn, id_)
         sessions = logins.list_sessions(conn, id_)
@@ -62,7 +62,7 @@ def read_user(user_id: str) -> shapes.UserWithSessions:
 
 @blueprint.post("/users/<user_id>/set-role")
 @requires_role("admin")
-@accepts(shapes.RoleChange)
+@accepts_json_body(shapes.RoleChange)
 def set_role(user_id: str, body: dict[str, Any]) -> shapes.User:
     """Change a user's role and end their sessions."""
     change = partial(accounts.set_role, role=body["role"])
@@ -71,7 +71,7 @@ def set_role(user_id: str, body: dict[str, Any]) -> shapes.User:
 
 @blueprint.post("/users/<user_id>/disable")
 @requires_role("admin")
-@accepts()
+@accepts_json_body()
 def disable_user(user_id: str, body: dict[str, Any]) -> shapes.User:
     """Disable a user immediately. Their name and audit history are kept."""
     return _change_user("user.disable", user_id, accounts.disable_user, request_body=body)
@@ -79,7 +79,7 @@ def disable_user(user_id: str, body: dict[str, Any]) -> shapes.User:
 
 @blueprint.post("/users/<user_id>/enable")
 @requires_role("admin")
-@accepts()
+@accepts_json_body()
 def enable_user(user_id: str, body: dict[str, Any]) -> shapes.User:
     """Enable a disabled user."""
     return _change_user("user.enable", user_id, accounts.enable_user, request_body=body)
@@ -87,26 +87,26 @@ def enable_user(user_id: str, body: dict[str, Any]) -> shapes.User:
 
 @blueprint.post("/users/<user_id>/reset-password")
 @requires_role("admin")
-@accepts()
+@accepts_json_body()
 def reset_password(user_id: str, body: dict[str, Any]) -> shapes.UserWithLogin:
     """Clear a user's password and end their sessions. They set a new one at ``login_url``."""
-    id_ = read_id(user_id, "user")
+    id_ = parse_path_id(user_id, "user")
     unusable_hash = hash_random_password()
-    with ctx.acting("user.reset_password", id_, request_params=body) as (conn, actor):
+    with ctx.audited_action("user.reset_password", id_, request_params=body) as (conn, actor):
         user, link = accounts.reset_password(conn, id_, unusable_hash, actor=actor)
     return _user_with_login_url(user, link)
 
 
 @blueprint.post("/users/<user_id>/end-sessions")
 @requires_role("admin")
-@accepts(shapes.SessionChoice)
+@accepts_json_body(shapes.SessionChoice)
 def end_sessions(user_id: str, body: dict[str, Any]) -> shapes.User:
     """End one or all of a user's sessions."""
 
     def end_user_sessions(conn: Connection[Any], id_: UUID, *, actor: str) -> User:
         user = accounts.get_user(conn, id_)
         if "session_id" in body:
-            session_id = read_id(body["session_id"], "session")
+            session_id = parse_path_id(body["session_id"], "session")
             logins.end_session(conn, id_, session_id, actor=actor)
         else:
             logins.end_sessions(conn, id_, actor=actor)
@@ -118,8 +118,8 @@ def end_sessions(user_id: str, body: dict[str, Any]) -> shapes.User:
 def _change_user(
     action: str, user_id: str, change: Callable[..., User], *, request_body: dict[str, Any]
 ) -> shapes.User:
-    id_ = read_id(user_id, "user")
-    with ctx.acting(action, id_, request_params=request_body) as (conn, actor):
+    id_ = parse_path_id(user_id, "user")
+    with ctx.audited_action(action, id_, request_params=request_body) as (conn, actor):
         user = change(conn, id_, actor=actor)
     return user_json(user)
 
@@ -130,7 +130,7 @@ def _user_with_login_url(user: User, link: str) -> shapes.UserWithLogin:
 
 @blueprint.get("/tokens")
 @requires_role("admin")
-@takes(shapes.TokenQuery)
+@takes_query(shapes.TokenQuery)
 def list_tokens() -> shapes.Listing[shapes.Token]:
     """List tokens, newest first, including revoked and expired ones. Not paginated."""
     with transaction() as conn:
@@ -140,15 +140,15 @@ def list_tokens() -> shapes.Listing[shapes.Token]:
 
 @blueprint.post("/tokens")
 @requires_role("admin")
-@accepts(shapes.TokenRequest)
-def create_token(body: dict[str, Any]) -> Created[shapes.TokenWithText]:
+@accepts_json_body(shapes.TokenRequest)
+def create_token(body: dict[str, Any]) -> CreatedResponse[shapes.TokenWithText]:
     """Create a token. Its secret text is returned only once.
 
     It has at most the scopes of the token that creates it, and expires with that at the latest.
     """
     days = body.get("days")
     try:
-        with ctx.acting("token.create", request_params=body) as (conn, actor):
+        with ctx.audited_action("token.create", request_params=body) as (conn, actor):
             token, text = accounts.create_token(
                 conn,
                 body["name"],
@@ -163,16 +163,16 @@ def create_token(body: dict[str, Any]) -> Created[shapes.TokenWithText]:
         if error.field != "life":
             raise
         raise InvalidInputError("days", str(error)) from None
-    return new_token_json(token, text), 201, location("/api/v1/tokens")
+    return new_token_json(token, text), 201, location_header("/api/v1/tokens")
 
 
 @blueprint.post("/tokens/<token_id>/revoke")
 @requires_role("admin")
-@accepts()
+@accepts_json_body()
 def revoke_token(token_id: str, body: dict[str, Any]) -> shapes.RevokedToken:
     """Revoke a token immediately. The tokens that it has made stay valid, and are listed."""
-    id_ = read_id(token_id, "token")
-    with ctx.acting("token.revoke", id_, request_params=body) as (conn, actor):
+    id_ = parse_path_id(token_id, "token")
+    with ctx.audited_action("token.revoke", id_, request_params=body) as (conn, actor):
         token = accounts.revoke_token(conn, id_, actor=actor)
         children = accounts.list_descendant_tokens(conn, id_)
     return {**token_json(token), "children": [token_json(child) for child in children]}

@@ -7,13 +7,19 @@ from typing import Any
 
 from fencepost import operations as ops
 from fencepost import shapes
-from fencepost.dashboard.api.requests import accepts, takes
-from fencepost.dashboard.api.responses import Created, Listed, as_page, decode_pagination, location
+from fencepost.dashboard.api.requests import accepts_json_body, takes_query
+from fencepost.dashboard.api.responses import (
+    CreatedResponse,
+    ListResponse,
+    decode_pagination,
+    location_header,
+    paginated_response,
+)
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
-from fencepost.dashboard.ui.names import read_id
+from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.models import Discard, Replay
 from fencepost.shapes import convert
@@ -22,20 +28,20 @@ from fencepost.store.sending import bulk
 
 @blueprint.get("/replays")
 @requires_role("viewer")
-@takes(shapes.Window)
-def list_replays() -> Listed[shapes.Replay]:
+@takes_query(shapes.Window)
+def list_replays() -> ListResponse[shapes.Replay]:
     """List replays, newest first, without drafts."""
     window = decode_pagination("replays")
     page = ops.bulk.list_started_actions(
         ctx, Replay, limit=window.limit, after=window.after, before=window.before
     )
-    return as_page(page, convert.replay_json, scope="replays")
+    return paginated_response(page, convert.replay_json, scope="replays")
 
 
 @blueprint.post("/replays")
 @requires_role("operator")
-@accepts(shapes.ReplayDraft)
-def draft_replay(body: dict[str, Any]) -> Created[shapes.DetailedReplay]:
+@accepts_json_body(shapes.ReplayDraft)
+def draft_replay(body: dict[str, Any]) -> CreatedResponse[shapes.DetailedReplay]:
     """Draft a replay and count its deliveries without changing them."""
     scope = DeliveryFilter.from_json(body["filter"])
     draft = ops.bulk.draft_replay(
@@ -50,28 +56,30 @@ def draft_replay(body: dict[str, Any]) -> Created[shapes.DetailedReplay]:
 
 @blueprint.post("/replays/<replay_id>/redraft")
 @requires_role("operator")
-@accepts()
-def redraft_replay(replay_id: str, body: dict[str, Any]) -> Created[shapes.DetailedReplay]:
+@accepts_json_body()
+def redraft_replay(replay_id: str, body: dict[str, Any]) -> CreatedResponse[shapes.DetailedReplay]:
     """Draft the deliveries that a cancelled or failed replay did not reach, on the same terms."""
     del body
-    return _draft_response(ops.bulk.draft_rest_of_replay(ctx, read_id(replay_id, "replay")))
+    return _draft_response(ops.bulk.draft_rest_of_replay(ctx, parse_path_id(replay_id, "replay")))
 
 
-def _draft_response(draft: Replay) -> Created[shapes.DetailedReplay]:
+def _draft_response(draft: Replay) -> CreatedResponse[shapes.DetailedReplay]:
     document = convert.detailed_replay_json(draft, ops.bulk.list_replay_parts(ctx, draft))
-    return document, 201, location(f"/api/v1/replays/{draft.id}")
+    return document, 201, location_header(f"/api/v1/replays/{draft.id}")
 
 
 @blueprint.post("/subscriptions/<subscription_id>/backfill")
 @requires_role("operator")
-@accepts(shapes.Backfill)
-def draft_backfill(subscription_id: str, body: dict[str, Any]) -> Created[shapes.DetailedReplay]:
+@accepts_json_body(shapes.Backfill)
+def draft_backfill(
+    subscription_id: str, body: dict[str, Any]
+) -> CreatedResponse[shapes.DetailedReplay]:
     """Draft a replay of the events that a subscription missed.
 
     These are the retained events that it would get today but has no delivery for. Check
     `eligible`, then start the replay.
     """
-    id_ = read_id(subscription_id, "subscription")
+    id_ = parse_path_id(subscription_id, "subscription")
     draft = ops.bulk.draft_backfill(
         ctx,
         id_,
@@ -87,16 +95,16 @@ def draft_backfill(subscription_id: str, body: dict[str, Any]) -> Created[shapes
 @requires_role("viewer")
 def read_replay(replay_id: str) -> shapes.DetailedReplay:
     """Get a replay, its progress and its largest subscriptions."""
-    replay = ops.bulk.find_action(ctx, Replay, read_id(replay_id, "replay"))
+    replay = ops.bulk.find_action(ctx, Replay, parse_path_id(replay_id, "replay"))
     return convert.detailed_replay_json(replay, ops.bulk.list_replay_parts(ctx, replay))
 
 
 @blueprint.post("/replays/<replay_id>/start")
 @requires_role("operator")
-@accepts(shapes.ReplayStart)
+@accepts_json_body(shapes.ReplayStart)
 def start_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
     """Start a drafted replay. Starting it again has no effect."""
-    id_ = read_id(replay_id, "replay")
+    id_ = parse_path_id(replay_id, "replay")
     start_draft = partial(
         bulk.start_replay,
         replay_id=id_,
@@ -105,12 +113,12 @@ def start_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
         newest_first=_is_newest_first(body),
         confirm=body.get("confirm"),
     )
-    return convert.replay_json(ops.bulk.start(ctx, Replay, id_, start_draft, asked=body))
+    return convert.replay_json(ops.bulk.start_action(ctx, Replay, id_, start_draft, asked=body))
 
 
 @blueprint.post("/replays/<replay_id>/pause")
 @requires_role("operator")
-@accepts()
+@accepts_json_body()
 def pause_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
     """Pause a replay. Deliveries that are already requeued are still sent."""
     return _change_replay_state("pause", replay_id, body)
@@ -118,7 +126,7 @@ def pause_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
 
 @blueprint.post("/replays/<replay_id>/resume")
 @requires_role("operator")
-@accepts()
+@accepts_json_body()
 def resume_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
     """Resume a paused replay."""
     return _change_replay_state("resume", replay_id, body)
@@ -126,7 +134,7 @@ def resume_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
 
 @blueprint.post("/replays/<replay_id>/cancel")
 @requires_role("operator")
-@accepts()
+@accepts_json_body()
 def cancel_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
     """Cancel a replay or its draft."""
     return _change_replay_state("cancel", replay_id, body)
@@ -137,60 +145,68 @@ def _is_newest_first(body: dict[str, Any]) -> bool | None:
     return None if order is None else order == "newest_first"
 
 
-def _change_replay_state(verb: bulk.Move, replay_id: str, body: dict[str, Any]) -> shapes.Replay:
-    id_ = read_id(replay_id, "replay")
+def _change_replay_state(
+    verb: bulk.ActionCommand, replay_id: str, body: dict[str, Any]
+) -> shapes.Replay:
+    id_ = parse_path_id(replay_id, "replay")
     return convert.replay_json(ops.bulk.change_action_state(ctx, Replay, id_, verb, asked=body))
 
 
 @blueprint.get("/discards")
 @requires_role("viewer")
-@takes(shapes.Window)
-def list_discards() -> Listed[shapes.Discard]:
+@takes_query(shapes.Window)
+def list_discards() -> ListResponse[shapes.Discard]:
     """List discards, newest first, without drafts."""
     window = decode_pagination("discards")
     page = ops.bulk.list_started_actions(
         ctx, Discard, limit=window.limit, after=window.after, before=window.before
     )
-    return as_page(page, convert.discard_json, scope="discards")
+    return paginated_response(page, convert.discard_json, scope="discards")
 
 
 @blueprint.post("/discards")
 @requires_role("operator")
-@accepts(shapes.Draft)
-def draft_discard(body: dict[str, Any]) -> Created[shapes.Discard]:
+@accepts_json_body(shapes.Draft)
+def draft_discard(body: dict[str, Any]) -> CreatedResponse[shapes.Discard]:
     """Draft a discard and count its deliveries without changing them."""
     scope = DeliveryFilter.from_json(body["filter"])
     draft = ops.bulk.draft_discard(
         ctx, ops.deliveries.list_filter_for_caller(ctx, scope), reason=body.get("reason")
     )
-    return convert.discard_json(draft), 201, location(f"/api/v1/discards/{draft.id}")
+    return convert.discard_json(draft), 201, location_header(f"/api/v1/discards/{draft.id}")
 
 
 @blueprint.get("/discards/<discard_id>")
 @requires_role("viewer")
 def read_discard(discard_id: str) -> shapes.Discard:
     """Get a discard and its progress."""
-    return convert.discard_json(ops.bulk.find_action(ctx, Discard, read_id(discard_id, "discard")))
+    return convert.discard_json(
+        ops.bulk.find_action(ctx, Discard, parse_path_id(discard_id, "discard"))
+    )
 
 
 @blueprint.post("/discards/<discard_id>/start")
 @requires_role("operator")
-@accepts(shapes.Start)
+@accepts_json_body(shapes.Start)
 def start_discard(discard_id: str, body: dict[str, Any]) -> shapes.Discard:
     """Start a drafted discard. Starting it again has no effect."""
-    id_ = read_id(discard_id, "discard")
+    id_ = parse_path_id(discard_id, "discard")
     start_draft = partial(
-        bulk.start, kind=Discard, id_=id_, reason=body.get("reason"), confirm=body.get("confirm")
+        bulk.start_action,
+        kind=Discard,
+        id_=id_,
+        reason=body.get("reason"),
+        confirm=body.get("confirm"),
     )
-    return convert.discard_json(ops.bulk.start(ctx, Discard, id_, start_draft, asked=body))
+    return convert.discard_json(ops.bulk.start_action(ctx, Discard, id_, start_draft, asked=body))
 
 
 @blueprint.post("/discards/<discard_id>/cancel")
 @requires_role("operator")
-@accepts()
+@accepts_json_body()
 def cancel_discard(discard_id: str, body: dict[str, Any]) -> shapes.Discard:
     """Cancel a discard or its draft. Deliveries already discarded stay discarded."""
-    id_ = read_id(discard_id, "discard")
+    id_ = parse_path_id(discard_id, "discard")
     return convert.discard_json(
         ops.bulk.change_action_state(ctx, Discard, id_, "cancel", asked=body)
     )

@@ -10,14 +10,14 @@ from flask import g, request
 
 from fencepost import operations as ops
 from fencepost import shapes
-from fencepost.dashboard.api.requests import accepts, takes
-from fencepost.dashboard.api.responses import Listed, as_page, decode_pagination
+from fencepost.dashboard.api.requests import accepts_json_body, takes_query
+from fencepost.dashboard.api.responses import ListResponse, decode_pagination, paginated_response
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import Role, requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import ONE_OFF_QUERY_TIMEOUT, transaction
+from fencepost.dashboard.db.database import SLOW_QUERY_TIMEOUT, transaction
 from fencepost.dashboard.ui.exchange import read_exchange
-from fencepost.dashboard.ui.names import locate_delivery, read_attempt_number, read_id
+from fencepost.dashboard.ui.names import locate_delivery, parse_path_id, read_attempt_number
 from fencepost.dashboard.ui.revealing import read_visible_response
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import InvalidInputError
@@ -33,8 +33,8 @@ _UNRECORDED_HEADERS_NOTE: Final = (
 
 @blueprint.get("/deliveries")
 @requires_role("viewer")
-@takes(shapes.DeliveryQuery)
-def list_deliveries() -> Listed[shapes.Delivery]:
+@takes_query(shapes.DeliveryQuery)
+def list_deliveries() -> ListResponse[shapes.Delivery]:
     """List deliveries by creation time, or dead letters by when they entered the DLQ.
 
     If no index covers the filter, a page may be short or empty and still have a next page.
@@ -55,7 +55,7 @@ def list_deliveries() -> Listed[shapes.Delivery]:
         before=window.before,
         is_oldest_first=is_oldest_first,
     )
-    return as_page(page, convert.delivery_json, scope=cursor_scope)
+    return paginated_response(page, convert.delivery_json, scope=cursor_scope)
 
 
 @blueprint.get("/deliveries/<delivery_id>")
@@ -80,19 +80,19 @@ def read_timeline(delivery_id: str) -> shapes.Timeline:
 
 @blueprint.post("/deliveries/<delivery_id>/replay")
 @requires_role("operator")
-@accepts(shapes.Reason)
+@accepts_json_body(shapes.Reason)
 def replay_delivery(delivery_id: str, body: dict[str, Any]) -> shapes.Delivery:
     """Send a waiting delivery now, or resend a finished one with a new set of attempts."""
-    id_ = read_id(delivery_id, "delivery")
+    id_ = parse_path_id(delivery_id, "delivery")
     return convert.delivery_json(ops.deliveries.replay(ctx, id_, reason=body.get("reason")))
 
 
 @blueprint.post("/deliveries/<delivery_id>/discard")
 @requires_role("operator")
-@accepts(shapes.Reason)
+@accepts_json_body(shapes.Reason)
 def discard_delivery(delivery_id: str, body: dict[str, Any]) -> shapes.Delivery:
     """Discard a delivery. Nothing is deleted, but bulk replays skip it."""
-    id_ = read_id(delivery_id, "delivery")
+    id_ = parse_path_id(delivery_id, "delivery")
     return convert.delivery_json(ops.deliveries.discard(ctx, id_, reason=body.get("reason")))
 
 
@@ -108,7 +108,7 @@ def read_attempt(delivery_id: str, number: str) -> shapes.Attempt:
         detailed = timelines.read_detailed_delivery(conn, id_, limit=1)
         rows = timelines.read_attempt_rows(conn, id_, attempt)
         event = get_event(conn, detailed.delivery.event_id)
-        if g.actor.role.may(Role.OPERATOR):
+        if g.actor.role.is_at_least(Role.OPERATOR):
             response, fault = read_visible_response(id_, attempt)
     exchange = read_exchange(
         rows,
@@ -128,14 +128,14 @@ def read_attempt(delivery_id: str, number: str) -> shapes.Attempt:
         "headers_note": _UNRECORDED_HEADERS_NOTE,
         "steps": {step.name: step.ms for step in exchange.steps},
         "rows": [convert.trail_row_json(row) for row in rows],
-        "response": None if response is None else _response_json(response),
+        "response": None if response is None else _stored_response_json(response),
         "response_fault": fault,
     }
 
 
 @blueprint.post("/deliveries/<delivery_id>/payload/reveal")
 @requires_role("operator")
-@accepts()
+@accepts_json_body()
 def reveal_payload(delivery_id: str, body: dict[str, object]) -> shapes.Payload:
     """Get the original payload. Access is first recorded in the audit log."""
     del body
@@ -152,7 +152,7 @@ def reveal_payload(delivery_id: str, body: dict[str, object]) -> shapes.Payload:
 
 @blueprint.post("/deliveries/<delivery_id>/body/reveal")
 @requires_role("operator")
-@accepts()
+@accepts_json_body()
 def reveal_transformed_body(delivery_id: str, body: dict[str, object]) -> shapes.Body:
     """Get the body that a transformation made. Access is first recorded in the audit log.
 
@@ -164,7 +164,7 @@ def reveal_transformed_body(delivery_id: str, body: dict[str, object]) -> shapes
     )
 
 
-def _response_json(response: timelines.StoredResponse) -> shapes.Answer:
+def _stored_response_json(response: timelines.StoredResponse) -> shapes.Answer:
     return {
         "status": response.status,
         "headers": list(response.headers),
@@ -175,19 +175,19 @@ def _response_json(response: timelines.StoredResponse) -> shapes.Answer:
 
 @blueprint.get("/dlq")
 @requires_role("viewer")
-@takes(shapes.DeadQuery)
+@takes_query(shapes.DeadQuery)
 def group_dead_letters() -> shapes.DeadGroups:
     """Group dead letters by subscription, error and status, excluding discarded ones."""
     scope = DeliveryFilter.from_params(request.args.to_dict(flat=False))
     groups = ops.dead_letters.read_groups(
-        ctx, ops.deliveries.list_filter_for_caller(ctx, scope), timeout=ONE_OFF_QUERY_TIMEOUT
+        ctx, ops.deliveries.list_filter_for_caller(ctx, scope), timeout=SLOW_QUERY_TIMEOUT
     )
     return convert.dead_letter_groups_json(groups)
 
 
 @blueprint.get("/search")
 @requires_role("viewer")
-@takes(shapes.SearchQuery)
+@takes_query(shapes.SearchQuery)
 def search() -> shapes.FoundThings:
     """Search by reference, or by id, idempotency key, tenant or name or a prefix of one."""
     hits = ops.deliveries.search(ctx, request.args["q"], tenant=request.args.get("tenant")).hits

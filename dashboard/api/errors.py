@@ -28,15 +28,15 @@ from fencepost.dashboard.db.database import (
 )
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import request_id
-from fencepost.errors import NodeAwayError
+from fencepost.errors import NodeUnreachableError
 from fencepost.events import InvalidJsonError, PayloadTooLargeError
-from fencepost.ndjson import LineError, LongLineError, TooManyLinesError
+from fencepost.ndjson import InvalidLineError, LongLineError, TooManyLinesError
 
 _log = logging.getLogger("fencepost.api")
 
 
 API_PATH_PREFIX: Final = "/api/"
-MEDIA_TYPE: Final = "application/problem+json"
+PROBLEM_MEDIA_TYPE: Final = "application/problem+json"
 
 _MAX_DETAIL_CHARS: Final = 500
 _MAX_FIELD_NAME_CHARS: Final = 100
@@ -62,7 +62,7 @@ ERROR_CODES_BY_STATUS: Final = {
     429: "too_many_requests",
     503: "unavailable",
 }
-_HTTP_DETAILS: Final = {
+_DEFAULT_DETAIL_BY_STATUS: Final = {
     400: "The request cannot be understood.",
     401: "Send a valid token: Authorization: Bearer <token>.",
     404: "There is no such resource.",
@@ -119,23 +119,23 @@ def problem_response(problem: Problem) -> Response:
         "title": title_for_status(problem.status),
         "status": problem.status,
         "code": problem.code,
-        "detail": printable_line(problem.detail, _MAX_DETAIL_CHARS),
+        "detail": to_printable_line(problem.detail, _MAX_DETAIL_CHARS),
         "request_id": request_id(),
     }
     if problem.field is not None:
-        document["field"] = printable_line(problem.field, _MAX_FIELD_NAME_CHARS)
+        document["field"] = to_printable_line(problem.field, _MAX_FIELD_NAME_CHARS)
     if problem.line is not None:
         document["line"] = problem.line
     if problem.lines:
         document["lines"] = problem.lines
     # json.dumps escapes non-ASCII characters, including any quoted from hostile input.
-    response = Response(json.dumps(document) + "\n", problem.status, mimetype=MEDIA_TYPE)
+    response = Response(json.dumps(document) + "\n", problem.status, mimetype=PROBLEM_MEDIA_TYPE)
     response.headers.extend(problem.headers)
     response.headers["Cache-Control"] = "no-store"
     return response
 
 
-def printable_line(text: str, limit: int) -> str:
+def to_printable_line(text: str, limit: int) -> str:
     """Reduce text that may quote the request to one printable line of limited length."""
     flat = _UNPRINTABLE_PATTERN.sub(" ", text)
     return flat if len(flat) <= limit else flat[: limit - 1] + "…"
@@ -170,17 +170,17 @@ def problem_from_error(error: Exception) -> Problem:
     if isinstance(error, ProblemError):
         return error.problem
     if isinstance(error, HTTPException):
-        return _from_http_error(error)
+        return _problem_from_http_error(error)
     if isinstance(error, ops.batches.RefusedLineError | ops.batches.PartlyPublishedError):
-        return _from_batch_error(error)
-    if isinstance(error, LineError) and not error.parses:
+        return _problem_from_batch_error(error)
+    if isinstance(error, InvalidLineError) and not error.parses:
         return Problem(400, "invalid_json", str(error), line=error.line)
     if isinstance(error, psycopg.Error | DBAPIError | PoolExhaustedError):
-        return _from_database_error(error)
-    return _from_fencepost_error(error)
+        return _problem_from_db_error(error)
+    return _problem_from_own_error(error)
 
 
-def _from_batch_error(
+def _problem_from_batch_error(
     error: ops.batches.RefusedLineError | ops.batches.PartlyPublishedError,
 ) -> Problem:
     if isinstance(error, ops.batches.RefusedLineError):
@@ -189,13 +189,13 @@ def _from_batch_error(
             problem, detail=error.message_with_line_number(problem.detail), line=error.line
         )
     code = "partly_published"
-    detail = error.describe("The lines listed in `lines`")
+    detail = error.format_message("The lines listed in `lines`")
     # Clients retry after a 503, so use that status only if idempotency keys make a retry safe.
     problem = _unavailable_problem(code, detail) if error.may_repeat else Problem(409, code, detail)
     return replace(problem, lines=error.lines)
 
 
-def _from_fencepost_error(error: Exception) -> Problem:
+def _problem_from_own_error(error: Exception) -> Problem:
     for kind, status, code in _STATUS_BY_ERROR:
         if isinstance(error, kind):
             retry_after = _RETRY_AFTER_SECONDS if status == HTTPStatus.SERVICE_UNAVAILABLE else None
@@ -206,15 +206,15 @@ def _from_fencepost_error(error: Exception) -> Problem:
                 code,
                 disclosure.message_for_caller(error),
                 field=error.field if isinstance(error, errors.InvalidInputError) else None,
-                line=error.line if isinstance(error, LineError) else None,
+                line=error.line if isinstance(error, InvalidLineError) else None,
                 headers={} if retry_after is None else {"Retry-After": str(retry_after)},
             )
     return _INTERNAL_ERROR_PROBLEM
 
 
-def _from_database_error(error: Exception) -> Problem:
+def _problem_from_db_error(error: Exception) -> Problem:
     if (translated := translate_db_error(error)) is not None:
-        return _from_fencepost_error(translated)
+        return _problem_from_own_error(translated)
     cause = error.orig if isinstance(error, DBAPIError) else error
     if isinstance(cause, psycopg.errors.ReadOnlySqlTransaction):
         return _unavailable_problem("database_unavailable", "The database is currently read-only.")
@@ -232,7 +232,7 @@ def _unavailable_problem(code: str, detail: str) -> Problem:
     return Problem(503, code, detail, headers={"Retry-After": str(_RETRY_AFTER_SECONDS)})
 
 
-def _from_http_error(error: HTTPException) -> Problem:
+def _problem_from_http_error(error: HTTPException) -> Problem:
     status = error.code or HTTPStatus.INTERNAL_SERVER_ERROR
     if status == HTTPStatus.INTERNAL_SERVER_ERROR:
         return _INTERNAL_ERROR_PROBLEM
@@ -243,7 +243,7 @@ def _from_http_error(error: HTTPException) -> Problem:
         headers["Allow"] = ", ".join(sorted(error.valid_methods))
     if (seconds := getattr(error, "retry_after", None)) is not None:
         headers["Retry-After"] = str(seconds)
-    detail = _HTTP_DETAILS.get(status, "The request failed.")
+    detail = _DEFAULT_DETAIL_BY_STATUS.get(status, "The request failed.")
     if status in {HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS} and error.description:
         detail = error.description  # the description names the missing role or scope, or the limit
     if isinstance(error, SecurityError):
@@ -268,7 +268,7 @@ def error_response(error: Exception) -> Response:
     problem = problem_from_error(explain_missing_migration(error))
     if problem.status == HTTPStatus.INTERNAL_SERVER_ERROR:
         _log.error("api.defect request_id=%s", request_id(), exc_info=error)
-    if problem.code == "database_unavailable" and not isinstance(error, NodeAwayError):
+    if problem.code == "database_unavailable" and not isinstance(error, NodeUnreachableError):
         # Discard the dead connection: SQLAlchemy misses the failure if psycopg was used directly.
         db.session().invalidate()
     return problem_response(problem)

@@ -11,10 +11,15 @@ from flask import g, request
 from fencepost import operations as ops
 from fencepost import shapes
 from fencepost.catalogue import importing
-from fencepost.catalogue.entries import Entry
+from fencepost.catalogue.entries import EventTypeWithUsage
 from fencepost.dashboard.api.errors import ProblemError
-from fencepost.dashboard.api.requests import accepts, declare_raw_body, read_body, takes
-from fencepost.dashboard.api.responses import Created, Done, location
+from fencepost.dashboard.api.requests import (
+    accepts_json_body,
+    declare_raw_body,
+    read_body,
+    takes_query,
+)
+from fencepost.dashboard.api.responses import CreatedResponse, NoContentResponse, location_header
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
@@ -33,28 +38,28 @@ def list_event_types() -> shapes.Listing[shapes.CatalogueEntry]:
     Up to 1,000 types that were published but are not described come last, except for bound tokens.
     """
     if g.actor.tenant is None:
-        entries = ops.statistics.run_merged_query(ctx, event_types.list_entries)
+        entries = ops.statistics.run_merged_query(ctx, event_types.list_catalogue_entries)
     else:
-        entries = event_types.list_entries(connection())
+        entries = event_types.list_catalogue_entries(connection())
     data = [to_shape(shapes.CatalogueEntry, each) for each in entries]
     return {"data": data, "next": None, "prev": None}
 
 
 @blueprint.post("/event-types")
 @requires_role("admin")
-@accepts(shapes.NewEventType)
-def add_event_type(body: dict[str, Any]) -> Created[shapes.DetailedCatalogueEntry]:
+@accepts_json_body(shapes.NewEventType)
+def add_event_type(body: dict[str, Any]) -> CreatedResponse[shapes.DetailedCatalogueEntry]:
     """Describe an event type."""
-    with ctx.acting("event_type.add", body["name"]) as (conn, actor):
+    with ctx.audited_action("event_type.add", body["name"]) as (conn, actor):
         added = event_types.add_event_type(conn, body, actor=actor)
-    headers = location(f"/api/v1/event-types/{quote(added.name, safe='')}")
+    headers = location_header(f"/api/v1/event-types/{quote(added.name, safe='')}")
     entry = _read_catalogue_entry(added.name) if fleet.fleet() else added
     return catalogue_entry_json(entry), 201, headers
 
 
 @blueprint.post("/event-types/import")
 @requires_role("admin")
-@takes(shapes.ImportQuery)
+@takes_query(shapes.ImportQuery)
 @declare_raw_body(dict.fromkeys(("application/json", "application/yaml"), shapes.CatalogueFile))
 def import_event_types() -> shapes.Imported:
     """Add or update all the types in a file of up to 16 MB, or none.
@@ -68,15 +73,15 @@ def import_event_types() -> shapes.Imported:
         message = "Send the file itself as the body, as curl --data-binary @FILE does."
         raise ProblemError(415, message, field="Content-Type")
     try:
-        data = read_body(importing.MAX_BYTES)
+        data = read_body(importing.MAX_IMPORT_FILE_BYTES)
     except ProblemError as error:
         if error.problem.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
             raise ProblemError(413, importing.FILE_TOO_LARGE_MESSAGE, field="file") from None
         raise
-    contents = importing.read_file(
+    contents = importing.read_event_types(
         data, validation=request.args.get("validation"), name_from=request.args.get("name_from")
     )
-    with ctx.acting("event_type.import") as (conn, actor):
+    with ctx.audited_action("event_type.import") as (conn, actor):
         result = event_types.import_event_types(
             conn, contents, actor=actor, dry_run=flag in {"1", "true"}
         )
@@ -92,10 +97,10 @@ def read_event_type(event_type: str) -> shapes.DetailedCatalogueEntry:
 
 @blueprint.patch("/event-types/<type:event_type>")
 @requires_role("admin")
-@accepts(shapes.EventTypeChange)
+@accepts_json_body(shapes.EventTypeChange)
 def update_event_type(event_type: str, body: dict[str, Any]) -> shapes.DetailedCatalogueEntry:
     """Change a described event type. Omitted fields are unchanged."""
-    with ctx.acting("event_type.update", event_type) as (conn, actor):
+    with ctx.audited_action("event_type.update", event_type) as (conn, actor):
         updated = event_types.update_event_type(conn, event_type, body, actor=actor)
     entry = _read_catalogue_entry(event_type) if fleet.fleet() else updated
     return catalogue_entry_json(entry)
@@ -103,19 +108,21 @@ def update_event_type(event_type: str, body: dict[str, Any]) -> shapes.DetailedC
 
 @blueprint.delete("/event-types/<type:event_type>")
 @requires_role("admin")
-@accepts()
-def remove_event_type(event_type: str, body: dict[str, Any]) -> Done:
+@accepts_json_body()
+def remove_event_type(event_type: str, body: dict[str, Any]) -> NoContentResponse:
     """Forget an event type's description. Its events are still accepted and delivered.
 
     A private type is refused with 409, since removing it would open it to every tenant.
     """
-    with ctx.acting("event_type.remove", event_type, request_params=body) as (conn, actor):
+    with ctx.audited_action("event_type.remove", event_type, request_params=body) as (conn, actor):
         event_types.remove_event_type(conn, event_type, actor=actor)
     return "", 204
 
 
-def _read_catalogue_entry(name: str) -> Entry:
+def _read_catalogue_entry(name: str) -> EventTypeWithUsage:
     if g.actor.tenant is None:
-        return event_types.get_entry(connection(), name, ops.statistics.make_node_query_runner(ctx))
+        return event_types.get_catalogue_entry(
+            connection(), name, ops.statistics.make_node_query_runner(ctx)
+        )
     # A token that is bound to a tenant gets the entry without the counts of published events.
-    return event_types.get_entry(connection(), name)
+    return event_types.get_catalogue_entry(connection(), name)

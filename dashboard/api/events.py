@@ -15,8 +15,18 @@ from fencepost import operations as ops
 from fencepost import shapes
 from fencepost.dashboard import idempotency
 from fencepost.dashboard.api.errors import ProblemError
-from fencepost.dashboard.api.requests import accepts, declare_raw_body, read_body, takes
-from fencepost.dashboard.api.responses import Accepted, Listed, as_page, decode_pagination
+from fencepost.dashboard.api.requests import (
+    accepts_json_body,
+    declare_raw_body,
+    read_body,
+    takes_query,
+)
+from fencepost.dashboard.api.responses import (
+    AcceptedResponse,
+    ListResponse,
+    decode_pagination,
+    paginated_response,
+)
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import Actor, requires_role, resolve_acting_tenant
 from fencepost.dashboard.context import ctx
@@ -33,7 +43,7 @@ from fencepost.errors import (
     UndecryptableError,
 )
 from fencepost.ndjson import EventEnvelope, parse_event_envelope, parse_event_lines
-from fencepost.publish import NewEvent, Published, publish_sealed_many
+from fencepost.publish import NewEvent, Published, publish_event_batch
 from fencepost.shapes import convert
 from fencepost.store.history import deliveries, events
 from fencepost.store.sending import bodies
@@ -50,8 +60,8 @@ _EVENT_ID_PATTERN: Final = re.compile(
 
 @blueprint.get("/events")
 @requires_role("viewer")
-@takes(shapes.EventQuery)
-def list_events() -> Listed[shapes.LoggedEvent]:
+@takes_query(shapes.EventQuery)
+def list_events() -> ListResponse[shapes.LoggedEvent]:
     """List events, newest first, also those that went to no subscription.
 
     With `type`, a page may be short or empty and still have a next page. A token with scopes
@@ -62,7 +72,7 @@ def list_events() -> Listed[shapes.LoggedEvent]:
     page = ops.event_log.list_page(
         ctx, scope, limit=window.limit, after=window.after, before=window.before
     )
-    return as_page(page, convert.logged_event_json, scope=cursor_scope)
+    return paginated_response(page, convert.logged_event_json, scope=cursor_scope)
 
 
 @blueprint.get("/events/<event_id>")
@@ -75,32 +85,32 @@ def read_event(event_id: str) -> shapes.Event:
     id_ = locate_event(event_id)
     with transaction() as conn:
         event = events.get_event(conn, id_)
-        rows = deliveries.list_of_event(conn, id_) if event.is_fanned_out else []
+        rows = deliveries.list_event_deliveries(conn, id_) if event.is_fanned_out else []
         refs = None
         with suppress(KeyUnavailableError, UndecryptableError):
             refs = events.read_refs(conn, runtime().keyring, id_)
         finding = events.read_schema_finding(conn, id_)
-        filtered = bodies.list_filtered_subscriptions(conn, id_)
+        filtered = bodies.list_filter_rejections(conn, id_)
     return convert.event_json(event, rows, refs=refs, schema_finding=finding, filtered=filtered)
 
 
 @blueprint.post("/events/<event_id>/erase")
 @requires_role("admin")
-@accepts(shapes.Reason)
+@accepts_json_body(shapes.Reason)
 def erase_event(event_id: str, body: dict[str, Any]) -> shapes.Event:
     """Permanently delete an event's payload, references and responses. Timelines are kept."""
     id_ = locate_event(event_id)
-    with ctx.acting("event.erase", id_, request_params=body) as (conn, actor):
+    with ctx.audited_action("event.erase", id_, request_params=body) as (conn, actor):
         event = events.erase_event(conn, id_, actor=actor, reason=body.get("reason"))
-        rows = deliveries.list_of_event(conn, id_)
+        rows = deliveries.list_event_deliveries(conn, id_)
         finding = events.read_schema_finding(conn, id_)
-        filtered = bodies.list_filtered_subscriptions(conn, id_)
+        filtered = bodies.list_filter_rejections(conn, id_)
     return convert.event_json(event, rows, schema_finding=finding, filtered=filtered)
 
 
 @blueprint.post("/events/<type:event_type>")
 @requires_role("operator")
-@takes(shapes.PublishQuery)
+@takes_query(shapes.PublishQuery)
 @declare_raw_body(
     {payloads.JSON_CONTENT_TYPE: Any, "*/*": shapes.Opaque},
     headers={
@@ -108,7 +118,7 @@ def erase_event(event_id: str, body: dict[str, Any]) -> shapes.Event:
         payloads.TRACEPARENT_HEADER: shapes.TraceParent,
     },
 )
-def publish_event(event_type: str) -> Accepted[shapes.Published]:
+def publish_event(event_type: str) -> AcceptedResponse[shapes.Published]:
     """Publish one event. The body is its payload, byte for byte.
 
     ``Content-Type`` defaults to ``application/json``. JSON sent with a form content type, as by
@@ -118,23 +128,23 @@ def publish_event(event_type: str) -> Accepted[shapes.Published]:
     """
     refuse_own_deliveries()
     producer = runtime().producer()
-    check_type_in_path(event_type)
-    content_type = _content_type()
+    check_event_type_in_path(event_type)
+    content_type = _read_content_type()
     key = idempotency.read_key()
-    envelope = _routing_of_request()
+    envelope = _envelope_from_request()
     body = read_body(producer.max_payload_bytes)
     if not body:
         raise ProblemError(400, "The body is empty; send the payload in it.", code="empty_body")
     content_type = payload_content_type(content_type, body)
     event = NewEvent(event_type, body, content_type, key, *envelope)
 
-    def publish_on_home_node(homes: ops.publishing.Homes) -> Published:
+    def publish_on_home_node(homes: ops.publishing.NodeByTenant) -> Published:
         with (
-            fleet.on(homes[event.tenant]),
+            fleet.on_node(homes[event.tenant]),
             transaction(timeout=ops.batches.STATEMENT_TIMEOUT) as conn,
         ):
-            return publish_sealed_many(
-                conn, [event], traceparent=_traceparent(), producer=producer
+            return publish_event_batch(
+                conn, [event], traceparent=_read_traceparent(), producer=producer
             )[0]
 
     published = ops.publishing.publish_on_tenant_nodes(ctx, [event.tenant], publish_on_home_node)
@@ -143,12 +153,12 @@ def publish_event(event_type: str) -> Accepted[shapes.Published]:
 
 @blueprint.post("/events")
 @requires_role("operator")
-@takes(shapes.PublishQuery)
+@takes_query(shapes.PublishQuery)
 @declare_raw_body(
     dict.fromkeys(sorted(NDJSON_MEDIA_TYPES), shapes.Batch),
     headers={payloads.TRACEPARENT_HEADER: shapes.TraceParent},
 )
-def publish_batch() -> Accepted[shapes.PublishedBatch]:
+def publish_batch() -> AcceptedResponse[shapes.PublishedBatch]:
     """Publish up to 1,000 events atomically, one JSON object per line.
 
     The parameters apply to every line. A line that names another tenant or subscription is refused.
@@ -167,16 +177,16 @@ def publish_batch() -> Accepted[shapes.PublishedBatch]:
     if "Idempotency-Key" in request.headers:
         message = "A batch has no key of its own: give each line its idempotency_key."
         raise InvalidInputError("Idempotency-Key", message)
-    envelope = _routing_of_request()
+    envelope = _envelope_from_request()
     settings = runtime().settings
     entries = parse_event_lines(read_body(settings.max_batch_bytes), settings.max_payload_bytes)
     if not entries:
         raise ProblemError(400, "The body is empty; send one event a line.", code="empty_body")
-    published = ops.batches.publish_batch(ctx, entries, envelope, _traceparent())
+    published = ops.batches.publish_batch(ctx, entries, envelope, _read_traceparent())
     return {"events": [_published_event_json(each) for each in published]}, 202
 
 
-def check_type_in_path(event_type: str) -> None:
+def check_event_type_in_path(event_type: str) -> None:
     """Raise InvalidInputError unless the path segment after ``/events/`` is a valid event type."""
     payloads.check_event_type(event_type)
     # Refuse an event id as the type, or a typo in /events/<id>/erase would publish an event.
@@ -192,11 +202,11 @@ def payload_content_type(content_type: str, body: bytes) -> str:
     return content_type
 
 
-def _routing_of_request() -> EventEnvelope:
-    return routing_from_query(request.query_string, request.args, g.actor)
+def _envelope_from_request() -> EventEnvelope:
+    return envelope_from_query(request.query_string, request.args, g.actor)
 
 
-def routing_from_query(query: bytes, args: MultiDict[str, str], actor: Actor) -> EventEnvelope:
+def envelope_from_query(query: bytes, args: MultiDict[str, str], actor: Actor) -> EventEnvelope:
     """Read an event's tenant, references and subscription from a query string.
 
     ``args`` is the same query string, parsed.
@@ -215,7 +225,7 @@ def routing_from_query(query: bytes, args: MultiDict[str, str], actor: Actor) ->
     return EventEnvelope(resolve_acting_tenant(tenant, actor), refs, subscription)
 
 
-def _content_type() -> str:
+def _read_content_type() -> str:
     """Return the payload's content type, or fail with 415 if it is not accepted."""
     value = request.headers.get("Content-Type", payloads.JSON_CONTENT_TYPE)
     try:
@@ -225,7 +235,7 @@ def _content_type() -> str:
     return value
 
 
-def _traceparent() -> str | None:
+def _read_traceparent() -> str | None:
     """Return the ``traceparent`` header, or None if it is invalid, as W3C Trace Context asks."""
     value = request.headers.get(payloads.TRACEPARENT_HEADER, "")
     return value if payloads.is_traceparent(value) else None
@@ -240,7 +250,10 @@ def refuse_own_deliveries() -> None:
 
     The status is 403, so the delivery is dead-lettered without retries.
     """
-    names = (runtime().settings.conventions.headers.delivery, DEFAULT_CONVENTIONS.headers.delivery)
+    names = (
+        runtime().settings.conventions.header_names.delivery,
+        DEFAULT_CONVENTIONS.header_names.delivery,
+    )
     header = next((name for name in names if name in request.headers), names[0])
     delivery_id = parse_id(request.headers.get(header, ""))
     if delivery_id is None:
@@ -251,7 +264,7 @@ def refuse_own_deliveries() -> None:
             return bool(deliveries.get_delivery(connection(), delivery_id))
         return False
 
-    if not any(fleet.each(node_has_delivery)):
+    if not any(fleet.run_on_each_node(node_has_delivery)):
         return  # a delivery from another installation may be published here
     message = "This delivery came from this installation. Publishing it would loop forever."
     raise ProblemError(403, message, code="loop", field=header)

@@ -8,40 +8,40 @@ from flask import g, request
 
 from fencepost import operations as ops
 from fencepost import shapes
-from fencepost.dashboard.api.requests import accepts, takes
-from fencepost.dashboard.api.responses import Listed, as_page, decode_pagination
+from fencepost.dashboard.api.requests import accepts_json_body, takes_query
+from fencepost.dashboard.api.responses import ListResponse, decode_pagination, paginated_response
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui.incidents import read_incident_filter
-from fencepost.dashboard.ui.names import read_id
+from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.shapes import convert
 
 
 @blueprint.get("/incidents")
 @requires_role("viewer")
-@takes(shapes.IncidentQuery)
-def list_incidents() -> Listed[shapes.Incident]:
+@takes_query(shapes.IncidentQuery)
+def list_incidents() -> ListResponse[shapes.Incident]:
     """List incidents, newest first."""
     scope, cursor_scope = read_incident_filter(request.args)
     window = decode_pagination(cursor_scope)
     page = ops.incidents.list_page(
         ctx, scope, limit=window.limit, after=window.after, before=window.before
     )
-    return as_page(page, convert.incident_json, scope=cursor_scope)
+    return paginated_response(page, convert.incident_json, scope=cursor_scope)
 
 
 @blueprint.get("/incidents/<incident_id>")
 @requires_role("viewer")
 def read_incident(incident_id: str) -> shapes.DetailedIncident:
     """Get an incident with its timeline, and what has become of its events."""
-    report = ops.incidents.read_incident_report(ctx, read_id(incident_id, "incident"))
+    report = ops.incidents.read_incident_report(ctx, parse_path_id(incident_id, "incident"))
     return convert.detailed_incident_json(report, for_customer=g.actor.is_customer)
 
 
 @blueprint.post("/incidents/<incident_id>/send-missing")
 @requires_role("operator")
-@accepts()
+@accepts_json_body()
 def send_missing(incident_id: str, body: dict[str, Any]) -> shapes.SentMissing:
     """Send all that an incident has left missing.
 
@@ -50,5 +50,5 @@ def send_missing(incident_id: str, body: dict[str, Any]) -> shapes.SentMissing:
     also needs `replays`, and `subscriptions` to resume.
     """
     del body
-    sent = ops.incidents.send_missing_events(ctx, read_id(incident_id, "incident"))
+    sent = ops.incidents.send_missing_events(ctx, parse_path_id(incident_id, "incident"))
     return convert.sent_missing_events_json(sent.replay, was_resumed=sent.was_resumed)

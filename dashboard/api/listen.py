@@ -22,7 +22,7 @@ from psycopg import Connection
 
 from fencepost import events, shapes
 from fencepost.dashboard.access import cursors
-from fencepost.dashboard.api.requests import accepts
+from fencepost.dashboard.api.requests import accepts_json_body
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_role, resolve_acting_tenant
 from fencepost.dashboard.db import fleet
@@ -38,21 +38,21 @@ from fencepost.errors import (
     UndecryptableError,
 )
 from fencepost.expressions.sandbox import InputEvent, TransformedBody
-from fencepost.expressions.source import reads_refs
+from fencepost.expressions.source import any_reads_event_refs
 from fencepost.models import Subscription
 from fencepost.shapes import convert
 from fencepost.store.configuration.subscriptions import find_subscription
 from fencepost.store.history import listen
 from fencepost.store.history.audit import log_action
 from fencepost.store.history.events import read_payload, read_refs
-from fencepost.store.sending.bodies import ExpressionTrial, try_expressions_on_event
+from fencepost.store.sending.bodies import ExpressionTrialResult, try_expressions_on_event
 from fencepost.subscriptions import templates
 from fencepost.subscriptions.options import SendingOptions
 from fencepost.subscriptions.request import request_headers
-from fencepost.subscriptions.spec import read_tenant
+from fencepost.subscriptions.spec import parse_tenant
 
-AUDIT_INTERVAL_SECONDS: Final = 3600
-_OWNER_NODE_KEY: Final = ""
+AUDIT_LOG_INTERVAL_SECONDS: Final = 3600
+_OWNER_POSITION_KEY: Final = ""
 # No more events are added to a poll's response once its payloads exceed this many bytes.
 _MAX_RESPONSE_BYTES: Final = 4_000_000
 # No more events are added to a poll's response once filters and transformations took this long.
@@ -60,16 +60,16 @@ _MAX_TRANSFORM_SECONDS: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
-class Cursor:
+class ListenerCursor:
     """A listener's position on each node, and the subject and time of its last audit log entry.
 
     ``position`` is for a single database or a fleet's owner; ``others`` for the other nodes, by id.
     """
 
-    position: listen.Position | None = None
+    position: listen.ListenPosition | None = None
     audited: str = ""
     audited_at: float = 0
-    others: dict[str, listen.Position] = field(default_factory=dict)
+    others: dict[str, listen.ListenPosition] = field(default_factory=dict)
 
 
 class PolledEvent(NamedTuple):
@@ -83,7 +83,7 @@ class PolledEvent(NamedTuple):
 
 @blueprint.post("/listen/poll")
 @requires_role("operator")
-@accepts(shapes.ListenRequest)
+@accepts_json_body(shapes.ListenRequest)
 def poll_events(body: dict[str, Any]) -> shapes.PollResult:
     """Get the events since the last poll, as the requests that a worker would make of them.
 
@@ -91,12 +91,12 @@ def poll_events(body: dict[str, Any]) -> shapes.PollResult:
     used again after a lost response. Real deliveries are not affected. This reveals payloads, so
     the audit log records the start, and then each hour in which events were read.
     """
-    tenant = resolve_acting_tenant(read_tenant(body.get("tenant")))
+    tenant = resolve_acting_tenant(parse_tenant(body.get("tenant")))
     types = body.get("event_types")
-    cursor = _read_cursor(body["cursor"]) if "cursor" in body else Cursor()
+    cursor = _decode_cursor(body["cursor"]) if "cursor" in body else ListenerCursor()
     positions = dict(cursor.others)
     if cursor.position:
-        positions[_OWNER_NODE_KEY] = cursor.position
+        positions[_OWNER_POSITION_KEY] = cursor.position
     sub = None
     if "subscription" in body:
         sub = find_subscription(connection(), body["subscription"], tenant)
@@ -104,16 +104,16 @@ def poll_events(body: dict[str, Any]) -> shapes.PollResult:
 
     def poll_current_node() -> tuple[str, listen.PolledEvents, list[PolledEvent]]:
         node = current_node()
-        source = _OWNER_NODE_KEY if node is None or node.is_owner else node.id.hex
+        source = _OWNER_POSITION_KEY if node is None or node.is_owner else node.id.hex
         with transaction() as conn:
             start = positions.get(source)
             poll = listen.read_new_events(conn, start, sub=sub, tenant=tenant, event_types=types)
-            with_refs = sub is not None and reads_refs(sub.filter, sub.transform)
+            with_refs = sub is not None and any_reads_event_refs(sub.filter, sub.transform)
             with_refs |= templates.needs_event_refs(_header_templates(sub))
             return source, poll, _read_payloads(conn, poll, source, with_refs=with_refs)
 
     # Poll all nodes, because a tenant may move to any of them.
-    polls = fleet.each(poll_current_node, fleet.fleet().nodes)
+    polls = fleet.run_on_each_node(poll_current_node, fleet.fleet().nodes)
     merged = heapq.merge(*(some for *_, some in polls), key=lambda one: one.event.created_at)
     polled_events = list(islice(merged, listen.MAX_EVENTS_PER_POLL))
     target = str(sub.id) if sub else (tenant or "-")
@@ -122,7 +122,7 @@ def poll_events(body: dict[str, Any]) -> shapes.PollResult:
     _, first_poll, _ = polls[0]
     now = first_poll.start.polled_at
     if cursor.audited != audit_subject or (
-        polled_events and now - audited_at > AUDIT_INTERVAL_SECONDS
+        polled_events and now - audited_at > AUDIT_LOG_INTERVAL_SECONDS
     ):
         audited_at = now
         params = {"event_types": types} if types else None
@@ -130,18 +130,20 @@ def poll_events(body: dict[str, Any]) -> shapes.PollResult:
             log_action(conn, actor=str(g.actor), action="listen.poll", target=target, params=params)
     requests = _filter_and_transform_all(polled_events, sub, tenant)
     counts = Counter(one.source for one in polled_events[: len(requests)])
-    positions |= {source: poll.after(counts[source]) for source, poll, _ in polls}
-    cursor = Cursor(positions.pop(_OWNER_NODE_KEY, None), audit_subject, audited_at, positions)
+    positions |= {source: poll.position_after_events(counts[source]) for source, poll, _ in polls}
+    cursor = ListenerCursor(
+        positions.pop(_OWNER_POSITION_KEY, None), audit_subject, audited_at, positions
+    )
     return {
         "data": requests,
-        "cursor": _write_cursor(cursor),
+        "cursor": _encode_cursor(cursor),
         "tenant": tenant,
         "subscription": convert.subscription_json(sub) if sub else None,
-        "signature": {} if sub else _default_signature(),
+        "signature": {} if sub else _default_signature_fields(),
     }
 
 
-def _default_signature() -> dict[str, Any]:
+def _default_signature_fields() -> dict[str, Any]:
     """Return the signature's fields, header templates and method that a new subscription gets."""
     conventions = runtime().settings.conventions
     fields = conventions.fill_signature_defaults({})
@@ -160,15 +162,15 @@ def _cursor_signer() -> URLSafeSerializer:
     return URLSafeSerializer(runtime().secret, salt="listen")
 
 
-def _write_cursor(cursor: Cursor) -> str:
+def _encode_cursor(cursor: ListenerCursor) -> str:
     text = str(_cursor_signer().dumps(msgspec.to_builtins(cursor)))
     return text if g.actor.tenant is None else cursors.encrypt_cursor(runtime().secret, text)
 
 
-def _read_cursor(text: str) -> Cursor:
+def _decode_cursor(text: str) -> ListenerCursor:
     text = cursors.decrypt_cursor(runtime().secret, text)
     try:
-        return msgspec.convert(_cursor_signer().loads(text), Cursor, str_keys=True)
+        return msgspec.convert(_cursor_signer().loads(text), ListenerCursor, str_keys=True)
     except (BadData, msgspec.ValidationError):
         message = "The cursor is not from this installation; start without it."
         raise InvalidInputError("cursor", message) from None
@@ -212,13 +214,13 @@ def _filter_and_transform_all(
     for event, payload, _, refs in polled_events:
         event_fields = event.id, event.event_type, event.created_at
         if isinstance(payload, str):
-            trial = ExpressionTrial(*event_fields, "not_tried", payload)
+            trial = ExpressionTrialResult(*event_fields, "not_tried", payload)
             body = None
         else:
             if sub:
                 trial = _filter_and_transform_one(event, payload, refs, sub)
             else:
-                trial = ExpressionTrial(*event_fields, "sent")
+                trial = ExpressionTrialResult(*event_fields, "sent")
             if trial.outcome == "not_tried":
                 if requests:
                     break
@@ -242,7 +244,7 @@ def _filter_and_transform_all(
 
 def _filter_and_transform_one(
     event: listen.NewEvent, payload: bytes, refs: Mapping[str, str], sub: Subscription
-) -> ExpressionTrial:
+) -> ExpressionTrialResult:
     to_tenant = sub.tenant not in (None, events.EVERY_TENANT)
     type_ = runtime().settings.conventions.event_type_as_sent(event.event_type, to_tenant=to_tenant)
     input_event = InputEvent(event.id, type_, event.tenant, event.created_at, payload, refs)

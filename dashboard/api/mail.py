@@ -6,28 +6,28 @@ from typing import Any
 
 from fencepost import operations as ops
 from fencepost import shapes
-from fencepost.dashboard.api.requests import accepts
-from fencepost.dashboard.api.responses import Created, location
+from fencepost.dashboard.api.requests import accepts_json_body
+from fencepost.dashboard.api.responses import CreatedResponse, location_header
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.ui.names import read_id
+from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.shapes import convert
 
 
 @blueprint.post("/mail/tests")
 @requires_role("admin")
-@accepts(shapes.NewTestMail)
-def send_test_mail(body: dict[str, Any]) -> Created[shapes.TestMail]:
+@accepts_json_body(shapes.NewTestMail)
+def send_test_mail(body: dict[str, Any]) -> CreatedResponse[shapes.TestMail]:
     """Queue a test message. A worker that has a mail server tries it once, within seconds."""
     message = ops.mail.queue_test_mail(ctx, body["recipient"])
     document = convert.to_shape(shapes.TestMail, message)
-    return document, 201, location(f"/api/v1/mail/tests/{message.id}")
+    return document, 201, location_header(f"/api/v1/mail/tests/{message.id}")
 
 
 @blueprint.get("/mail/tests/<mail_id>")
 @requires_role("admin")
 def read_test_mail(mail_id: str) -> shapes.TestMail:
     """Get what has become of a test message."""
-    message = ops.mail.read_test_mail_status(ctx, read_id(mail_id, "test message"))
+    message = ops.mail.read_test_mail_status(ctx, parse_path_id(mail_id, "test message"))
     return convert.to_shape(shapes.TestMail, message)

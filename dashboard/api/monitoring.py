@@ -10,16 +10,16 @@ from psycopg import Connection
 
 from fencepost import operations as ops
 from fencepost import shapes
-from fencepost.dashboard.api.requests import takes
-from fencepost.dashboard.api.responses import Listed, as_page, decode_pagination
+from fencepost.dashboard.api.requests import takes_query
+from fencepost.dashboard.api.responses import ListResponse, decode_pagination, paginated_response
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import Role, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import ONE_OFF_QUERY_TIMEOUT, connection, transaction
+from fencepost.dashboard.db.database import SLOW_QUERY_TIMEOUT, connection, transaction
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.ui import revealing
-from fencepost.dashboard.ui.periods import choose_step_size, first_step_start
+from fencepost.dashboard.ui.periods import choose_chart_step, first_chart_step_start
 from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter
 from fencepost.errors import InvalidInputError
 from fencepost.shapes import convert
@@ -33,43 +33,45 @@ from fencepost.store.statistics import figures
 
 @blueprint.get("/stats")
 @requires_role("viewer")
-@takes(shapes.StatsQuery)
+@takes_query(shapes.StatsQuery)
 def read_stats() -> shapes.Stats:
     """Get counts by state, durations and failure rates."""
     query = DeliveryFilter.from_params(request.args.to_dict(flat=False))
     sub = query.sub[0] if query.sub else None
     tenant = _requested_tenant(query)
-    with transaction(timeout=ONE_OFF_QUERY_TIMEOUT, conn=runtime().replica.connection()) as conn:
+    with transaction(timeout=SLOW_QUERY_TIMEOUT, conn=runtime().replica.connection()) as conn:
         window = figures.resolve_time_window(conn, query.since, query.until)
-        stats = figures.add_up_stats(_node_query_runner(conn, tenant), window, sub, tenant)
+        stats = figures.sum_stats_across_nodes(
+            _node_query_runner(conn, tenant), window, sub, tenant
+        )
     return convert.stats_json(stats, tenant=tenant)
 
 
 @blueprint.get("/stats/steps")
 @requires_role("viewer")
-@takes(shapes.StatsQuery)
+@takes_query(shapes.StatsQuery)
 def read_steps() -> shapes.TimeSeries:
     """Get statistics as a time series of up to 60 steps, each at least a minute long."""
     query = DeliveryFilter.from_params(request.args.to_dict(flat=False))
     sub = query.sub[0] if query.sub else None
     tenant = _requested_tenant(query)
-    with transaction(timeout=ONE_OFF_QUERY_TIMEOUT, conn=runtime().replica.connection()) as conn:
+    with transaction(timeout=SLOW_QUERY_TIMEOUT, conn=runtime().replica.connection()) as conn:
         window = figures.resolve_time_window(conn, query.since, query.until)
-        step = choose_step_size(window)
-        begins_at = first_step_start(window, step)
+        step = choose_chart_step(window)
+        begins_at = first_chart_step_start(window, step)
         parts = _node_query_runner(conn, tenant)(
             lambda node: figures.read_time_series(
                 node, window, step, sub, begins_at=begins_at, tenant=tenant
             )
         )
-    series = TimeSeries.added_up(parts) if len(parts) > 1 else parts[0]
-    return convert.series_json(series, window, step=step, sub=sub, tenant=tenant)
+    series = TimeSeries.sum_of(parts) if len(parts) > 1 else parts[0]
+    return convert.time_series_json(series, window, step=step, sub=sub, tenant=tenant)
 
 
 def _node_query_runner(conn: Connection[Any], tenant: str | None) -> EachNodeReader:
     """Return a function that runs a query on each node of a fleet, or else just on ``conn``."""
     if fleet.fleet():
-        return ops.statistics.make_node_query_runner(ctx, tenant, timeout=ONE_OFF_QUERY_TIMEOUT)
+        return ops.statistics.make_node_query_runner(ctx, tenant, timeout=SLOW_QUERY_TIMEOUT)
     return sequential_node_reader(conn)
 
 
@@ -110,8 +112,8 @@ def list_alerts() -> shapes.Alerts:
 
 @blueprint.get("/audit")
 @requires_role("viewer")
-@takes(shapes.ActionQuery)
-def list_audit() -> Listed[shapes.Action]:
+@takes_query(shapes.ActionQuery)
+def list_audit() -> ListResponse[shapes.Action]:
     """List audit log entries, newest first. Admins also see client addresses."""
     extra_params = ("limit", "after", "before")
     scope = AuditLogFilter.from_params(request.args.to_dict(flat=False), also=extra_params)
@@ -119,8 +121,10 @@ def list_audit() -> Listed[shapes.Action]:
     page = ops.audit.list_audit_entries(
         ctx, scope, limit=window.limit, after=window.after, before=window.before
     )
-    to_json = partial(convert.audit_entry_json, with_address=g.actor.role.may(Role.ADMIN))
-    return as_page(page, lambda each: to_json(each.row, node=each.node), scope=scope.fingerprint())
+    to_json = partial(convert.audit_entry_json, with_address=g.actor.role.is_at_least(Role.ADMIN))
+    return paginated_response(
+        page, lambda each: to_json(each.row, node=each.node), scope=scope.fingerprint()
+    )
 
 
 @blueprint.get("/keys")
@@ -129,7 +133,7 @@ def list_keys() -> shapes.Keys:
     """List this server's encryption key ids and the deliveries waiting for a key."""
     waiting = ops.statistics.run_merged_query(ctx, read_missing_keys)
     return {
-        "data": revealing.list_keys(),
+        "data": revealing.list_encryption_keys(),
         "unavailable": revealing.list_kms_errors(),
         "waiting": [convert.to_shape(shapes.Keyless, each) for each in waiting],
     }

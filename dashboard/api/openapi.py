@@ -17,11 +17,15 @@ from werkzeug.routing import Rule
 from fencepost import __version__, events
 from fencepost.dashboard import idempotency
 from fencepost.dashboard.access import customers
-from fencepost.dashboard.api.errors import ERROR_CODES_BY_STATUS, MEDIA_TYPE, title_for_status
+from fencepost.dashboard.api.errors import (
+    ERROR_CODES_BY_STATUS,
+    PROBLEM_MEDIA_TYPE,
+    title_for_status,
+)
 from fencepost.dashboard.api.requests import declared_query_parameters
 from fencepost.dashboard.api.responses import declared_responses
 from fencepost.dashboard.api.schemas import (
-    Document,
+    JsonObject,
     SchemaRegistry,
     adapt_for_code_generators,
     field_description,
@@ -34,7 +38,7 @@ View = Callable[..., Any]
 
 _JSON_MEDIA_TYPE: Final = "application/json"
 _AUTHENTICATION_HINT: Final = " Create a token with `fencepost token create`."
-_INTRODUCTION: Final = f"""\
+_API_DESCRIPTION: Final = f"""\
 All routes except `/healthz`, `/readyz`, public keys and this document require
 `Authorization: Bearer <token>`.{_AUTHENTICATION_HINT} A token's role determines what it can do.
 
@@ -49,7 +53,7 @@ After a 429 or 503 nothing was changed, and `Retry-After` has the number of seco
 lists their names, or is `*` for a token that is bound to a tenant. Likewise,
 `Fencepost-Not-In-Force` names the nodes on which an edit that was saved is not in force yet.
 """
-_RESPONSE_HEADERS_BY_STATUS: Final[Mapping[int, Document]] = {
+_RESPONSE_HEADERS_BY_STATUS: Final[Mapping[int, JsonObject]] = {
     201: {"Location": ("URL of the new resource", {"type": "string", "format": "uri-reference"})},
     401: {"WWW-Authenticate": ("the scheme to use", {"type": "string"})},
     429: {"Retry-After": ("seconds to wait", {"type": "integer", "minimum": 0})},
@@ -76,7 +80,7 @@ _OPERATIONS_BY_TAG: Final = {
 Generated clients depend on the tags.
 """
 
-_RequestKey = Annotated[
+_IdempotencyKeyHeader = Annotated[
     str,
     msgspec.Meta(
         description="for a day, a repeat gets the first answer again",
@@ -90,9 +94,9 @@ blueprint = Blueprint("openapi", __name__)
 
 
 @lru_cache(maxsize=1)
-def describe_api(app: Flask) -> Document:
+def describe_api(app: Flask) -> JsonObject:
     """Build the OpenAPI document. Cached because it takes about 0.1 s."""
-    paths: dict[str, Document] = {}
+    paths: dict[str, JsonObject] = {}
     tags: set[str] = set()
     schemas = SchemaRegistry()
     rules = filter(is_documented_route, app.url_map.iter_rules())
@@ -104,7 +108,7 @@ def describe_api(app: Flask) -> Document:
             path[method.lower()] = _describe_operation(rule, view, schemas)
     return {
         "openapi": "3.1.0",
-        "info": {"title": "Fencepost", "version": __version__, "description": _INTRODUCTION},
+        "info": {"title": "Fencepost", "version": __version__, "description": _API_DESCRIPTION},
         "servers": [{"url": "/"}],
         "security": [{"token": []}],
         "tags": [{"name": name} for name in sorted(tags)],
@@ -125,14 +129,14 @@ def is_documented_route(rule: Rule) -> bool:
     return rule.endpoint.partition(".")[0] in {"api", "health", "openapi"}
 
 
-def _describe_operation(rule: Rule, view: View, schemas: SchemaRegistry) -> Document:
+def _describe_operation(rule: Rule, view: View, schemas: SchemaRegistry) -> JsonObject:
     role = declared_role(view)
     summary, _, details = (inspect.getdoc(view) or "").replace("``", "`").partition("\n")
     customer_note = (
         " Customers may use it." if rule.endpoint in customers.PORTAL_ROUTE_BY_API_ROUTE else ""
     )
     role_note = "" if role == PUBLIC_ROLE else f"\n\nNeeds the role {role}.{customer_note}"
-    operation: Document = {
+    operation: JsonObject = {
         "operationId": view.__name__,
         "tags": [_operation_tag(rule, view)],
         "summary": summary.rstrip("."),
@@ -169,7 +173,7 @@ def _to_openapi_placeholder(match: re.Match[str]) -> str:
     return f"{{{_PATH_PARAMETER_ALIASES.get(match[1], match[1])}}}"
 
 
-def _path_parameters(rule: Rule) -> Iterator[Document]:
+def _path_parameters(rule: Rule) -> Iterator[JsonObject]:
     for name in _PATH_PARAMETER_PATTERN.findall(rule.rule):
         shape = Id if name.endswith("_id") else _PATH_PARAMETER_TYPES[name]
         schema = msgspec.json.schema(shape)
@@ -182,7 +186,7 @@ def _path_parameters(rule: Rule) -> Iterator[Document]:
         }
 
 
-def _query_parameters(view: View) -> Iterator[Document]:
+def _query_parameters(view: View) -> Iterator[JsonObject]:
     shape = getattr(view, "query_shape", dict).__name__
     for parameter in declared_query_parameters(view).values():
         schema = deepcopy(dict(parameter.schema))
@@ -200,10 +204,10 @@ def _query_parameters(view: View) -> Iterator[Document]:
         }
 
 
-def _header_parameters(rule: Rule, view: View) -> Iterator[Document]:
+def _header_parameters(rule: Rule, view: View) -> Iterator[JsonObject]:
     default_headers: dict[str, Any] = {}
     if rule.endpoint in idempotency.ROUTES_ACCEPTING_KEY:
-        default_headers[idempotency.HEADER] = _RequestKey
+        default_headers[idempotency.KEY_HEADER] = _IdempotencyKeyHeader
     for name, shape in getattr(view, "headers_read", default_headers).items():
         schema = msgspec.json.schema(shape)
         yield {
@@ -214,7 +218,7 @@ def _header_parameters(rule: Rule, view: View) -> Iterator[Document]:
         }
 
 
-def _describe_request_body(view: View, schemas: SchemaRegistry) -> Document | None:
+def _describe_request_body(view: View, schemas: SchemaRegistry) -> JsonObject | None:
     if (content := getattr(view, "body_media", None)) is not None:
         media = {
             name: {"schema": schemas.register_and_get_ref(shape)} for name, shape in content.items()
@@ -229,8 +233,8 @@ def _describe_request_body(view: View, schemas: SchemaRegistry) -> Document | No
     return None
 
 
-def _describe_response(status: int, shape: Any, schemas: SchemaRegistry) -> Document:  # noqa: ANN401  # any type
-    response: Document = {
+def _describe_response(status: int, shape: Any, schemas: SchemaRegistry) -> JsonObject:  # noqa: ANN401  # any type
+    response: JsonObject = {
         "description": title_for_status(status),
         **_describe_response_headers(status),
     }
@@ -241,8 +245,8 @@ def _describe_response(status: int, shape: Any, schemas: SchemaRegistry) -> Docu
     return response
 
 
-def _describe_error_response(status: int, schemas: SchemaRegistry) -> Document:
-    content = {MEDIA_TYPE: {"schema": schemas.register_and_get_ref(Fault)}}
+def _describe_error_response(status: int, schemas: SchemaRegistry) -> JsonObject:
+    content = {PROBLEM_MEDIA_TYPE: {"schema": schemas.register_and_get_ref(Fault)}}
     return {
         "description": title_for_status(status),
         **_describe_response_headers(status),
@@ -250,7 +254,7 @@ def _describe_error_response(status: int, schemas: SchemaRegistry) -> Document:
     }
 
 
-def _describe_response_headers(status: int) -> Document:
+def _describe_response_headers(status: int) -> JsonObject:
     headers = {
         name: {"description": text, "required": True, "schema": schema}
         for name, (text, schema) in _RESPONSE_HEADERS_BY_STATUS.get(status, {}).items()
@@ -260,7 +264,7 @@ def _describe_response_headers(status: int) -> Document:
 
 def _error_responses_by_status(
     rule: Rule, view: View, schemas: SchemaRegistry, *, has_body: bool
-) -> Mapping[int, Document]:
+) -> Mapping[int, JsonObject]:
     """Describe a route's error responses by status."""
     role = declared_role(view)
     if not rule.endpoint.startswith("api."):
@@ -284,11 +288,14 @@ def _error_responses_by_status(
 @public
 def read_document() -> Response:
     """Get this OpenAPI document."""
-    document = {**describe_api(current_app), "servers": [{"url": request.script_root or "/"}]}
+    document = {
+        **describe_api(current_app),
+        "servers": [{"url": request.script_root or "/"}],
+    }
     # If the installation has its own brand name, omit Fencepost's name and the details for
     # operators, because customers read this document.
-    if runtime().settings.conventions.has_own_name:
-        without_hint = _INTRODUCTION.replace(_AUTHENTICATION_HINT, "")
+    if runtime().settings.conventions.has_custom_header_prefix:
+        without_hint = _API_DESCRIPTION.replace(_AUTHENTICATION_HINT, "")
         introduction = without_hint.partition("\n**In a fleet")[0]
         document["info"] = document["info"] | {"title": "Webhooks", "description": introduction}
     return jsonify(document)

@@ -29,8 +29,8 @@ MAX_BODY_BYTES: Final = 65_536  # limits JSON request bodies; event payloads hav
 
 View = TypeVar("View", bound=Callable[..., Any])
 
-_MAX_DOCUMENTS_BYTES: Final = 2_000_000
-_CHUNK_BYTES: Final = 65_536
+_MAX_BODY_WITH_SCHEMA_BYTES: Final = 2_000_000
+_READ_CHUNK_BYTES: Final = 65_536
 _UNCOMPRESSED_ENCODINGS: Final = frozenset({"", "identity"})
 _MAX_INTEGER_DIGITS: Final = 20  # the length of the longest bigint, including its sign
 _JSON_MEDIA_TYPE: Final = "application/json"
@@ -83,7 +83,7 @@ def _read_stream(stream: IO[bytes], limit: int) -> bytes:
         if connection is not None:
             connection.settimeout(BODY_IDLE_TIMEOUT_SECONDS)
         while len(body) <= limit:
-            chunk = _read_chunk(stream, min(_CHUNK_BYTES, limit + 1 - len(body)))
+            chunk = _read_chunk(stream, min(_READ_CHUNK_BYTES, limit + 1 - len(body)))
             if not chunk:
                 break
             body += chunk
@@ -126,7 +126,9 @@ class EmptyRequest(TypedDict):
     """An empty object, or no body at all."""
 
 
-def accepts(shape: type[Any] = EmptyRequest, *, validate: bool = True) -> Callable[[View], View]:
+def accepts_json_body(
+    shape: type[Any] = EmptyRequest, *, validate: bool = True
+) -> Callable[[View], View]:
     """Parse the JSON body as the ``TypedDict`` ``shape`` and pass it to the view as ``body``.
 
     The body is optional if no field is required. Use ``validate=False`` if the view validates it.
@@ -174,7 +176,7 @@ def read_validated_body(shape: type[Any]) -> dict[str, Any]:
 
 def read_json_object(*, is_optional: bool = False, has_documents: bool = False) -> dict[str, Any]:
     """Read the body as a JSON object. If ``is_optional``, an empty body means ``{}``."""
-    max_bytes = _MAX_DOCUMENTS_BYTES if has_documents else MAX_BODY_BYTES
+    max_bytes = _MAX_BODY_WITH_SCHEMA_BYTES if has_documents else MAX_BODY_BYTES
     data = read_body(max_bytes)
     if not data and is_optional:
         return {}
@@ -211,21 +213,25 @@ def parse_json_object(data: bytes, *, has_documents: bool = False) -> dict[str, 
     if not isinstance(members, dict):
         raise _invalid_json_error("The body must be a JSON object.")
     for name, value in members.items():
-        if not _is_storable(name) or not (has_documents or _is_storable(value)):
+        if not _is_storable_in_postgres(name) or not (
+            has_documents or _is_storable_in_postgres(value)
+        ):
             message = "Text must not contain NUL or an unpaired surrogate."
             raise InvalidInputError(_printable_field_name(name), message)
     return members
 
 
-def _is_storable(value: object) -> bool:
+def _is_storable_in_postgres(value: object) -> bool:
     """Return whether PostgreSQL can store every string in a parsed value."""
     match value:
         case str():
             return "\0" not in value and not any("\ud800" <= each <= "\udfff" for each in value)
         case list():
-            return all(map(_is_storable, value))
+            return all(map(_is_storable_in_postgres, value))
         case dict():
-            return all(map(_is_storable, value)) and all(map(_is_storable, value.values()))
+            return all(map(_is_storable_in_postgres, value)) and all(
+                map(_is_storable_in_postgres, value.values())
+            )
         case _:
             return True
 
@@ -273,12 +279,12 @@ def _invalid_json_error(message: str) -> ProblemError:
 # Query strings
 
 
-class NoParameters(TypedDict):
+class NoQueryParameters(TypedDict):
     """An empty query string."""
 
 
 @dataclass(frozen=True, slots=True)
-class Parameter:
+class QueryParameter:
     """A query parameter and its JSON Schema."""
 
     name: str
@@ -309,7 +315,7 @@ class IdempotencyParameters(TypedDict, total=False):
     ]
 
 
-def takes(shape: type[Any]) -> Callable[[View], View]:
+def takes_query(shape: type[Any]) -> Callable[[View], View]:
     """Declare a route's query parameters as a ``TypedDict``. By default it accepts none."""
 
     def decorate(view: View) -> View:
@@ -319,25 +325,25 @@ def takes(shape: type[Any]) -> Callable[[View], View]:
     return decorate
 
 
-def declared_query_parameters(view: Callable[..., Any]) -> Mapping[str, Parameter]:
+def declared_query_parameters(view: Callable[..., Any]) -> Mapping[str, QueryParameter]:
     """Return a route's declared query parameters by name."""
     is_creating = f"api.{view.__name__}" in idempotency.ROUTES_ACCEPTING_KEY
-    default_shape = IdempotencyParameters if is_creating else NoParameters
+    default_shape = IdempotencyParameters if is_creating else NoQueryParameters
     shape: type = getattr(view, "query_shape", default_shape)
     return _parameters_from_type(shape)
 
 
 @cache
-def _parameters_from_type(shape: type[Any]) -> Mapping[str, Parameter]:
+def _parameters_from_type(shape: type[Any]) -> Mapping[str, QueryParameter]:
     (_,), components = msgspec.json.schema_components([shape])
     component = components[shape.__name__]
     return {
-        name: Parameter(name, schema, is_required=name in component["required"])
+        name: QueryParameter(name, schema, is_required=name in component["required"])
         for name, schema in component["properties"].items()
     }
 
 
-def check_current_query() -> None:
+def check_request_query_string() -> None:
     """Check this request's query parameters."""
     if request.endpoint is not None:
         check_query_parameters(current_app.view_functions[request.endpoint], request.args)

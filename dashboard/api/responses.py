@@ -20,13 +20,13 @@ Row = TypeVar("Row")
 
 Headers: TypeAlias = dict[str, str]
 
-Accepted: TypeAlias = tuple[Shape, Literal[202]]
-Created: TypeAlias = tuple[Shape, Literal[201], Headers]
-Listed: TypeAlias = tuple[Listing[Shape], Headers]
-Done: TypeAlias = tuple[Literal[""], Literal[204]]
+AcceptedResponse: TypeAlias = tuple[Shape, Literal[202]]
+CreatedResponse: TypeAlias = tuple[Shape, Literal[201], Headers]
+ListResponse: TypeAlias = tuple[Listing[Shape], Headers]
+NoContentResponse: TypeAlias = tuple[Literal[""], Literal[204]]
 
 
-def location(path: str) -> Headers:
+def location_header(path: str) -> Headers:
     """Return the ``Location`` header for a path of the API, with the proxy's prefix if any."""
     return {"Location": request.script_root + path}
 
@@ -69,19 +69,21 @@ class DecodedPagination:
 def decode_pagination(scope: str) -> DecodedPagination:
     """Read the pagination parameters, rejecting cursors issued for another ``scope``."""
     window = read_pagination()
-    cursors = runtime().pagination_cursors()
+    cursors = runtime().cursor_codec()
     return DecodedPagination(
         window.limit,
-        cursors.read(window.after, scope=scope, field="after"),
-        cursors.read(window.before, scope=scope, field="before"),
+        cursors.decode(window.after, scope=scope, field="after"),
+        cursors.decode(window.before, scope=scope, field="before"),
     )
 
 
-def as_page(page: Page[Row], to_json: Callable[[Row], Shape], *, scope: str) -> Listed[Shape]:
+def paginated_response(
+    page: Page[Row], to_json: Callable[[Row], Shape], *, scope: str
+) -> ListResponse[Shape]:
     """Return ``{"data", "next", "prev"}`` and the matching ``Link`` header."""
-    cursors = runtime().pagination_cursors()
-    next_cursor = cursors.write(page.next, scope=scope)
-    prev_cursor = cursors.write(page.prev, scope=scope)
+    cursors = runtime().cursor_codec()
+    next_cursor = cursors.encode(page.next, scope=scope)
+    prev_cursor = cursors.encode(page.prev, scope=scope)
     pages = (("next", "after", next_cursor), ("prev", "before", prev_cursor))
     links = [f'<{_page_url(name, cursor)}>; rel="{rel}"' for rel, name, cursor in pages if cursor]
     data = [to_json(row) for row in page.rows]

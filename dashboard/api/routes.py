@@ -10,7 +10,7 @@ from werkzeug.routing import PathConverter
 
 from fencepost.dashboard import idempotency
 from fencepost.dashboard.api.errors import ProblemError, error_response, install_error_handlers
-from fencepost.dashboard.api.requests import check_current_query
+from fencepost.dashboard.api.requests import check_request_query_string
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import runtime
 
@@ -32,7 +32,7 @@ blueprint: Final = Blueprint("api", __name__, url_prefix="/api/v1")
 
 blueprint.record_once(lambda state: state.app.url_map.converters.update(type=EventTypeConverter))
 install_error_handlers(blueprint)
-blueprint.before_request(check_current_query)
+blueprint.before_request(check_request_query_string)
 blueprint.after_request(idempotency.store_response)
 
 
@@ -40,23 +40,26 @@ blueprint.after_request(idempotency.store_response)
 def _rename_builtin_event_types(response: Response) -> Response:
     """Show customers the types of test events and notices under the names they are sent with."""
     conventions = runtime().settings.conventions
-    is_branded_for_customer = conventions.has_own_name and "actor" in g and g.actor.is_customer
+    is_branded_for_customer = (
+        conventions.has_custom_header_prefix and "actor" in g and g.actor.is_customer
+    )
     if is_branded_for_customer and response.is_json:
         text = _JSON_EVENT_TYPE_PATTERN.sub(
-            lambda found: conventions.for_customer(found[0]), response.get_data(as_text=True)
+            lambda found: conventions.event_type_for_customer(found[0]),
+            response.get_data(as_text=True),
         )
         response.set_data(text)
     return response
 
 
-@blueprint.errorhandler(idempotency.KeyUsedError)
+@blueprint.errorhandler(idempotency.KeyAlreadyUsedError)
 def _replay_response(_error: Exception) -> Response:
     try:
-        stored_response = idempotency.first_response()
+        stored_response = idempotency.load_stored_response()
     except idempotency.ResponseLostError as error:
         return error_response(ProblemError(409, str(error), code="answer_lost"))
     except Exception as error:  # noqa: BLE001  # no other Flask handler would catch it
         return error_response(error)
     # Propagate edits again and warn of lagging nodes: a node may still lack the first call's edit.
-    ctx.report_lag(ctx.put_in_force())
+    ctx.report_lagging_nodes(ctx.propagate_edits())
     return stored_response

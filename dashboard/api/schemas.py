@@ -12,7 +12,7 @@ import msgspec
 from fencepost import shapes
 from fencepost.shapes.descriptions import describe_field
 
-Document = dict[str, Any]
+JsonObject = dict[str, Any]
 
 _SCHEMA_REF_PREFIX: Final = "#/components/schemas/"
 _INT32_LIMIT: Final = 2**31
@@ -35,7 +35,7 @@ _PUBLIC_NAME_BY_CLASS: Final = {
     "Step": "StatsStep",
 }
 """Public names for the shapes whose own names would be unclear in a generated client."""
-_BASE_SHAPES: Final = {
+_BASE_CLASSES_BY_SHAPE: Final = {
     "DeliveryFilter": ("DeliveryTraits", "DeadTraits"),
     "DeliveryQuery": ("DeliveryTraits", "DeadTraits"),
     "DeadQuery": ("DeadTraits",),
@@ -46,7 +46,7 @@ _BASE_SHAPES: Final = {
     "TenantChange": ("Tenant",),
 }
 """The base classes whose field descriptions a shape inherits. A TypedDict forgets its bases."""
-_META_SCHEMA: Final = {
+_ANY_JSON_SCHEMA: Final = {
     "description": "A JSON Schema, with any of its keywords.",
     "type": "object",
     "properties": {"description": {"type": "string", "description": "what a payload means"}},
@@ -58,9 +58,9 @@ class SchemaRegistry:
     """Collects the JSON Schemas of the shapes in use."""
 
     def __init__(self) -> None:
-        self.components: Document = {"JsonSchema": _META_SCHEMA}
+        self.components: JsonObject = {"JsonSchema": _ANY_JSON_SCHEMA}
 
-    def register_and_get_ref(self, shape: Any, *, is_closed: bool = False) -> Document:  # noqa: ANN401  # any type
+    def register_and_get_ref(self, shape: Any, *, is_closed: bool = False) -> JsonObject:  # noqa: ANN401  # any type
         """Register a shape's schema and return its ``$ref``. ``is_closed`` forbids extra fields."""
         template = _SCHEMA_REF_PREFIX + "{name}"
         (schema,), components = msgspec.json.schema_components([shape], ref_template=template)
@@ -71,7 +71,7 @@ class SchemaRegistry:
             # Responses allow extra fields, or some clients would fail on fields added later.
             component["additionalProperties"] = not is_closed
             if is_closed:
-                _make_clients_omit_unset(component)
+                _mark_fields_omit_if_unset(component)
             self.components[_public_schema_name(name)] = adapt_for_code_generators(
                 component, is_request=is_closed
             )
@@ -84,14 +84,14 @@ def _public_schema_name(name: str) -> str:
     return _PUBLIC_NAME_BY_CLASS.get(name, name)
 
 
-def field_description(shape: str, name: str, schema: Document) -> str:
+def field_description(shape: str, name: str, schema: JsonObject) -> str:
     """Return a field's own description, or else the shared description for that field name."""
     descriptions = (each.get("description") for each in (schema, *schema.get("anyOf", ())))
     description = next((text for text in descriptions if text not in (None, shapes.MOMENT)), None)
-    return description or describe_field([shape, *_BASE_SHAPES.get(shape, ())], name)
+    return description or describe_field([shape, *_BASE_CLASSES_BY_SHAPE.get(shape, ())], name)
 
 
-def _make_clients_omit_unset(body: Document) -> None:
+def _mark_fields_omit_if_unset(body: JsonObject) -> None:
     """Keep generated clients from sending a field that their caller did not set.
 
     Some clients send null for an unset field unless it has ``x-omitempty``, and some send its
@@ -106,7 +106,7 @@ def _make_clients_omit_unset(body: Document) -> None:
                 field["description"] += f"; default {json.dumps(variant.pop('default'))}"
 
 
-def adapt_for_code_generators(root: Document, *, is_request: bool = False) -> Document:
+def adapt_for_code_generators(root: JsonObject, *, is_request: bool = False) -> JsonObject:
     """Make explicit what JSON Schema only implies, because code generators do not infer it."""
     for schema in _walk_schemas(root):
         _simplify_unions(schema)
@@ -133,7 +133,7 @@ def adapt_for_code_generators(root: Document, *, is_request: bool = False) -> Do
     return root
 
 
-def _simplify_unions(schema: Document) -> None:
+def _simplify_unions(schema: JsonObject) -> None:
     kinds = {each.get("type"): each for each in schema.get("anyOf", ())}
     # Java generators need a named type for each anyOf option.
     if kinds.keys() >= {"object", "boolean"}:
@@ -146,7 +146,7 @@ def _simplify_unions(schema: Document) -> None:
         schema["allOf"] = [kinds["array"]]
 
 
-def _walk_schemas(schema: object) -> Iterator[Document]:
+def _walk_schemas(schema: object) -> Iterator[JsonObject]:
     if isinstance(schema, dict):
         yield schema
         parts = [schema.get("items"), schema.get("additionalProperties"), *schema.get("anyOf", ())]

@@ -8,12 +8,12 @@ from flask import request
 
 from fencepost import operations as ops
 from fencepost import shapes
-from fencepost.dashboard.api.requests import accepts, takes
-from fencepost.dashboard.api.responses import Listed, as_page, decode_pagination
+from fencepost.dashboard.api.requests import accepts_json_body, takes_query
+from fencepost.dashboard.api.responses import ListResponse, decode_pagination, paginated_response
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.ui.names import read_id
+from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.errors import InvalidInputError
 from fencepost.relay.rows import RefusalCode
 from fencepost.shapes import convert
@@ -35,7 +35,7 @@ def read_source(source: str) -> shapes.Source:
 
 @blueprint.post("/sources/<source>/pause")
 @requires_role("admin")
-@accepts()
+@accepts_json_body()
 def pause_source(source: str, body: dict[str, Any]) -> shapes.Source:
     """Stop relaying a source, and disconnect from it. Its rows wait."""
     del body
@@ -44,7 +44,7 @@ def pause_source(source: str, body: dict[str, Any]) -> shapes.Source:
 
 @blueprint.post("/sources/<source>/resume")
 @requires_role("admin")
-@accepts()
+@accepts_json_body()
 def resume_source(source: str, body: dict[str, Any]) -> shapes.Source:
     """Go on relaying a source."""
     del body
@@ -53,8 +53,8 @@ def resume_source(source: str, body: dict[str, Any]) -> shapes.Source:
 
 @blueprint.get("/sources/<source>/refused")
 @requires_role("viewer")
-@takes(shapes.RefusedRowQuery)
-def list_refused_rows(source: str) -> Listed[shapes.RefusedRow]:
+@takes_query(shapes.RefusedRowQuery)
+def list_refused_rows(source: str) -> ListResponse[shapes.RefusedRow]:
     """List a source's rows that could not become events, newest first, without their content."""
     code = request.args.get("code")
     if code is not None and code not in set(RefusalCode):
@@ -64,12 +64,12 @@ def list_refused_rows(source: str) -> Listed[shapes.RefusedRow]:
     page = ops.sources.list_refused_rows(
         ctx, source, limit=window.limit, code=code, after=window.after, before=window.before
     )
-    return as_page(page, convert.refused_row_json, scope=scope)
+    return paginated_response(page, convert.refused_row_json, scope=scope)
 
 
 @blueprint.post("/sources/<source>/retry")
 @requires_role("operator")
-@accepts(shapes.RowChoice)
+@accepts_json_body(shapes.RowChoice)
 def retry_refused_rows(source: str, body: dict[str, Any]) -> shapes.ChosenRows:
     """Try refused rows again. Those that still fail stay refused."""
     return _retry_or_discard_rows(source, "retry", body)
@@ -77,7 +77,7 @@ def retry_refused_rows(source: str, body: dict[str, Any]) -> shapes.ChosenRows:
 
 @blueprint.post("/sources/<source>/discard")
 @requires_role("operator")
-@accepts(shapes.RowChoice)
+@accepts_json_body(shapes.RowChoice)
 def discard_refused_rows(source: str, body: dict[str, Any]) -> shapes.ChosenRows:
     """Delete refused rows for good."""
     return _retry_or_discard_rows(source, "discard", body)
@@ -86,7 +86,7 @@ def discard_refused_rows(source: str, body: dict[str, Any]) -> shapes.ChosenRows
 def _retry_or_discard_rows(
     source: str, verb: Literal["retry", "discard"], body: dict[str, Any]
 ) -> shapes.ChosenRows:
-    ids = [read_id(text, "refused row") for text in body.get("ids", ())]
+    ids = [parse_path_id(text, "refused row") for text in body.get("ids", ())]
     choice = ops.sources.select_refused_rows(
         ids, body.get("code"), select_all=body.get("all", False)
     )

@@ -9,23 +9,23 @@ from flask import request
 
 from fencepost import operations as ops
 from fencepost import shapes
-from fencepost.dashboard.api.requests import accepts, takes
+from fencepost.dashboard.api.requests import accepts_json_body, takes_query
 from fencepost.dashboard.api.responses import (
-    Accepted,
-    Created,
-    Done,
+    AcceptedResponse,
+    CreatedResponse,
     Headers,
-    Listed,
-    as_page,
+    ListResponse,
+    NoContentResponse,
     decode_pagination,
-    location,
+    location_header,
+    paginated_response,
 )
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import public, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import transaction
 from fencepost.dashboard.runtime import runtime
-from fencepost.dashboard.ui.names import read_id
+from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.dashboard.ui.picker import unknown_pattern_warnings
 from fencepost.dashboard.ui.revealing import unmasked_url, unmasked_urls
 from fencepost.deliveries.filters import parse_id
@@ -39,8 +39,8 @@ from fencepost.subscriptions.spec import WRITABLE_FIELDS
 
 @blueprint.get("/subscriptions")
 @requires_role("viewer")
-@takes(shapes.SubscriptionQuery)
-def list_subscriptions() -> Listed[shapes.Subscription]:
+@takes_query(shapes.SubscriptionQuery)
+def list_subscriptions() -> ListResponse[shapes.Subscription]:
     """List subscriptions, newest first."""
     tenant = request.args.get("tenant")
     scope = "subscriptions" if tenant is None else f"subscriptions of {tenant}"
@@ -50,8 +50,8 @@ def list_subscriptions() -> Listed[shapes.Subscription]:
             conn, limit=window.limit, after=window.after, before=window.before, tenant=tenant
         )
     urls = unmasked_urls([row.id for row in page.rows])
-    healths = ops.health.try_read_listed_health(ctx, page.rows)
-    return as_page(
+    healths = ops.health.read_health_or_empty(ctx, page.rows)
+    return paginated_response(
         page,
         lambda row: convert.subscription_json(
             row, url=urls.get(row.id), diagnosis=healths.get(row.id)
@@ -62,8 +62,8 @@ def list_subscriptions() -> Listed[shapes.Subscription]:
 
 @blueprint.post("/subscriptions")
 @requires_role("admin")
-@accepts(shapes.NewSubscription, validate=False)
-def create_subscription(body: dict[str, Any]) -> Created[shapes.SubscriptionWithSecret]:
+@accepts_json_body(shapes.NewSubscription, validate=False)
+def create_subscription(body: dict[str, Any]) -> CreatedResponse[shapes.SubscriptionWithSecret]:
     """Create a subscription, and return it with its signing secret. Null selects the default."""
     body = {
         name: value
@@ -72,12 +72,16 @@ def create_subscription(body: dict[str, Any]) -> Created[shapes.SubscriptionWith
     }
     subscription, secret = ops.subscriptions.add(ctx, body, if_exists="add")
     path = f"/api/v1/subscriptions/{subscription.id}"
-    return {**_as_json(subscription), "secret": str(secret)}, 201, location(path)
+    return (
+        {**_subscription_response(subscription), "secret": str(secret)},
+        201,
+        location_header(path),
+    )
 
 
 @blueprint.post("/subscriptions/try")
 @requires_role("operator")
-@accepts(shapes.TrialRequest)
+@accepts_json_body(shapes.TrialRequest)
 def try_subscription(body: dict[str, Any]) -> shapes.Trials:
     """Try a filter and a transformation on past events. Nothing is sent or saved.
 
@@ -110,108 +114,118 @@ def list_public_keys(subscription_id: str) -> tuple[shapes.PublicKeys, Headers]:
 @requires_role("viewer")
 def read_subscription(subscription_id: str) -> shapes.Subscription:
     """Get a subscription."""
-    id_ = read_id(subscription_id, "subscription")
+    id_ = parse_path_id(subscription_id, "subscription")
     with transaction() as conn:
         sub = subscriptions.get_subscription(conn, id_)
-    return _as_json(sub)
+    return _subscription_response(sub)
 
 
 @blueprint.patch("/subscriptions/<subscription_id>")
 @requires_role("admin")
-@accepts(shapes.SubscriptionChange, validate=False)
+@accepts_json_body(shapes.SubscriptionChange, validate=False)
 def update_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Subscription:
     """Update the given fields. Null resets a field to its default."""
-    id_ = read_id(subscription_id, "subscription")
-    return _as_json(ops.subscriptions.update(ctx, id_, body))
+    id_ = parse_path_id(subscription_id, "subscription")
+    return _subscription_response(ops.subscriptions.update(ctx, id_, body))
 
 
 @blueprint.delete("/subscriptions/<subscription_id>")
 @requires_role("admin")
-@accepts()
-def remove_subscription(subscription_id: str, body: dict[str, Any]) -> Done:
+@accepts_json_body()
+def remove_subscription(subscription_id: str, body: dict[str, Any]) -> NoContentResponse:
     """Remove a subscription and dead-letter its pending deliveries. History is kept."""
-    id_ = read_id(subscription_id, "subscription")
-    with ctx.acting("subscription.remove", id_, request_params=body) as (conn, actor):
+    id_ = parse_path_id(subscription_id, "subscription")
+    with ctx.audited_action("subscription.remove", id_, request_params=body) as (conn, actor):
         subscriptions.remove_subscription(conn, id_, actor=actor)
     return "", 204
 
 
 @blueprint.post("/subscriptions/<subscription_id>/pause")
 @requires_role("operator")
-@accepts(shapes.Pausing)
+@accepts_json_body(shapes.Pausing)
 def pause_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Subscription:
     """Pause a subscription, so that its deliveries wait, or turn it off, so that it gets none."""
-    stop = subscriptions.turn_off if body.get("off") else subscriptions.pause_subscription
-    id_ = read_id(subscription_id, "subscription")
-    with ctx.acting("subscription.pause", id_, request_params=body) as (conn, actor):
+    stop = (
+        subscriptions.turn_off_subscription if body.get("off") else subscriptions.pause_subscription
+    )
+    id_ = parse_path_id(subscription_id, "subscription")
+    with ctx.audited_action("subscription.pause", id_, request_params=body) as (conn, actor):
         sub = stop(conn, id_, reason=body.get("reason"), actor=actor)
-    return _as_json(sub)
+    return _subscription_response(sub)
 
 
 @blueprint.post("/subscriptions/<subscription_id>/resume")
 @requires_role("operator")
-@accepts(shapes.Resuming)
+@accepts_json_body(shapes.Resuming)
 def resume_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Subscription:
     """Resume a subscription that is paused or off.
 
     If discarding what waits takes over ten seconds, it goes on, and the answer is 409. Try again.
     """
-    id_ = read_id(subscription_id, "subscription")
+    id_ = parse_path_id(subscription_id, "subscription")
     discard = body.get("waiting") == "discard"
-    return _as_json(ops.pauses.resume_subscription(ctx, id_, discard=discard))
+    return _subscription_response(ops.pauses.resume_subscription(ctx, id_, discard=discard))
 
 
 @blueprint.post("/subscriptions/<subscription_id>/reveal-secret")
 @requires_role("admin")
-@accepts()
+@accepts_json_body()
 def reveal_secret(subscription_id: str, body: dict[str, Any]) -> shapes.SubscriptionWithSecret:
     """Get the current signing secret. The access is recorded in the audit log."""
-    id_ = read_id(subscription_id, "subscription")
-    with ctx.acting("subscription.reveal_secret", id_, request_params=body) as (conn, actor):
+    id_ = parse_path_id(subscription_id, "subscription")
+    with ctx.audited_action("subscription.reveal_secret", id_, request_params=body) as (
+        conn,
+        actor,
+    ):
         sub, secret = subscriptions.reveal_secret(
             conn, runtime().endpoint_keyring, id_, actor=actor
         )
-    return {**_as_json(sub), "secret": secret}
+    return {**_subscription_response(sub), "secret": secret}
 
 
 @blueprint.post("/subscriptions/<subscription_id>/rotate-secret")
 @requires_role("admin")
-@accepts(shapes.Rotation)
+@accepts_json_body(shapes.Rotation)
 def rotate_secret(subscription_id: str, body: dict[str, Any]) -> shapes.SubscriptionWithSecret:
     """Create a signing secret, or set the given one. The old one stays valid during the overlap."""
-    id_ = read_id(subscription_id, "subscription")
+    id_ = parse_path_id(subscription_id, "subscription")
     overlap = signing.DEFAULT_ROTATION_OVERLAP
     if "overlap_seconds" in body:
         overlap = timedelta(seconds=body["overlap_seconds"])
     sub, secret = ops.subscriptions.rotate_secret(ctx, id_, overlap, secret=body.get("secret"))
-    return {**_as_json(sub), "secret": secret}
+    return {**_subscription_response(sub), "secret": secret}
 
 
 @blueprint.post("/subscriptions/<subscription_id>/revoke-secret")
 @requires_role("admin")
-@accepts()
+@accepts_json_body()
 def revoke_secret(subscription_id: str, body: dict[str, Any]) -> shapes.RevokedSecrets:
     """Revoke old secrets that are still valid after a rotation."""
-    id_ = read_id(subscription_id, "subscription")
-    with ctx.acting("subscription.revoke_secret", id_, request_params=body) as (conn, actor):
+    id_ = parse_path_id(subscription_id, "subscription")
+    with ctx.audited_action("subscription.revoke_secret", id_, request_params=body) as (
+        conn,
+        actor,
+    ):
         revoked = subscriptions.revoke_old_secrets(conn, id_, actor=actor)
         sub = subscriptions.get_subscription(conn, id_)
-    return {**_as_json(sub), "revoked": revoked}
+    return {**_subscription_response(sub), "revoked": revoked}
 
 
 @blueprint.post("/subscriptions/<subscription_id>/test")
 @requires_role("operator")
-@accepts(shapes.TestEvent)
-def test_subscription(subscription_id: str, body: dict[str, Any]) -> Accepted[shapes.Published]:
+@accepts_json_body(shapes.TestEvent)
+def test_subscription(
+    subscription_id: str, body: dict[str, Any]
+) -> AcceptedResponse[shapes.Published]:
     """Publish a test event to this subscription only. It is delivered like any other."""
-    id_ = read_id(subscription_id, "subscription")
+    id_ = parse_path_id(subscription_id, "subscription")
     event_id = ops.subscriptions.send_test_event(ctx, id_, body.get("event_type"))
     return {"id": str(event_id), "duplicate": False}, 202
 
 
-def _as_json(sub: Subscription) -> shapes.Subscription:
+def _subscription_response(sub: Subscription) -> shapes.Subscription:
     url = unmasked_url(sub.id)
-    healths = ops.health.try_read_listed_health(ctx, [sub])
+    healths = ops.health.read_health_or_empty(ctx, [sub])
     document = convert.subscription_json(sub, url=url, diagnosis=healths.get(sub.id))
     if sub.state == "paused":
         waiting = ops.pauses.count_waiting_deliveries(

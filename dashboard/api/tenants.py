@@ -8,14 +8,14 @@ from flask import g
 
 from fencepost import operations as ops
 from fencepost import shapes
-from fencepost.dashboard.api.requests import accepts, takes
+from fencepost.dashboard.api.requests import accepts_json_body, takes_query
 from fencepost.dashboard.api.responses import (
-    Accepted,
-    Created,
-    Listed,
-    as_page,
+    AcceptedResponse,
+    CreatedResponse,
+    ListResponse,
     decode_pagination,
-    location,
+    location_header,
+    paginated_response,
 )
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_role, resolve_acting_tenant
@@ -39,8 +39,8 @@ from fencepost.text import tenant_path_segment
 
 @blueprint.get("/tenants")
 @requires_role("viewer")
-@takes(shapes.Window)
-def list_tenants() -> Listed[shapes.Tenant]:
+@takes_query(shapes.Window)
+def list_tenants() -> ListResponse[shapes.Tenant]:
     """List tenants by id, without removed ones."""
     window = decode_pagination("tenants")
     with transaction() as conn:
@@ -55,14 +55,16 @@ def list_tenants() -> Listed[shapes.Tenant]:
         if nodes and current_node() != nodes.owner:
             # Mark the list as incomplete: only the owner lists the tenants that just have events.
             fleet.note_missing_nodes(nodes.owner)
-    healths = ops.health.of_tenants(ctx, page.rows)
-    return as_page(page, lambda row: tenant_json(row, healths.get(row.id)), scope="tenants")
+    healths = ops.health.read_tenant_health(ctx, page.rows)
+    return paginated_response(
+        page, lambda row: tenant_json(row, healths.get(row.id)), scope="tenants"
+    )
 
 
 @blueprint.post("/tenants")
 @requires_role("admin")
-@accepts(shapes.NewTenant)
-def create_tenant(body: dict[str, Any]) -> Created[shapes.Tenant]:
+@accepts_json_body(shapes.NewTenant)
+def create_tenant(body: dict[str, Any]) -> CreatedResponse[shapes.Tenant]:
     """Create a tenant, or set the given fields if it exists.
 
     Only a removed tenant needs this before it can have events and subscriptions. In a fleet, so
@@ -71,7 +73,11 @@ def create_tenant(body: dict[str, Any]) -> Created[shapes.Tenant]:
     tenant = body.pop("tenant")
     node = body.pop("node", None)
     created = ops.tenants.create(ctx, tenant, body, node=node)
-    return _as_json(created), 201, location(f"/api/v1/tenants/{tenant_path_segment(tenant)}")
+    return (
+        _tenant_response(created),
+        201,
+        location_header(f"/api/v1/tenants/{tenant_path_segment(tenant)}"),
+    )
 
 
 @blueprint.get("/tenants/<tenant:tenant>")
@@ -81,27 +87,27 @@ def read_tenant(tenant: str) -> shapes.DetailedTenant:
     record = ops.tenants.read(ctx, tenant)
     activity = ops.tenants.read_activity(ctx, record)
     return detailed_tenant_json(
-        record, activity, ops.health.of_tenants(ctx, [record]).get(record.id)
+        record, activity, ops.health.read_tenant_health(ctx, [record]).get(record.id)
     )
 
 
 @blueprint.patch("/tenants/<tenant:tenant>")
 @requires_role("admin")
-@accepts(shapes.TenantChange)
+@accepts_json_body(shapes.TenantChange)
 def update_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
     """Change a tenant's contacts, features, or the limits that its subscriptions share.
 
     The tenant need not have an event or a subscription yet.
     """
-    with ctx.acting("tenant.update", tenant, request_params=body) as (conn, actor):
+    with ctx.audited_action("tenant.update", tenant, request_params=body) as (conn, actor):
         updated = tenants.update_tenant(conn, tenant, body, actor=actor)
-    return _as_json(updated)
+    return _tenant_response(updated)
 
 
 @blueprint.delete("/tenants/<tenant:tenant>")
 @requires_role("admin")
-@accepts()
-def remove_tenant(tenant: str, body: dict[str, Any]) -> Accepted[shapes.Tenant]:
+@accepts_json_body()
+def remove_tenant(tenant: str, body: dict[str, Any]) -> AcceptedResponse[shapes.Tenant]:
     """Remove a tenant and permanently erase its data.
 
     Its tokens, sessions and subscriptions end now, and later events are refused. Workers finish the
@@ -113,32 +119,34 @@ def remove_tenant(tenant: str, body: dict[str, Any]) -> Accepted[shapes.Tenant]:
 
 @blueprint.post("/tenants/<tenant:tenant>/pause")
 @requires_role("operator")
-@accepts(shapes.Reason)
+@accepts_json_body(shapes.Reason)
 def pause_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
     """Pause a tenant. Its own deliveries wait until it is resumed; those to `*` go on."""
-    with ctx.acting("tenant.pause", tenant, request_params=body) as (conn, actor):
+    with ctx.audited_action("tenant.pause", tenant, request_params=body) as (conn, actor):
         paused = tenants.pause_tenant(conn, tenant, reason=body.get("reason"), actor=actor)
-    return _as_json(paused)
+    return _tenant_response(paused)
 
 
 @blueprint.post("/tenants/<tenant:tenant>/resume")
 @requires_role("operator")
-@accepts(shapes.Resuming)
+@accepts_json_body(shapes.Resuming)
 def resume_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
     """Resume a paused tenant, as a subscription is resumed."""
-    return _as_json(ops.pauses.resume_tenant(ctx, tenant, discard=body.get("waiting") == "discard"))
+    return _tenant_response(
+        ops.pauses.resume_tenant(ctx, tenant, discard=body.get("waiting") == "discard")
+    )
 
 
 @blueprint.post("/tenants/<tenant:tenant>/portal-link")
 @requires_role("admin")
-@accepts(shapes.PortalTerms)
+@accepts_json_body(shapes.PortalTerms)
 def create_portal_link(tenant: str, body: dict[str, Any]) -> shapes.PortalLink:
     """Create a link that logs in to the tenant's portal once.
 
     Redirect your customer to it, or show it in a frame. Outside a frame, only the button on its
     page uses it up. The narrowest token for this is an admin's with the scope `portal-links`.
     """
-    with ctx.acting("tenant.portal_link", tenant, request_params=body) as (conn, actor):
+    with ctx.audited_action("tenant.portal_link", tenant, request_params=body) as (conn, actor):
         link = accounts.make_portal_link(
             conn,
             tenant,
@@ -153,17 +161,17 @@ def create_portal_link(tenant: str, body: dict[str, Any]) -> shapes.PortalLink:
 
 @blueprint.post("/tenants/<tenant:tenant>/end-sessions")
 @requires_role("admin")
-@accepts(shapes.PortalUser)
+@accepts_json_body(shapes.PortalUser)
 def end_portal_sessions(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
     """End the portal sessions and unused links of a tenant, or of one of its users."""
-    with ctx.acting("tenant.end_sessions", tenant, request_params=body) as (conn, actor):
+    with ctx.audited_action("tenant.end_sessions", tenant, request_params=body) as (conn, actor):
         record = tenants.get_tenant(conn, tenant)
         accounts.end_portal_sessions(conn, tenant, user=body.get("user"), actor=actor)
-    return _as_json(record)
+    return _tenant_response(record)
 
 
-def _as_json(tenant: Tenant) -> shapes.Tenant:
-    document = tenant_json(tenant, ops.health.of_tenants(ctx, [tenant]).get(tenant.id))
+def _tenant_response(tenant: Tenant) -> shapes.Tenant:
+    document = tenant_json(tenant, ops.health.read_tenant_health(ctx, [tenant]).get(tenant.id))
     if tenant.state == "paused":
         waiting = ops.pauses.count_waiting_deliveries(
             ctx, ops.pauses.tenant_backlog_filter(tenant.id)

@@ -13,8 +13,8 @@ from fencepost.dashboard.ui import presentation
 Interval = tuple[int, int]
 
 # An idle period that is cut from the axis is drawn this wide, however long it lasted.
-_CUT_WIDTH_PERCENT: Final = 5.0
-_MAX_TOTAL_CUT_WIDTH: Final = 45.0
+_BREAK_WIDTH_PERCENT: Final = 5.0
+_MAX_TOTAL_BREAKS_PERCENT: Final = 45.0
 _TARGET_TICK_COUNT: Final = 5
 _MIN_TICK_GAP_PERCENT: Final = 9.0  # keeps the labels of neighbouring ticks from overlapping
 _TICK_STEPS_MS: Final = tuple(
@@ -46,7 +46,7 @@ class AxisBreak:
 class Axis:
     """Maps milliseconds to positions from 0 to 100.
 
-    ``cuts`` are sorted, disjoint intervals that each get a fixed width instead of being to scale.
+    ``breaks`` are sorted, disjoint intervals that each get a fixed width instead of being to scale.
     """
 
     def __init__(self, start: int, end: int, cuts: Sequence[Interval] = ()) -> None:
@@ -57,69 +57,73 @@ class Axis:
         ]
         width = 0.0
         if self._cuts:
-            width = min(_CUT_WIDTH_PERCENT, _MAX_TOTAL_CUT_WIDTH / len(self._cuts))
+            width = min(_BREAK_WIDTH_PERCENT, _MAX_TOTAL_BREAKS_PERCENT / len(self._cuts))
         scaled_ms = self.end - self.start - sum(b - a for a, b in self._cuts)
         if not scaled_ms:
             width = 100.0 / len(self._cuts)
-        self._per_ms = (100.0 - width * len(self._cuts)) / scaled_ms if scaled_ms else 0.0
+        self._percent_per_ms = (100.0 - width * len(self._cuts)) / scaled_ms if scaled_ms else 0.0
         self._times: list[int] = []
-        self._places: list[float] = []
+        self._positions: list[float] = []
         at = self.start
         place = 0.0
         for a, b in [*self._cuts, (self.end, self.end)]:
             self._add_scale_point(at, place)
-            place += (a - at) * self._per_ms
+            place += (a - at) * self._percent_per_ms
             self._add_scale_point(a, place)
             if b > a:
                 place += width
             at = b
-        self._width = width
+        self._break_width = width
 
     def _add_scale_point(self, time: int, place: float) -> None:
         self._times.append(time)
-        self._places.append(place)
+        self._positions.append(place)
 
-    def x(self, time: int) -> float:
+    def x_percent(self, time: int) -> float:
         """Return the position of a time, in percent."""
         time = min(max(time, self.start), self.end)
         after = min(bisect_right(self._times, time), len(self._times) - 1)
         before = max(after - 1, 0)
         span = self._times[after] - self._times[before]
         share = (time - self._times[before]) / span if span else 1.0
-        gap = self._places[after] - self._places[before]
-        return round(self._places[before] + share * gap, 3)
+        gap = self._positions[after] - self._positions[before]
+        return round(self._positions[before] + share * gap, 3)
 
     def percent_per_second(self, time: int) -> float:
         """Return how fast a bar that ends at ``time`` grows; zero where the axis is shortened."""
         is_cut = any(a < time <= b for a, b in self._cuts)
-        return 0.0 if is_cut else round(self._per_ms * 1000, 6)
+        return 0.0 if is_cut else round(self._percent_per_ms * 1000, 6)
 
     @property
-    def cuts(self) -> Iterator[AxisBreak]:
+    def breaks(self) -> Iterator[AxisBreak]:
         """The intervals that are not to scale."""
         for a, b in self._cuts:
-            yield AxisBreak(self.x(a), round(self._width, 3), presentation.milliseconds(b - a))
+            yield AxisBreak(
+                self.x_percent(a),
+                round(self._break_width, 3),
+                presentation.format_duration_ms(b - a),
+            )
 
     @property
     def ticks(self) -> Iterator[Tick]:
         """As many ticks at round times as fit, away from the intervals that are not to scale."""
-        full_width_ms = 100.0 / self._per_ms if self._per_ms else 0.0
+        full_width_ms = 100.0 / self._percent_per_ms if self._percent_per_ms else 0.0
         step = next(
             (each for each in _TICK_STEPS_MS if each * _TARGET_TICK_COUNT >= full_width_ms),
             _TICK_STEPS_MS[-1],
         )
         last_x = -_MIN_TICK_GAP_PERCENT
         for time in self._tick_candidates(step):
-            x = self.x(time)
+            x = self.x_percent(time)
             is_clear = all(
-                abs(x - cut.x - cut.width / 2) >= _MIN_TICK_GAP_PERCENT / 2 for cut in self.cuts
+                abs(x - cut.x - cut.width / 2) >= _MIN_TICK_GAP_PERCENT / 2 for cut in self.breaks
             )
             if (
                 x - last_x >= _MIN_TICK_GAP_PERCENT
                 and x <= 100 - _MIN_TICK_GAP_PERCENT / 2
                 and is_clear
             ):
-                yield Tick(x, presentation.format_axis_offset(time))
+                yield Tick(x, presentation.format_time_axis_label(time))
                 last_x = x
 
     def _tick_candidates(self, step: int) -> Iterator[int]:

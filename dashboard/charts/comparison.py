@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from fencepost.dashboard.ui.periods import COMPARISON_LABELS, Period, rollup_size_at
-from fencepost.stats.figures import DAY, WEEK, TimeWindow, floor, round_up_to_period
+from fencepost.stats.figures import DAY, WEEK, TimeWindow, round_down_to_period, round_up_to_period
 
 _PERIOD_OFFSETS: Final = {"day": DAY, "week": WEEK}
 
@@ -30,29 +30,34 @@ class ComparisonPeriod:
         since = self.period.window.since - shift
         until = self.period.window.until - shift
         return TimeWindow(
-            floor(since, rollup_size_at(since)), round_up_to_period(until, rollup_size_at(until))
+            round_down_to_period(since, rollup_size_at(since)),
+            round_up_to_period(until, rollup_size_at(until)),
         )
 
     @property
-    def shift(self) -> timedelta:
+    def time_offset(self) -> timedelta:
         """How much earlier the compared series lies than the chart's own series."""
         step = self.period.step
         return _PERIOD_OFFSETS.get(self.period.vs, step * max(1, round(self.period.length / step)))
 
     @property
-    def step(self) -> timedelta:
+    def step_size(self) -> timedelta:
         """The earlier series' step: the chart's own, or longer if only coarser rollups remain."""
-        return max(self.period.step, rollup_size_at(self.period.drawn.since - self.shift))
+        return max(
+            self.period.step, rollup_size_at(self.period.chart_window.since - self.time_offset)
+        )
 
     @property
-    def drawn(self) -> TimeWindow:
+    def series_window(self) -> TimeWindow:
         """The time window of the earlier series, extended to whole steps."""
-        drawn = self.period.drawn
-        step = self.step
-        since = floor(drawn.since - self.shift, rollup_size_at(drawn.since - self.shift))
-        steps_rounded_up = -((since - drawn.until + self.shift) // step)
+        drawn = self.period.chart_window
+        step = self.step_size
+        since = round_down_to_period(
+            drawn.since - self.time_offset, rollup_size_at(drawn.since - self.time_offset)
+        )
+        steps_rounded_up = -((since - drawn.until + self.time_offset) // step)
         return TimeWindow(since, since + step * steps_rounded_up)
 
-    def index(self, at: datetime) -> int:
+    def step_index(self, at: datetime) -> int:
         """Return the position in the earlier series of the step compared with ``at``."""
-        return (at - self.shift - self.drawn.since) // self.step
+        return (at - self.time_offset - self.series_window.since) // self.step_size

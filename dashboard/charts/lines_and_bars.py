@@ -10,18 +10,20 @@ from itertools import groupby
 from typing import Final
 
 _DAY: Final = timedelta(days=1)
-_MIN_BAR_HEIGHT: Final = 1.2  # percent of the chart's height, so that small values stay visible
+_MIN_BAR_HEIGHT_PERCENT: Final = (
+    1.2  # percent of the chart's height, so that small values stay visible
+)
 # The parts of the y axis above and below zero each span at least this fraction of the data's range.
 _MIN_AXIS_SIDE_FRACTION: Final = 0.08
 _MAX_TICKS: Final = 6
-_TICK_STEPS: Final = (
+_TIME_TICK_INTERVALS: Final = (
     *(timedelta(minutes=minutes) for minutes in (1, 2, 5, 10, 15, 30)),
     *(timedelta(hours=hours) for hours in (1, 2, 3, 6, 12)),
     *(timedelta(days=days) for days in (1, 2, 5, 10, 30, 90, 365)),
 )
 _LABEL_MARGIN_PERCENT: Final = 5.0  # a tick label closer to the chart's edge would be clipped
 
-Format = Callable[[float], str]
+ValueFormatter = Callable[[float], str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +61,7 @@ class BarChart:
     earlier: ComparisonSeries | None
     earlier_path: str
 
-    def x(self, at: datetime) -> float | None:
+    def x_percent(self, at: datetime) -> float | None:
         """Return the position of a time, or None if it is outside the chart."""
         share = (at - self.bars[0].at) / (self.step * len(self.bars))
         return round(100 * share, 3) if 0 <= share <= 1 else None
@@ -87,7 +89,7 @@ class LineChart:
     paths: Mapping[str, str]  # SVG paths in a 100 by 100 box, with gaps for missing data
     x_ticks: tuple[Tick, ...]
     y_ticks: tuple[Tick, ...]
-    write: Format
+    write: ValueFormatter
     step: timedelta
     earlier: ComparisonSeries | None
     earlier_path: str
@@ -99,14 +101,14 @@ class ComparisonSeries:
 
     name: str
     values: Sequence[float | None]
-    write: Format
+    write: ValueFormatter
 
     @property
-    def known(self) -> Sequence[float]:
+    def present_values(self) -> Sequence[float]:
         """The values of the steps that have data."""
         return [value for value in self.values if value is not None]
 
-    def text(self, n: int) -> str:
+    def format_value_at(self, n: int) -> str:
         """Format the value of a step."""
         value = self.values[n]
         return "\N{EN DASH}" if value is None else self.write(value)
@@ -128,7 +130,7 @@ def lay_out_bar_chart(
     first, *others = keys
     highest = max((numbers[first] for _, numbers in slots), default=0)
     deepest = max((sum(numbers[key] for key in others) for _, numbers in slots), default=0)
-    earlier_values = earlier.known if earlier else ()
+    earlier_values = earlier.present_values if earlier else ()
     scale = two_sided_scale(max([highest, *earlier_values]), deepest)
     bars = []
     for (at, numbers), (x, width) in zip(slots, _step_offsets_and_widths(len(slots)), strict=True):
@@ -158,7 +160,7 @@ def lay_out_line_chart(
     keys: Mapping[str, str],
     step: timedelta,
     scale: Scale,
-    write: Format,
+    write: ValueFormatter,
     zone: tzinfo = UTC,
     earlier: ComparisonSeries | None = None,
 ) -> LineChart:
@@ -207,7 +209,7 @@ def _stack_around_zero(
     """Place the first value above the zero line and the others below, each high enough to see."""
     first, *others = keys
     zero = top = scale.y(0)
-    peak = min(scale.y(numbers[first]), zero - _MIN_BAR_HEIGHT) if numbers[first] else zero
+    peak = min(scale.y(numbers[first]), zero - _MIN_BAR_HEIGHT_PERCENT) if numbers[first] else zero
     yield BarSection(first, numbers[first], round(peak, 2), round(zero - peak, 2))
     depth = 0
     sections_left = sum(numbers[key] > 0 for key in others)
@@ -218,8 +220,8 @@ def _stack_around_zero(
             sections_left -= 1
             bottom = round(
                 min(
-                    max(scale.y(-depth), top + _MIN_BAR_HEIGHT),
-                    100 - sections_left * _MIN_BAR_HEIGHT,
+                    max(scale.y(-depth), top + _MIN_BAR_HEIGHT_PERCENT),
+                    100 - sections_left * _MIN_BAR_HEIGHT_PERCENT,
                 ),
                 2,
             )
@@ -228,7 +230,10 @@ def _stack_around_zero(
 
 
 def _summarize_step_values(
-    keys: Mapping[str, str], values: Mapping[str, float | None], count: int | None, write: Format
+    keys: Mapping[str, str],
+    values: Mapping[str, float | None],
+    count: int | None,
+    write: ValueFormatter,
 ) -> str:
     labelled_values = ((name, values[key]) for key, name in keys.items())
     phrases = [f"{name} {write(value)}" for name, value in labelled_values if value is not None]
@@ -293,9 +298,9 @@ class Scale:
     ticks: tuple[Tick, ...]
 
 
-def linear_scale(highest: float, *, write: Format) -> Scale:
+def linear_scale(highest: float, *, write: ValueFormatter) -> Scale:
     """Return a scale from zero to a round number of at least ``highest``."""
-    top = _round_up(highest)
+    top = _round_up_to_nice_number(highest)
     ticks = (Tick(0.0, write(top)), Tick(50.0, write(top / 2)), Tick(100.0, write(0)))
     # Skip the middle tick if it would be a fractional count.
     shown_ticks = ticks if top % 2 == 0 or top < 1 else ticks[::2]
@@ -304,7 +309,7 @@ def linear_scale(highest: float, *, write: Format) -> Scale:
 
 def two_sided_scale(highest: float, deepest: float) -> Scale:
     """Return a scale for counts above a zero line, and as negative values below it."""
-    unit = _round_up(max(1, (highest + deepest) / 4))
+    unit = _round_up_to_nice_number(max(1, (highest + deepest) / 4))
     min_side = _MIN_AXIS_SIDE_FRACTION * max(1, highest + deepest)
     top = max(highest, min_side, 1)
     depth = max(deepest, min_side) if deepest else 0
@@ -358,7 +363,10 @@ def time_axis_ticks(
         return
     first = step_starts[0].astimezone(UTC)
     total_span = step * len(step_starts)
-    gap = next((each for each in _TICK_STEPS if each * _MAX_TICKS >= total_span), _TICK_STEPS[-1])
+    gap = next(
+        (each for each in _TIME_TICK_INTERVALS if each * _MAX_TICKS >= total_span),
+        _TIME_TICK_INTERVALS[-1],
+    )
     # Step in local wall-clock time, so that ticks stay on round times across a DST change.
     local = first.astimezone(zone).replace(hour=0, minute=0, second=0, microsecond=0)
     local += gap * ((first.astimezone(zone) - local) // gap)
@@ -373,7 +381,7 @@ def time_axis_ticks(
         local += gap
 
 
-def _round_up(highest: float) -> float:
+def _round_up_to_nice_number(highest: float) -> float:
     """Round up to one of 1, 2, 4, 5, 10, 20 and so on."""
     if highest <= 0:
         return 1.0

@@ -17,14 +17,14 @@ from fencepost.dashboard.charts.comparison import ComparisonPeriod
 from fencepost.dashboard.charts.lines_and_bars import (
     BarChart,
     ComparisonSeries,
-    Format,
     LineChart,
     Scale,
+    ValueFormatter,
     format_count,
 )
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui import presentation
-from fencepost.dashboard.ui.names import first_subscription_time, subscription_names
+from fencepost.dashboard.ui.names import oldest_subscription_time, subscription_names
 from fencepost.dashboard.ui.periods import COMPARISON_LABELS, Period, rollup_size_at
 from fencepost.deliveries.filters import format_time_bound
 from fencepost.deliveries.timeline import SegmentKind
@@ -32,8 +32,8 @@ from fencepost.health import incidents
 from fencepost.health.incidents import Incident
 from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
 from fencepost.stats.figures import (
+    DURATION_KINDS_IN_SEGMENT,
     END_TO_END_KIND,
-    MEASURES_IN_SEGMENT,
     DurationKind,
     Figures,
     Percentiles,
@@ -41,7 +41,7 @@ from fencepost.stats.figures import (
     TimeWindow,
     round_up_to_period,
 )
-from fencepost.stats.histograms import RELATIVE_ERROR
+from fencepost.stats.histograms import MAX_PERCENTILE_ERROR
 from fencepost.stats.trends import (
     MAX_BACKLOG_COUNTED,
     TREND_WINDOW,
@@ -56,7 +56,7 @@ from fencepost.store.statistics.trends import read_backlog_trend
 
 MIN_PERCENTILE_SAMPLES: Final = 20  # with fewer samples, p95 and p99 are just the maximum
 
-_MAX_INCIDENT_MARKS: Final = 8
+_MAX_INCIDENT_MARKERS: Final = 8
 
 OUTCOME_LABELS: Final = {
     name: presentation.METRIC_LABELS[name] for name in ("delivered", "failed", "dead")
@@ -68,7 +68,7 @@ BACKLOG_SERIES_LABELS: Final[Mapping[str, str]] = {"backlog": "backlog"}
 SEGMENT_LABELS: Final[Mapping[str, str]] = {
     kind: presentation.TIMELINE_SEGMENT_STYLES[kind].label.capitalize()
     for kind in SegmentKind
-    if kind in MEASURES_IN_SEGMENT
+    if kind in DURATION_KINDS_IN_SEGMENT
 } | {END_TO_END_KIND: "End to end"}
 
 _DURATION_TICK_LABELS: Final[Mapping[float, str]] = {
@@ -77,15 +77,14 @@ _DURATION_TICK_LABELS: Final[Mapping[float, str]] = {
 }  # fmt: skip
 
 METRIC_DEFINITIONS: Final[Mapping[str, str]] = {
-    "Health": f"Failing: {incidents.FAILURES_TO_OPEN} attempts in a row have failed, or all for "
-    f"{incidents.FAILING_TIME_TO_OPEN.seconds} s, or {incidents.FAILING_FAILURE_RATE:.0%} of those"
-    " of the last "
-    f"{incidents.FAILURE_RATE_WINDOW.seconds // 60} minutes; or nothing can be sent. Recovering: it"
-    " answers "
-    f"again, or its incident ended within {incidents.RELAPSE_WINDOW.seconds // 60} minutes."
-    " Degraded: "
-    f"over {incidents.DEGRADED_FAILURE_RATE:.0%} fail, or deliveries are late. Test events do not"
-    " count.",
+    "Health": f"Failing: {incidents.FAILURES_TO_OPEN_INCIDENT} attempts in a row have failed,"
+    " or all for "
+    f"{incidents.FAILING_TIME_TO_OPEN_INCIDENT.seconds} s, or"
+    f" {incidents.MIN_FAILURE_RATE_IF_FAILING:.0%} of those of the last"
+    f" {incidents.FAILURE_RATE_WINDOW.seconds // 60} minutes; or nothing can be sent. Recovering:"
+    f" it answers again, or its incident ended within {incidents.RELAPSE_WINDOW.seconds // 60}"
+    f" minutes. Degraded: over {incidents.MAX_FAILURE_RATE_IF_HEALTHY:.0%} fail, or deliveries are"
+    " late. Test events do not count.",
     "Delivered": "Successful deliveries in this period, replayed ones too. The rate leaves out the "
     "time before the subscription existed. No figure counts test events, alerts or notices.",
     "First attempt": "Share of first attempts that succeeded in this period.",
@@ -93,9 +92,8 @@ METRIC_DEFINITIONS: Final[Mapping[str, str]] = {
     "that a replay asks for is neither a first attempt nor a retry, and is left out.",
     "Attempts": "Requests in this period per delivery that succeeded or became a dead letter.",
     "Time in state": "Duration of each stage that finished in this period, accurate to "
-    f"{RELATIVE_ERROR:.0%}. p95 and p99 need at least {MIN_PERCENTILE_SAMPLES} samples. Parked is"
-    " the time from "
-    "a delivery's outcome to its replay or discard.",
+    f"{MAX_PERCENTILE_ERROR:.0%}. p95 and p99 need at least {MIN_PERCENTILE_SAMPLES} samples."
+    " Parked is the time from a delivery's outcome to its replay or discard.",
     "End to end": "From publishing to the success or the dead letter. A replay does not count "
     "again: its delay is under Parked.",
     "Backlog": "Deliveries that are queued, in flight or waiting to retry, including those of "
@@ -108,12 +106,12 @@ METRIC_DEFINITIONS: Final[Mapping[str, str]] = {
     "Outcomes": "Attempts by outcome, at the time they finished; failures hang below the line. "
     "Click a part of a bar for its deliveries. Drag across any chart to zoom in; Esc cancels.",
     "Current failure": "The most recent failure of a delivery that has not arrived since, among "
-    f"the newest {backlog.RECENT_DELIVERIES_SEARCHED} and the newest dead letter.",
+    f"the newest {backlog.HEALTH_SCAN_DELIVERIES} and the newest dead letter.",
     "Fenced": "Writes that were refused because the worker had lost its lease.",
     "Workers": f"Alive: last heartbeat within {HEARTBEAT_LATE_AFTER.seconds} s. Late: within "
     f"{WORKER_HEARTBEAT_TIMEOUT.seconds} s. Silent: within the last hour.",
 }
-CHART_CONTEXT: Final[dict[str, Any]] = {
+CHART_TEMPLATE_CONTEXT: Final[dict[str, Any]] = {
     "defined": METRIC_DEFINITIONS,
     "segments": SEGMENT_LABELS,
     "enough": MIN_PERCENTILE_SAMPLES,
@@ -138,20 +136,22 @@ class Charts:
     def __init__(self, period: Period) -> None:
         self._period = period
         self.comparison = ComparisonPeriod(period)
-        self._reads = ops.statistics.QueryBatch(ctx, period.whose)
+        self._query_batch = ops.statistics.QueryBatch(ctx, period.effective_tenant)
 
     @cached_property
     def time_series(self) -> TimeSeries:
         """Totals for the period, and per-step figures for the selected segment."""
         period = self._period
-        read_totals = self._reads.add(read_figures, period.window, period.sub, tenant=period.whose)
-        series = self._read(period.window, period.step, period.drawn.since)
+        read_totals = self._query_batch.add(
+            read_figures, period.window, period.sub, tenant=period.effective_tenant
+        )
+        series = self._read_time_series(period.window, period.step, period.chart_window.since)
         return replace(series, whole=read_totals())
 
     @cached_property
-    def outcomes(self) -> BarChart:
+    def outcome_chart(self) -> BarChart:
         """Stacked bars of attempt outcomes."""
-        share = self._period.step / self.comparison.step
+        share = self._period.step / self.comparison.step_size
         return lines_and_bars.lay_out_bar_chart(
             [
                 (
@@ -167,35 +167,37 @@ class Charts:
             keys=OUTCOME_LABELS,
             step=self._period.step,
             until=self._period.window.until,
-            zone=presentation.zone(),
+            zone=presentation.reader_time_zone(),
             earlier=self._comparison_line(
-                "delivered", lambda each: share * each.delivered, presentation.rate
+                "delivered", lambda each: share * each.delivered, presentation.format_rate
             ),
         )
 
     @property
-    def fenced(self) -> Sequence[float]:
+    def fenced_write_positions(self) -> Sequence[float]:
         """The x position of each bar whose time step had fenced writes."""
-        steps = zip(self.outcomes.bars, self.time_series.steps, strict=True)
+        steps = zip(self.outcome_chart.bars, self.time_series.steps, strict=True)
         return [round(bar.x + bar.width / 2, 3) for bar, (_, each) in steps if each.fenced]
 
     @cached_property
-    def trend(self) -> BacklogTrend:
+    def backlog_trend(self) -> BacklogTrend:
         """The current backlog and its trend, whichever period the charts show."""
-        return self._reads.add(read_backlog_trend, self._period.sub, tenant=self._period.whose)()
+        return self._query_batch.add(
+            read_backlog_trend, self._period.sub, tenant=self._period.effective_tenant
+        )()
 
     @cached_property
-    def backlog(self) -> LineChart:
+    def backlog_chart(self) -> LineChart:
         """The backlog at the end of each step."""
         sizes = self._backlog_sizes(self.time_series, self._period.window.until)
         step = self._period.step
         active = (at for at, each in self.time_series.steps if each != Figures())
-        began = min(first_subscription_time() or g.now, next(active, g.now))
+        began = min(oldest_subscription_time() or g.now, next(active, g.now))
         earlier = None
         if (series := self._earlier_series) is not None:
-            earlier_backlog = self._backlog_sizes(series, self.comparison.drawn.until)
+            earlier_backlog = self._backlog_sizes(series, self.comparison.series_window.until)
             earlier = self._align_earlier_values("backlog", earlier_backlog, format_count)
-        earlier_sizes = earlier.known if earlier else ()
+        earlier_sizes = earlier.present_values if earlier else ()
         return lines_and_bars.lay_out_line_chart(
             [
                 (at, {"backlog": size if began < at + step and at <= g.now else None}, None)
@@ -205,46 +207,46 @@ class Charts:
             step=self._period.step,
             scale=lines_and_bars.linear_scale(max([*sizes, *earlier_sizes]), write=format_count),
             write=format_count,
-            zone=presentation.zone(),
+            zone=presentation.reader_time_zone(),
             earlier=earlier,
         )
 
     @cached_property
-    def durations(self) -> LineChart:
+    def duration_chart(self) -> LineChart:
         """Percentile lines for the selected segment."""
         slots = []
         for at, figures in self.time_series.steps:
-            percentiles = figures.percentiles_of(self._period.seg)
+            percentiles = figures.percentiles_of_segment(self._period.seg)
             sample_size = percentiles.count if percentiles else 0
             slots.append((at, percentile_values(percentiles), sample_size))
         values = [value for _, each, _ in slots for value in each.values() if value is not None]
         earlier = self._comparison_line(
             "p95",
-            lambda each: percentile_values(each.percentiles_of(self._period.seg))["p95"],
+            lambda each: percentile_values(each.percentiles_of_segment(self._period.seg))["p95"],
             presentation.format_milliseconds,
         )
         if earlier:
-            values += earlier.known
+            values += earlier.present_values
         return lines_and_bars.lay_out_line_chart(
             slots,
             keys=PERCENTILE_LABELS,
             step=self._period.step,
             scale=lines_and_bars.log_scale(values, named=_DURATION_TICK_LABELS),
             write=presentation.format_milliseconds,
-            zone=presentation.zone(),
+            zone=presentation.reader_time_zone(),
             earlier=earlier,
         )
 
     @cached_property
-    def retries(self) -> LineChart:
+    def retry_rate_chart(self) -> LineChart:
         """The retry rate over time."""
         steps = self.time_series.steps
         earlier = self._comparison_line(
-            "retry rate", lambda each: each.retry_rate, presentation.percent
+            "retry rate", lambda each: each.retry_rate, presentation.format_percent
         )
         rates = [each.retry_rate or 0 for _, each in steps]
         if earlier:
-            rates += earlier.known
+            rates += earlier.present_values
         return lines_and_bars.lay_out_line_chart(
             [(at, {"retries": each.retry_rate}, each.ended) for at, each in steps],
             keys=RETRY_SERIES_LABELS,
@@ -252,37 +254,41 @@ class Charts:
             scale=lines_and_bars.linear_scale(
                 max([0.1, *rates]), write=lambda share: f"{100 * share:.0f} %"
             ),
-            write=presentation.percent,
-            zone=presentation.zone(),
+            write=presentation.format_percent,
+            zone=presentation.reader_time_zone(),
             earlier=earlier,
         )
 
     @cached_property
-    def ranges(self) -> Scale:
+    def percentile_scale(self) -> Scale:
         """The log scale on which the duration percentiles of all states are drawn."""
-        value_groups = (percentile_values(each).values() for each in self.figures.percentiles())
+        value_groups = (
+            percentile_values(each).values() for each in self.period_totals.segment_percentiles()
+        )
         values = [value for each in value_groups for value in each if value is not None]
         return lines_and_bars.log_scale(values, named=_DURATION_TICK_LABELS)
 
     @property
-    def figures(self) -> Figures:
+    def period_totals(self) -> Figures:
         """Totals for the period."""
         return self.time_series.whole
 
     @cached_property
-    def earlier_figures(self) -> Figures | None:
+    def earlier_period_totals(self) -> Figures | None:
         """Totals for the earlier period, if a comparison was chosen."""
         period = self._period
         if not period.vs:
             return None
         window = self.comparison.window
-        return self._reads.add(read_figures, window, period.sub, tenant=period.whose)()
+        return self._query_batch.add(
+            read_figures, window, period.sub, tenant=period.effective_tenant
+        )()
 
     @cached_property
-    def links(self) -> Mapping[str, Sequence[str]]:
+    def delivery_urls_by_outcome(self) -> Mapping[str, Sequence[str]]:
         """For each outcome, the URL of each step's deliveries."""
         period = self._period
-        counted = self._period.counted
+        counted = self._period.rollup_window
         # url_for is slow, so call it once and append each step's parameters by hand.
         url = url_for("deliveries.index", tenant=period.tenant, sub=period.sub)
         separator = "&" if "?" in url else "?"
@@ -299,21 +305,21 @@ class Charts:
         period = self._period
         window = self._period.window
         scope = IncidentFilter(
-            sub=period.sub, tenant=period.whose, since=window.since, until=window.until
+            sub=period.sub, tenant=period.effective_tenant, since=window.since, until=window.until
         )
-        return ops.incidents.list_page(ctx, scope, limit=_MAX_INCIDENT_MARKS).rows
+        return ops.incidents.list_page(ctx, scope, limit=_MAX_INCIDENT_MARKERS).rows
 
     @property
-    def incident_ids(self) -> Sequence[tuple[UUID, bool]]:
+    def incident_ids_and_states(self) -> Sequence[tuple[UUID, bool]]:
         """Each incident's id and whether it is open, to detect when the markers need redrawing."""
         return [(incident.id, incident.is_open) for incident in self.incidents]
 
     @property
-    def marks(self) -> Sequence[IncidentMarker]:
+    def incident_markers(self) -> Sequence[IncidentMarker]:
         """The incident markers on the outcomes chart. The newest open incident gets the label."""
         period_incidents = self.incidents
         ids = {incident.subscription_id for incident in period_incidents}
-        names = subscription_names(ids, with_tenants=not self._period.whose)
+        names = subscription_names(ids, with_tenants=not self._period.effective_tenant)
         labelled = next((incident for incident in period_incidents if incident.is_open), None)
         return [
             IncidentMarker(
@@ -323,54 +329,61 @@ class Charts:
                 incident is (labelled or period_incidents[0]),
             )
             for incident in period_incidents
-            if (x := self.outcomes.x(incident.began_at)) is not None
+            if (x := self.outcome_chart.x_percent(incident.began_at)) is not None
         ]
 
-    def _read(self, window: TimeWindow, step: timedelta, begins_at: datetime) -> TimeSeries:
+    def _read_time_series(
+        self, window: TimeWindow, step: timedelta, begins_at: datetime
+    ) -> TimeSeries:
         period = self._period
-        return self._reads.add(
-            read_time_series, window, step, period.sub, begins_at=begins_at,
-            of=(*MEASURES_IN_SEGMENT[period.seg], DurationKind.PARKED), tenant=period.whose,
-        )()  # fmt: skip
+        return self._query_batch.add(
+            read_time_series,
+            window,
+            step,
+            period.sub,
+            begins_at=begins_at,
+            of=(*DURATION_KINDS_IN_SEGMENT[period.seg], DurationKind.PARKED),
+            tenant=period.effective_tenant,
+        )()
 
     def _backlog_sizes(self, series: TimeSeries, until: datetime) -> list[int]:
         """Return the backlog after each step of a series that ends at ``until``."""
         period = self._period
-        size = self.trend.size
+        size = self.backlog_trend.size
         if (end := round_up_to_period(until, rollup_size_at(until))) < g.now:
-            size -= self._reads.add(
+            size -= self._query_batch.add(
                 read_figures, TimeWindow(end, g.now), period.sub, of=(DurationKind.PARKED,),
-                tenant=period.whose,
-            )().growth  # fmt: skip
-        changes = [each.growth for _, each in series.steps]
-        return past_backlog_sizes(size, changes, is_capped=self.trend.is_capped)
+                tenant=period.effective_tenant,
+            )().backlog_growth  # fmt: skip
+        changes = [each.backlog_growth for _, each in series.steps]
+        return past_backlog_sizes(size, changes, is_capped=self.backlog_trend.is_size_capped)
 
     @cached_property
     def _earlier_series(self) -> TimeSeries | None:
         if not self._period.vs:
             return None
-        drawn = self.comparison.drawn
-        return self._read(drawn, self.comparison.step, drawn.since)
+        drawn = self.comparison.series_window
+        return self._read_time_series(drawn, self.comparison.step_size, drawn.since)
 
     def _comparison_line(
-        self, name: str, value_of: Callable[[Figures], float | None], write: Format
+        self, name: str, value_of: Callable[[Figures], float | None], write: ValueFormatter
     ) -> ComparisonSeries | None:
         if (series := self._earlier_series) is None:
             return None
         return self._align_earlier_values(name, [value_of(each) for _, each in series.steps], write)
 
     def _align_earlier_values(
-        self, name: str, values: Sequence[float | None], write: Format
+        self, name: str, values: Sequence[float | None], write: ValueFormatter
     ) -> ComparisonSeries:
         """Pick the earlier period's value for each time step of the displayed period."""
         comparison = self.comparison
         steps = self.time_series.steps
         name = f"{name}, {comparison.name}"
-        if self.earlier_figures == Figures():
+        if self.earlier_period_totals == Figures():
             return ComparisonSeries(f"{name} (no data)", [None] * len(steps), write)
-        if comparison.step > self._period.step:
+        if comparison.step_size > self._period.step:
             name += " (hourly)"
-        return ComparisonSeries(name, [values[comparison.index(at)] for at, _ in steps], write)
+        return ComparisonSeries(name, [values[comparison.step_index(at)] for at, _ in steps], write)
 
 
 def percentile_values(percentiles: Percentiles | None) -> Mapping[str, float | None]:

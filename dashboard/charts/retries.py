@@ -41,7 +41,7 @@ def read_retry_breakdown(
 
     Pass the period's figures as ``period_totals`` if they are already loaded.
     """
-    query = select_subscription_ids(period.whose).add_columns(
+    query = select_subscription_ids(period.effective_tenant).add_columns(
         Subscription.name, Subscription.tenant
     )
     if period.sub is not None:
@@ -49,9 +49,9 @@ def read_retry_breakdown(
     oldest = query.order_by(Subscription.id).limit(_MAX_SUBSCRIPTIONS_EXAMINED)
     worst = query.where(equals_any_id(Subscription.id, unhealthy[:_MAX_SUBSCRIPTIONS_EXAMINED]))
     subs = {row.id: row for row in db.session.execute(oldest.union_all(worst))}
-    batch = ops.statistics.QueryBatch(ctx, period.whose)
+    batch = ops.statistics.QueryBatch(ctx, period.effective_tenant)
     window = period.window
-    tenant = period.whose
+    tenant = period.effective_tenant
     period_totals = (
         period_totals
         or batch.add(read_figures, window, period.sub, of=COUNTERS_ONLY, tenant=tenant)()
@@ -61,7 +61,7 @@ def read_retry_breakdown(
     )()
     retrying = (id_ for id_ in subs if figures_by_id[id_].retries)
     top = sorted(retrying, key=lambda id_: -figures_by_id[id_].retries)[:_MAX_SUBSCRIPTIONS_SHOWN]
-    top_figures = Figures.added_up(figures_by_id[id_] for id_ in top)
+    top_figures = Figures.sum_of(figures_by_id[id_] for id_ in top)
     rest = Figures(
         retries=period_totals.retries - top_figures.retries,
         ended=period_totals.ended - top_figures.ended,

@@ -33,13 +33,13 @@ _MARKER_STYLE_BY_STATE: Final[Mapping[str, str]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Scale:
+class RowTimeScale:
     """Maps the time since a delivery was received to a position in percent."""
 
     end: int  # the scale's length in seconds; a key of TICK_LABELS_BY_SCALE
 
     @classmethod
-    def smallest_that_fits(cls, rows: Iterable[Delivery], now: datetime) -> Scale:
+    def smallest_that_fits(cls, rows: Iterable[Delivery], now: datetime) -> RowTimeScale:
         """Return the shortest scale with room for every row, or else the longest."""
         longest = max(
             ((_timeline_end_time(row, now) - row.created_at).total_seconds() for row in rows),
@@ -52,9 +52,12 @@ class Scale:
     @property
     def ticks(self) -> list[tuple[float, str]]:
         """The position and text of each label."""
-        return [(self.x(seconds), text) for seconds, text in TICK_LABELS_BY_SCALE[self.end].items()]
+        return [
+            (self.x_percent(seconds), text)
+            for seconds, text in TICK_LABELS_BY_SCALE[self.end].items()
+        ]
 
-    def x(self, seconds: float) -> float:
+    def x_percent(self, seconds: float) -> float:
         """Return the position of a time in percent. Times beyond the scale are drawn at its end."""
         inside = min(max(seconds, 0), self.end)
         return round(
@@ -87,12 +90,12 @@ class RowTimeline:
 
 
 def lay_out_row_timeline(
-    row: Delivery, marks: Sequence[TimelineMarker], scale: Scale, now: datetime
+    row: Delivery, marks: Sequence[TimelineMarker], scale: RowTimeScale, now: datetime
 ) -> RowTimeline:
     """Lay out a delivery's attempts, waits and outcome."""
 
     def x_percent_at(at: datetime) -> float:
-        return scale.x((at - row.created_at).total_seconds())
+        return scale.x_percent((at - row.created_at).total_seconds())
 
     is_open = row.current_state not in FINISHED
     trail = [mark for mark in marks if mark.state != FENCED_STATE]

@@ -18,7 +18,7 @@ _IDLE_SEGMENT_KINDS: Final = frozenset(
     {SegmentKind.WAITING, SegmentKind.SLEEPING, SegmentKind.HELD}
 )
 # An idle period can be shortened on the axis if it is over this many times as long as all activity.
-_LONG_IDLE_FACTOR: Final = 3
+_MIN_IDLE_TO_ACTIVE_RATIO: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +89,7 @@ def lay_out_delivery_strips(
             for id_, segments in offset_segments.items()
         },
         ticks=tuple(axis.ticks),
-        cuts=tuple(axis.cuts),
+        cuts=tuple(axis.breaks),
         can_compress=idle != parked,
         is_open=any(segment.is_open for *_, segment in spans),
     )
@@ -118,7 +118,7 @@ def _long_gaps(gaps: Iterator[Interval], end: int) -> Iterator[Interval]:
     """Return the gaps that are long enough to dwarf everything else."""
     candidates = list(gaps)
     busy = max(1, end - sum(stop - start for start, stop in candidates))
-    return (gap for gap in candidates if gap[1] - gap[0] > _LONG_IDLE_FACTOR * busy)
+    return (gap for gap in candidates if gap[1] - gap[0] > _MIN_IDLE_TO_ACTIVE_RATIO * busy)
 
 
 def _lay_out_strip(
@@ -129,15 +129,15 @@ def _lay_out_strip(
         if segment.kind is SegmentKind.PARKED:
             continue
         start = offset + segment.start_ms
-        x = axis.x(start)
-        label = presentation.segment_label(segment)
-        duration_text = presentation.milliseconds(segment.duration_ms)
+        x = axis.x_percent(start)
+        label = presentation.timeline_segment_label(segment)
+        duration_text = presentation.format_duration_ms(segment.duration_ms)
         suffix = " so far" if segment.is_open else ""
         mark = StripSegment(
             kind=segment.kind,
             look=presentation.TIMELINE_SEGMENT_STYLES[segment.kind],
             x=x,
-            width=round(axis.x(start + segment.duration_ms) - x, 3),
+            width=round(axis.x_percent(start + segment.duration_ms) - x, 3),
             start_ms=start,
             duration_ms=segment.duration_ms,
             title=f"{label} {duration_text}{suffix}",

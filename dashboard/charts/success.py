@@ -12,7 +12,7 @@ from flask import g
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.stats.figures import HALF_HOUR, Figures, TimeWindow, floor
+from fencepost.stats.figures import HALF_HOUR, Figures, TimeWindow, round_down_to_period
 from fencepost.store.statistics.figures import read_subscription_series
 
 BARS_PER_DAY: Final = 48
@@ -34,7 +34,7 @@ class EndpointSuccessChart:
     bars: Sequence[Bar]
 
     @property
-    def share(self) -> float | None:
+    def success_rate(self) -> float | None:
         """The fraction of the endpoint's attempts that succeeded, or None if there were none."""
         ended = sum(bar.ended for bar in self.bars)
         return sum(bar.delivered for bar in self.bars) / ended if ended else None
@@ -42,7 +42,7 @@ class EndpointSuccessChart:
 
 def read_success_charts(ids: Sequence[UUID]) -> Mapping[UUID, EndpointSuccessChart]:
     """Read the last day's bars for the given endpoints, which must be the caller's."""
-    until = floor(g.now, HALF_HOUR) + HALF_HOUR
+    until = round_down_to_period(g.now, HALF_HOUR) + HALF_HOUR
     day = TimeWindow(until - BARS_PER_DAY * HALF_HOUR, until)
     sums = ops.statistics.run_merged_query(
         ctx, read_subscription_series, day, HALF_HOUR, ids, tenant=g.actor.tenant

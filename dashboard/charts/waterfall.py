@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from fencepost.dashboard.charts.axis import Axis, AxisBreak, Interval, Tick, subtract_intervals
-from fencepost.dashboard.runtime import is_portal
+from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.presentation import StateStyle
 from fencepost.deliveries import customer_wording, explanation
@@ -18,7 +18,7 @@ from fencepost.deliveries.explanation import (
     FENCED_OUT_LABEL,
     describe_fenced_write,
     describe_trail_row,
-    format_offset,
+    format_time_offset,
 )
 from fencepost.deliveries.states import Fact, State
 from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline
@@ -28,16 +28,18 @@ _IDLE_SEGMENT_KINDS: Final = frozenset(
     {SegmentKind.WAITING, SegmentKind.SLEEPING, SegmentKind.HELD, SegmentKind.PARKED}
 )
 # An idle period can be shortened on the axis if it is over this many times as long as all activity.
-_LONG_IDLE_FACTOR: Final = 3
-_MIN_VISIBLE_WIDTH: Final = 0.4  # percent (about three pixels); a narrower bar is hard to see
-_HEADROOM_FRACTION: Final = 0.06
-_MIN_HEADROOM_MS: Final = 4_000
+_MIN_IDLE_TO_ACTIVE_RATIO: Final = 3
+_MIN_VISIBLE_WIDTH_PERCENT: Final = (
+    0.4  # percent (about three pixels); a narrower bar is hard to see
+)
+_AXIS_HEADROOM_FRACTION: Final = 0.06
+_MIN_AXIS_HEADROOM_MS: Final = 4_000
 _WAITING_SEGMENT_KINDS: Final = frozenset({SegmentKind.WAITING, SegmentKind.HELD})
 _LEASED_SEGMENT_KINDS: Final = frozenset({SegmentKind.PREPARING, SegmentKind.IN_FLIGHT})
 _WORKER_SEGMENT_KINDS: Final = _LEASED_SEGMENT_KINDS | {SegmentKind.FENCED}
 _LEASED_STATES: Final = frozenset({State.LEASED, State.ATTEMPTED})
-_OPERATOR_FACTS: Final = frozenset({Fact.REPLAYED, Fact.DISCARDED})
-_MAX_STAGES: Final = 40
+_OPERATOR_ACTION_STATES: Final = frozenset({Fact.REPLAYED, Fact.DISCARDED})
+_MAX_UNCOLLAPSED_STAGES: Final = 40
 _FIRST_STAGES_SHOWN = 4
 _LAST_STAGES_SHOWN = 24
 
@@ -82,7 +84,7 @@ class StageRow:
     offset: str | None
 
     @property
-    def has_head(self) -> bool:
+    def has_title_row(self) -> bool:
         """Whether the title gets its own row."""
         return len(self.bars) != 1 or self.bars[0].segment.kind in _WORKER_SEGMENT_KINDS
 
@@ -133,9 +135,9 @@ def lay_out_waterfall(
     return Waterfall(
         rows=tuple(_lay_out_stage_rows(timeline, row_stages, axis)),
         ticks=tuple(axis.ticks),
-        cuts=tuple(axis.cuts),
+        cuts=tuple(axis.breaks),
         can_compress=is_compressed or _is_worth_compressing(segments, axis),
-        now_x=axis.x(growing[0]) if growing else None,
+        now_x=axis.x_percent(growing[0]) if growing else None,
         room_ms=axis.end - growing[0] if growing else None,
         attempts=tuple(attempts),
     )
@@ -143,7 +145,7 @@ def lay_out_waterfall(
 
 def _is_worth_compressing(segments: Sequence[Segment], axis: Axis) -> bool:
     """Return whether an active bar is too narrow to read, and an idle period could be cut."""
-    narrowest = _MIN_VISIBLE_WIDTH * (axis.end - axis.start)
+    narrowest = _MIN_VISIBLE_WIDTH_PERCENT * (axis.end - axis.start)
     active = (each for each in segments if each.kind not in _IDLE_SEGMENT_KINDS)
     has_sliver = any(100 * each.duration_ms < narrowest for each in active)
     return has_sliver and bool(_compressed_intervals(segments, is_compressed=True))
@@ -162,7 +164,7 @@ def _build_time_axis(segments: Sequence[Segment], *, is_compressed: bool) -> Axi
     ):
         # Extend the axis, so that the bar of an unfinished segment can grow until the next redraw.
         scaled_ms = end - start - sum(stop - begin for begin, stop in cuts)
-        end += max(_MIN_HEADROOM_MS, int(scaled_ms * _HEADROOM_FRACTION))
+        end += max(_MIN_AXIS_HEADROOM_MS, int(scaled_ms * _AXIS_HEADROOM_FRACTION))
     return Axis(start, end, cuts)
 
 
@@ -176,7 +178,7 @@ def _compressed_intervals(segments: Sequence[Segment], *, is_compressed: bool) -
     active = [
         each for each in segments if each.kind not in _IDLE_SEGMENT_KINDS and each.duration_ms
     ]
-    min_idle_ms = _LONG_IDLE_FACTOR * max(1, sum(each.duration_ms for each in active))
+    min_idle_ms = _MIN_IDLE_TO_ACTIVE_RATIO * max(1, sum(each.duration_ms for each in active))
     idle = [
         (each.start_ms, each.end_ms)
         for each in segments
@@ -198,8 +200,8 @@ def _lay_out_stage_rows(
 ) -> Iterator[StageRow | CollapsedStagesRow]:
     for number, stage in enumerate(stages):
         if isinstance(stage, CollapsedStages):
-            x = axis.x(stage.start_ms)
-            yield CollapsedStagesRow(stage, x, round(axis.x(stage.end_ms) - x, 3))
+            x = axis.x_percent(stage.start_ms)
+            yield CollapsedStagesRow(stage, x, round(axis.x_percent(stage.end_ms) - x, 3))
             continue
         at = stage.act_ms
         first = stage.segments[0][1] if stage.segments else None
@@ -211,13 +213,13 @@ def _lay_out_stage_rows(
             bars=tuple(
                 _lay_out_bar(timeline, index, segment, axis) for index, segment in stage.segments
             ),
-            x=None if at is None else axis.x(at),
-            offset=None if begin is None else format_offset(timedelta(milliseconds=begin)),
+            x=None if at is None else axis.x_percent(at),
+            offset=None if begin is None else format_time_offset(timedelta(milliseconds=begin)),
         )
 
 
 def _lay_out_bar(timeline: Timeline, index: int, segment: Segment, axis: Axis) -> Bar:
-    x = axis.x(segment.start_ms)
+    x = axis.x_percent(segment.start_ms)
     ending = timeline.row_that_ended(segment)
     began = timedelta(milliseconds=segment.start_ms)
     end_icon: StateStyle | None
@@ -228,12 +230,12 @@ def _lay_out_bar(timeline: Timeline, index: int, segment: Segment, axis: Axis) -
     return Bar(
         key=f"bar-{index}",
         segment=segment,
-        look=presentation.segment_style(segment.kind),
-        label=presentation.segment_label(segment),
-        offset=format_offset(began),
-        took=presentation.milliseconds(segment.duration_ms),
+        look=presentation.timeline_segment_style(segment.kind),
+        label=presentation.timeline_segment_label(segment),
+        offset=format_time_offset(began),
+        took=presentation.format_duration_ms(segment.duration_ms),
         x=x,
-        width=round(axis.x(segment.end_ms) - x, 3),
+        width=round(axis.x_percent(segment.end_ms) - x, 3),
         end=end_icon,
         since=timeline.origin + began if segment.is_open and timeline.origin else None,
         growth=axis.percent_per_second(segment.end_ms) if segment.is_open else 0.0,
@@ -314,7 +316,9 @@ def _operator_or_lost_worker_stage(
     fenced_leases: Collection[tuple[str, int]],
 ) -> Stage | None:
     """Return the stage for an operator's action, or for a worker that was never heard of again."""
-    if ending.state in _OPERATOR_FACTS and not customer_wording.failed_filter_condition(ending):
+    if ending.state in _OPERATOR_ACTION_STATES and not customer_wording.failed_filter_condition(
+        ending
+    ):
         return _operator_stage(timeline, ending)
     lease = (ending.worker_id or "", ending.fencing_token or 0)
     if ending.state == Fact.LEASE_EXPIRED and ending.worker_id and lease not in fenced_leases:
@@ -334,9 +338,9 @@ def _continues_stage(stage: Stage, segment: Segment) -> bool:
 
 
 def _start_stage(timeline: Timeline, segment: Segment) -> Stage:
-    look = presentation.segment_style(segment.kind)
+    look = presentation.timeline_segment_style(segment.kind)
     stage = Stage(look.label.capitalize(), look, attempt=segment.attempt)
-    if is_portal():
+    if is_portal_request():
         return stage
     match segment.kind:
         case SegmentKind.INGEST if source := source_name_from_node(segment.worker_id):
@@ -378,7 +382,8 @@ def _retry_wait_note(timeline: Timeline, segment: Segment) -> str:
     due = (row.detail or {}).get("due_at")
     if not isinstance(due, str):
         return why
-    return f"{why} until {presentation.second(datetime.fromisoformat(due))[11:]}".strip()
+    time_of_day = presentation.format_time_to_second(datetime.fromisoformat(due))[11:]
+    return f"{why} until {time_of_day}".strip()
 
 
 def _describe_attempt_outcome(
@@ -386,7 +391,7 @@ def _describe_attempt_outcome(
 ) -> tuple[str, StateStyle, str]:
     title = f"Attempt {segment.attempt}"
     if ending is None:
-        look = presentation.segment_style(segment.kind)
+        look = presentation.timeline_segment_style(segment.kind)
         return title, look, look.label
     look = presentation.trail_row_style(ending)
     match ending.state:
@@ -406,9 +411,9 @@ def _describe_attempt_outcome(
             title = f"Before attempt {segment.attempt}"
             outcome_text = "ended by an operator"
         case _:
-            look = presentation.segment_style(segment.kind)
+            look = presentation.timeline_segment_style(segment.kind)
             outcome_text = ""
-    if outcome_text and is_portal():
+    if outcome_text and is_portal_request():
         outcome_text = customer_wording.describe_trail_row(ending)
     if segment.kind is SegmentKind.PREPARING and outcome_text:
         title = f"Before attempt {segment.attempt}"
@@ -428,7 +433,7 @@ def _failure_label(row: TrailRow) -> str:
 def _operator_stage(timeline: Timeline, row: TrailRow) -> Stage:
     title = "Replayed" if row.state == Fact.REPLAYED else "Discarded"
     at = timeline.offset_ms(row.created_at)
-    if is_portal():
+    if is_portal_request():
         return Stage(
             customer_wording.describe_trail_row(row),
             presentation.TRAIL_ROW_STYLES[row.state],
@@ -462,11 +467,11 @@ class AttemptRow:
     took: str
 
 
-def sending(timeline: Timeline, stage: Stage) -> AttemptRow:
+def build_attempt_row(timeline: Timeline, stage: Stage) -> AttemptRow:
     """Return the row of the attempts tab for a stage that sent a request."""
     flight = next(each for _, each in stage.segments if each.kind is SegmentKind.IN_FLIGHT)
     sent = timeline.rows[(flight.seq or 0) - timeline.rows[0].seq]
-    took = presentation.milliseconds(flight.duration_ms)
+    took = presentation.format_duration_ms(flight.duration_ms)
     return AttemptRow(stage, sent, timeline.row_that_ended(flight), took)
 
 
@@ -482,7 +487,7 @@ def stages_of_attempt(all_stages: Sequence[Stage], attempt: int) -> list[Stage]:
 
 def collapse_middle_stages(all_stages: Sequence[Stage]) -> Iterator[Stage | CollapsedStages]:
     """Collapse the middle of a very long timeline into one summary."""
-    if len(all_stages) <= _MAX_STAGES:
+    if len(all_stages) <= _MAX_UNCOLLAPSED_STAGES:
         yield from all_stages
         return
     hidden = all_stages[_FIRST_STAGES_SHOWN:-_LAST_STAGES_SHOWN]
@@ -510,13 +515,14 @@ def time_per_segment_kind(timeline: Timeline) -> Sequence[SegmentTimeShare]:
     result = []
     x = 0.0
     widths = {
-        kind: max(_MIN_VISIBLE_WIDTH, 100 * spent / total_ms) for kind, spent in totals.items()
+        kind: max(_MIN_VISIBLE_WIDTH_PERCENT, 100 * spent / total_ms)
+        for kind, spent in totals.items()
     }
     scale = 100 / sum(widths.values())
     for kind, spent in totals.items():
         width = widths[kind] * scale
-        look = presentation.segment_style(kind)
-        took = presentation.milliseconds(spent)
+        look = presentation.timeline_segment_style(kind)
+        took = presentation.format_duration_ms(spent)
         result.append(
             SegmentTimeShare(look, kind, took, 100 * spent / total_ms, round(x, 3), round(width, 3))
         )
@@ -551,14 +557,14 @@ def trail_lines(timeline: Timeline) -> Iterator[TrailLine]:
         if isinstance(row, FencedWrite):
             yield _fenced_write_line(row, timeline.origin)
             continue
-        if is_portal():
+        if is_portal_request():
             text = customer_wording.describe_trail_row(row)
         else:
             text = describe_trail_row(row, before=before)
         yield TrailLine(
             key=f"row-{row.seq}",
             look=presentation.trail_row_style(row),
-            offset=format_offset(row.created_at - timeline.origin),
+            offset=format_time_offset(row.created_at - timeline.origin),
             at=row.created_at,
             text=text,
             worker_id=row.worker_id,
@@ -573,7 +579,7 @@ def _fenced_write_line(write: FencedWrite, origin: datetime) -> TrailLine:
     return TrailLine(
         key=f"fenced-{write.worker_id}-{write.fencing_token}",
         look=presentation.TRAIL_ROW_STYLES[FENCED_OUT_LABEL],
-        offset=format_offset(write.noted_at - origin),
+        offset=format_time_offset(write.noted_at - origin),
         at=write.noted_at,
         text=describe_fenced_write(write),
         worker_id=write.worker_id,

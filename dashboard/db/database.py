@@ -20,10 +20,10 @@ from sqlalchemy.engine import Connection as SQLAlchemyConnection
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.exc import TimeoutError as PoolExhaustedError
 
-from fencepost.connections import wrong_node
+from fencepost.connections import as_wrong_node_error
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.db.pools import (
-    Open,
+    ConnectionFactory,
     OutageError,
     Pools,
     ReservingPool,
@@ -31,7 +31,12 @@ from fencepost.dashboard.db.pools import (
     current_node,
     refresh_fleet,
 )
-from fencepost.errors import DatabaseUnavailableError, FencepostError, NodeAwayError, NotFoundError
+from fencepost.errors import (
+    DatabaseUnavailableError,
+    FencepostError,
+    NodeUnreachableError,
+    NotFoundError,
+)
 from fencepost.settings import Settings
 from fencepost.store import connections
 from fencepost.store.encodings import unstorable_text_error
@@ -46,16 +51,16 @@ _TENANT_ENVIRON_KEY: Final = "fencepost.tenant"
 TENANT_NODES_ENVIRON_KEY: Final = "fencepost.tenant_nodes"
 POOL_SIZE: Final = 16  # the maximum per pool; each connection is opened on first use
 # A page's query is cancelled after this long, so that it cannot tie up a connection.
-_PAGE_STATEMENT_TIMEOUT: Final = timedelta(seconds=2)
+_DEFAULT_STATEMENT_TIMEOUT: Final = timedelta(seconds=2)
 _UNDEFINED_OBJECT_ERRORS: Final = (
     psycopg.errors.UndefinedTable,
     psycopg.errors.UndefinedColumn,
     psycopg.errors.UndefinedFunction,
     psycopg.errors.UndefinedObject,
 )
-PAGE_QUERY_TIMEOUT: Final = f"{_PAGE_STATEMENT_TIMEOUT.seconds} s"
-ONE_OFF_QUERY_TIMEOUT: Final = "5 s"  # for one-off queries, such as a replay's exact count
-_REPLICA_CATCH_UP_SECONDS: Final = 0.5
+PAGE_QUERY_TIMEOUT: Final = f"{_DEFAULT_STATEMENT_TIMEOUT.seconds} s"
+SLOW_QUERY_TIMEOUT: Final = "5 s"  # for one-off queries, such as a replay's exact count
+_MAX_REPLICA_WAIT_SECONDS: Final = 0.5
 _REPLICA_POLL_SECONDS: Final = 0.01
 # After the read replica was down, lagging or promoted, reads use the primary for this long.
 _REPLICA_COOLDOWN_SECONDS: Final = 30
@@ -65,15 +70,15 @@ class StatementTimeoutError(DatabaseUnavailableError):
     """A query was cancelled by the statement timeout."""
 
 
-def node_unreachable_error(*names: str) -> NodeAwayError:
+def node_unreachable_error(*names: str) -> NodeUnreachableError:
     """Return the error for a request that needs unreachable nodes. Only operators see the names."""
     noun = "Nodes" if len(names) > 1 else "Node"
     nodes = f"{noun} {' and '.join(names)}"
     subject = nodes if may_see_node_names() else "Some data"
-    return NodeAwayError(f"{subject} cannot be reached right now.")
+    return NodeUnreachableError(f"{subject} cannot be reached right now.")
 
 
-class OwnerAwayError(NodeAwayError):
+class OwnerAwayError(NodeUnreachableError):
     """The fleet's owner node is unreachable, and a configuration edit or a login needs it."""
 
     FOR_CUSTOMERS: Final = "Changes and new logins are not possible right now. Try again shortly."
@@ -118,7 +123,7 @@ def init_app(app: Flask, settings: Settings) -> None:
                 schema=settings.schema,
             )
 
-    def new_engine(open_: Open) -> Engine:
+    def new_engine(open_: ConnectionFactory) -> Engine:
         engine = create_engine("postgresql+psycopg://", **_pool_options(open_))
         event.listen(engine, "begin", confine_to_request_tenant)
         return engine
@@ -158,11 +163,11 @@ def connect(url: str, settings: Settings) -> Connection[Any]:
         role="dashboard",
         schema=settings.schema,
         name="fencepost web",
-        statement_limit=_PAGE_STATEMENT_TIMEOUT,
+        statement_limit=_DEFAULT_STATEMENT_TIMEOUT,
     )
 
 
-def _pool_options(open_: Open) -> dict[str, Any]:
+def _pool_options(open_: ConnectionFactory) -> dict[str, Any]:
     def open_connection() -> Connection[Any]:
         conn = open_()
         conn.autocommit = False
@@ -264,7 +269,7 @@ def translate_db_error(
         return OutageError()
     # A "wrong node" error here means that an edit reached a node other than the owner. Publishing
     # translates that error itself, to WrongNodeError.
-    if wrong_node_error := wrong_node(error):
+    if wrong_node_error := as_wrong_node_error(error):
         return OwnerAwayError(wrong_node_error.node)
     return unstorable_text_error(cause)
 
@@ -302,8 +307,8 @@ class Replica:
 
 
 def _wait_for_replica(conn: Connection[Any], position: str) -> bool:
-    until = time.monotonic() + _REPLICA_CATCH_UP_SECONDS
-    while not checks.has_standby_reached(conn, position):
+    until = time.monotonic() + _MAX_REPLICA_WAIT_SECONDS
+    while not checks.has_standby_replayed_to(conn, position):
         if time.monotonic() > until:
             return False
         threading.Event().wait(_REPLICA_POLL_SECONDS)

@@ -38,7 +38,7 @@ from fencepost.dashboard.db.pools import (
     current_node,
     pools,
 )
-from fencepost.errors import DatabaseUnavailableError, NodeAwayError, SchemaError
+from fencepost.errors import DatabaseUnavailableError, NodeUnreachableError, SchemaError
 from fencepost.events import EVERY_TENANT
 from fencepost.shapes import NODES_AWAY, NOT_IN_FORCE
 from fencepost.store.fleet import Fleet, Node, edits
@@ -47,10 +47,10 @@ from fencepost.subscriptions.conventions import Conventions
 T = TypeVar("T")
 
 _MISSING_NODES_KEY: Final = "fencepost.away"
-_NODE_IS_CHOSEN_KEY: Final = "fencepost.node_is_chosen"
+_NODE_IS_PINNED_KEY: Final = "fencepost.node_is_chosen"
 _EDIT_PENDING_NODES_KEY: Final = "fencepost.not_in_force"
 _NODE_SLOT_KEY: Final = "fencepost.seat"
-_SLOT_TIMEOUT_SECONDS: Final = 5.0
+_NODE_SLOT_TIMEOUT_SECONDS: Final = 5.0
 
 
 def fleet() -> Fleet:
@@ -67,16 +67,16 @@ def nodes_for_request(tenant: str | None = None) -> Sequence[Node]:
     return fleet().nodes
 
 
-def each(work: Callable[[], T], among: Sequence[Node] | None = None) -> list[T]:
+def run_on_each_node(work: Callable[[], T], among: Sequence[Node] | None = None) -> list[T]:
     """Run ``work`` on each reachable node of ``among`` or of this request; list the results.
 
     The calls run concurrently, so ``work`` must not change shared state, and needs its own
-    ``transaction()`` to write. Raises NodeAwayError if no node responds.
+    ``transaction()`` to write. Raises NodeUnreachableError if no node responds.
     """
     among = nodes_for_request() if among is None else among
     if not among:
         return [work()]
-    results = _run_on_reachable(work, among)
+    results = _run_on_reachable_nodes(work, among)
     absent = [node for node in among if node not in results]
     note_missing_nodes(*absent)
     if not results:
@@ -84,27 +84,27 @@ def each(work: Callable[[], T], among: Sequence[Node] | None = None) -> list[T]:
     return [results[node] for node in among if node in results]
 
 
-def _run_on_reachable(work: Callable[[], T], among: Sequence[Node]) -> dict[Node, T]:
+def _run_on_reachable_nodes(work: Callable[[], T], among: Sequence[Node]) -> dict[Node, T]:
     """Run ``work`` on the request's own node in this thread, and on each other in a new thread."""
     own_node = current_node()
-    reachable = [node for node in among if node == own_node or not pools().is_away(node)]
+    reachable = [node for node in among if node == own_node or not pools().is_unreachable(node)]
     futures = {node: _start_thread_on_node(node, work) for node in reachable if node != own_node}
     results: dict[Node, T] = {}
     for node in sorted(reachable, key=lambda node: node != own_node):
-        with suppress(NodeAwayError), _detecting_node_outage(node):
+        with suppress(NodeUnreachableError), _detecting_node_outage(node):
             results[node] = work() if node == own_node else futures[node].result()
     return results
 
 
 @contextmanager
-def on(node: Node | None) -> Iterator[None]:
-    """Run a block on one node. Raises NodeAwayError."""
+def on_node(node: Node | None) -> Iterator[None]:
+    """Run a block on one node. Raises NodeUnreachableError."""
     if node is None:
         yield
     elif node == current_node():
         with _detecting_node_outage(node):
             yield
-    elif pools().is_away(node):
+    elif pools().is_unreachable(node):
         raise node_unreachable_error(node.name)
     else:
         with _detecting_node_outage(node), _switch_to_node(node):
@@ -116,12 +116,12 @@ def use_node(node: Node | None) -> None:
     if node is None:
         return
     if node != current_node():
-        if pools().is_away(node):
+        if pools().is_unreachable(node):
             raise node_unreachable_error(node.name)
         db.session.close()
         if not node.is_owner:
             _take_node_slot(node)
-    request.environ.update({NODE_ENVIRON_KEY: node, _NODE_IS_CHOSEN_KEY: True})
+    request.environ.update({NODE_ENVIRON_KEY: node, _NODE_IS_PINNED_KEY: True})
 
 
 def _take_node_slot(node: Node) -> None:
@@ -131,8 +131,8 @@ def _take_node_slot(node: Node) -> None:
     have to wait for those requests.
     """
     release_node_slot()
-    slots = pools().of(node).seats
-    if not slots.acquire(timeout=_SLOT_TIMEOUT_SECONDS):
+    slots = pools().pool_for_node(node).seats
+    if not slots.acquire(timeout=_NODE_SLOT_TIMEOUT_SECONDS):
         raise DatabaseUnavailableError("Timed out waiting for a database connection.")
     request.environ[_NODE_SLOT_KEY] = slots
 
@@ -144,17 +144,17 @@ def release_node_slot(_error: BaseException | None = None) -> None:
 
 
 def run_with_failover(work: Callable[[], T], *, may_repeat: bool = True) -> T:
-    """Run ``work``, and retry on another node if the request's node fails. Raises NodeAwayError."""
+    """Run ``work``, on another node if the request's node fails. Raises NodeUnreachableError."""
     spare_nodes = fleet().nodes[1:] if may_repeat else ()
     for _ in spare_nodes:
         node = current_node()
         try:
-            with on(node):
+            with on_node(node):
                 return work()
-        except NodeAwayError:
+        except NodeUnreachableError:
             if NODE_ENVIRON_KEY in request.environ or current_node() == node:
                 raise
-    with on(current_node()):
+    with on_node(current_node()):
         return work()
 
 
@@ -171,14 +171,19 @@ def note_missing_nodes(*absent: Node) -> None:
     missing_node_names().update(node.name for node in absent)
 
 
-def away() -> list[str]:
+def list_missing_nodes() -> list[str]:
     """Return the sorted names of the nodes whose data is missing from the response."""
     return sorted(request.environ.get(_MISSING_NODES_KEY, ()))
 
 
 def unreachable_node_names() -> list[str]:
     """Return the names of this request's nodes whose data is missing or that are known as down."""
-    return sorted({*away(), *(node.name for node in nodes_for_request() if pools().is_away(node))})
+    return sorted(
+        {
+            *list_missing_nodes(),
+            *(node.name for node in nodes_for_request() if pools().is_unreachable(node)),
+        }
+    )
 
 
 def add_node_warning_headers(conventions: Conventions, response: Response) -> Response:
@@ -192,7 +197,7 @@ def add_node_warning_headers(conventions: Conventions, response: Response) -> Re
 
     if behind := request.environ.get(_EDIT_PENDING_NODES_KEY):
         set_nodes_header(NOT_IN_FORCE, behind)
-    if absent := away():
+    if absent := list_missing_nodes():
         set_nodes_header(NODES_AWAY, absent)
         if "HX-Request" in request.headers:
             response.headers.setdefault("HX-Trigger", "live:nodes")
@@ -205,7 +210,7 @@ def add_node_warning_headers(conventions: Conventions, response: Response) -> Re
 def use_owner_node() -> None:
     """Send the rest of this request's queries to the owner, or raise OwnerAwayError."""
     if nodes := fleet():
-        if pools().is_away(nodes.owner):
+        if pools().is_unreachable(nodes.owner):
             raise OwnerAwayError(nodes.owner.name)
         use_node(nodes.owner)
 
@@ -215,10 +220,14 @@ def note_edit_pending_on_nodes(names: Sequence[str]) -> None:
     request.environ[_EDIT_PENDING_NODES_KEY] = names
 
 
-def require_up_to_date_actor(id_: UUID, tenant: str | None) -> None:
+def require_actor_copy_current(id_: UUID, tenant: str | None) -> None:
     """Raise OwnerAwayError if the node that authenticated the actor lacks an edit of its access."""
     node = current_node()
-    if node and not node.is_owner and edits.lacks_access_edit(connection(), str(id_), tenant or ""):
+    if (
+        node
+        and not node.is_owner
+        and edits.lacks_token_or_session_edit(connection(), str(id_), tenant or "")
+    ):
         raise OwnerAwayError(fleet().owner.name)
 
 
@@ -256,7 +265,7 @@ def _switch_to_node(node: Node) -> Iterator[None]:
 
 @contextmanager
 def _detecting_node_outage(node: Node) -> Iterator[None]:
-    """Mark the node as away on an outage, and raise NodeAwayError.
+    """Mark the node as away on an outage, and raise NodeUnreachableError.
 
     A slow query or an exhausted pool does not count as an outage.
     """
@@ -266,11 +275,11 @@ def _detecting_node_outage(node: Node) -> Iterator[None]:
             yield
     except OutageError as error:
         # If the block switched the request to another node with use_node(), that node failed.
-        if is_own and _NODE_IS_CHOSEN_KEY in request.environ:
+        if is_own and _NODE_IS_PINNED_KEY in request.environ:
             node = request.environ[NODE_ENVIRON_KEY]
-        pools().note_away(node, error)
+        pools().mark_unreachable(node, error)
         if is_own:
             db.session().invalidate()
-            if _NODE_IS_CHOSEN_KEY not in request.environ:
+            if _NODE_IS_PINNED_KEY not in request.environ:
                 request.environ.pop(NODE_ENVIRON_KEY, None)
         raise node_unreachable_error(node.name) from error

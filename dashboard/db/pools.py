@@ -38,15 +38,15 @@ NODE_ENVIRON_KEY: Final = "fencepost.node"
 FLEET_ENVIRON_KEY: Final = "fencepost.fleet"
 IS_PAGE_ENVIRON_KEY: Final = "fencepost.is_page"
 DATABASE_ERRORS: Final = (FencepostError, psycopg.Error, SQLAlchemyError)
-HEALTH_TIMEOUT_SECONDS: Final = 4.0
+HEALTH_CHECK_TIMEOUT_SECONDS: Final = 4.0
 """A node that does not respond to a health check for this long counts as away (unreachable)."""
-_HEALTH_INTERVAL_SECONDS: Final = 0.5
+_HEALTH_CHECK_INTERVAL_SECONDS: Final = 0.5
 _FLEET_RECHECK_SECONDS: Final = 5.0  # how often to check whether a single database joined a fleet
 # A pool shrinks to one idle connection after this long in which no two were in use at once.
-_SPARE_CONNECTION_SECONDS: Final = 10.0
+_CLOSE_SPARES_AFTER_SECONDS: Final = 10.0
 _MAX_CACHED_TENANT_NODES: Final = 100_000
 
-Open = Callable[[], Connection[Any]]
+ConnectionFactory = Callable[[], Connection[Any]]
 
 
 class OutageError(DatabaseUnavailableError):
@@ -71,15 +71,15 @@ class ReservingPool(QueuePool):
 
     def __init__(self, creator: Any, pool_size: int = 5, **options: Any) -> None:  # noqa: ANN401
         super().__init__(creator, pool_size, **options)
-        self._for_pages: Final = threading.Semaphore(pool_size - pool_size // 4)
-        self._crowded_at = -math.inf
+        self._page_slots: Final = threading.Semaphore(pool_size - pool_size // 4)
+        self._last_concurrent_use_at = -math.inf
 
-    def shrink(self) -> None:
+    def close_spare_connections(self) -> None:
         """Close all idle connections but one, unless several were in use a moment ago."""
         with suppress(Empty):
             while (
                 self.checkedin() > 1
-                and time.monotonic() - self._crowded_at > _SPARE_CONNECTION_SECONDS
+                and time.monotonic() - self._last_concurrent_use_at > _CLOSE_SPARES_AFTER_SECONDS
             ):
                 self._pool.get(block=False).close()
                 self._dec_overflow()
@@ -87,17 +87,17 @@ class ReservingPool(QueuePool):
     def connect(self) -> PoolProxiedConnection:
         """Return a connection. A page request waits while pages hold three quarters of the pool."""
         if self.checkedout():
-            self._crowded_at = time.monotonic()
+            self._last_concurrent_use_at = time.monotonic()
         if not (has_request_context() and IS_PAGE_ENVIRON_KEY in request.environ):
             return super().connect()
-        if not self._for_pages.acquire(timeout=self.timeout()):
+        if not self._page_slots.acquire(timeout=self.timeout()):
             raise PoolExhaustedError
         try:
             conn = super().connect()
         except BaseException:
-            self._for_pages.release()
+            self._page_slots.release()
             raise
-        cast("dict[str, object]", conn.record_info)[IS_PAGE_ENVIRON_KEY] = self._for_pages
+        cast("dict[str, object]", conn.record_info)[IS_PAGE_ENVIRON_KEY] = self._page_slots
         return conn
 
 
@@ -137,11 +137,11 @@ class NodePool:
             raise OutageError
         try:
             with translate_database_errors():
-                return self._open()
+                return self._open_verified_connection()
         except DatabaseUnavailableError as error:
             raise OutageError(str(error)) from error
 
-    def note_away(self, error: object) -> None:
+    def mark_unreachable(self, error: object) -> None:
         """Mark the node as away, so that requests skip it until a health check succeeds."""
         if not self.is_away:
             self.is_away = True
@@ -158,7 +158,7 @@ class NodePool:
         if self._is_closed:
             entry.close()
 
-    def _open(self) -> Connection[Any]:
+    def _open_verified_connection(self) -> Connection[Any]:
         for url in self._urls:
             conn = self._pools.connect(url)
             with self._lock:
@@ -178,30 +178,30 @@ class NodePool:
 
         A database that reports no fleet still counts as the owner, but not as any other node.
         """
-        return reported_fleet.here.id == self.node.id if reported_fleet else self.node.is_owner
+        return reported_fleet.this_node.id == self.node.id if reported_fleet else self.node.is_owner
 
     def _run_health_checks(self) -> None:
         conn = None
         while not self._is_closed:
             self._wake.clear()
-            timer = threading.Timer(HEALTH_TIMEOUT_SECONDS, self._cut)
+            timer = threading.Timer(HEALTH_CHECK_TIMEOUT_SECONDS, self._shut_down_sockets)
             timer.daemon = True
             timer.start()
             try:
-                conn = conn or self._open()
-                self._check(conn)
+                conn = conn or self._open_verified_connection()
+                self._check_health(conn)
             except Exception as error:  # noqa: BLE001  # the health check thread must survive
-                self.note_away(error)
+                self.mark_unreachable(error)
                 if conn:
                     conn.close()
                 conn = None
             finally:
                 timer.cancel()
-            self._wake.wait(_HEALTH_INTERVAL_SECONDS)
+            self._wake.wait(_HEALTH_CHECK_INTERVAL_SECONDS)
         if conn is not None:
             conn.close()
 
-    def _check(self, conn: Connection[Any]) -> None:
+    def _check_health(self, conn: Connection[Any]) -> None:
         read_at = time.monotonic()
         # A statement timeout, such as behind a migration's lock, still proves that the node is up.
         with suppress(psycopg.errors.QueryCanceled):
@@ -214,8 +214,8 @@ class NodePool:
             self.is_away = False
             log.info("node.back node=%s", self.node.name)
 
-    def _cut(self) -> None:
-        self.note_away(f"no answer in {HEALTH_TIMEOUT_SECONDS:g} s")
+    def _shut_down_sockets(self) -> None:
+        self.mark_unreachable(f"no answer in {HEALTH_CHECK_TIMEOUT_SECONDS:g} s")
         with self._lock:
             conns = list(self._conns)
         for conn in conns:
@@ -237,13 +237,13 @@ class Pools:
         url: str,
         *,
         connect: Callable[[str], Connection[Any]],
-        new_engine: Callable[[Open], Engine],
+        new_engine: Callable[[ConnectionFactory], Engine],
     ) -> None:
         self.connect: Final = connect
         self.new_engine: Final = new_engine
         self.known = Fleet()
         self.homes: Final[dict[str, Node]] = {}
-        self._entry: Final = entry
+        self._entry_engine: Final = entry
         self._url: Final = url
         self._lock: Final = threading.Lock()
         self._pools: dict[Node, NodePool] = {}
@@ -282,7 +282,7 @@ class Pools:
                 return
             # For the node that FENCEPOST_DATABASE_URL leads to, try that URL first: it may go
             # through a connection pooler.
-            entry_urls = {nodes.here: [self._url]} if is_from_entry and nodes else {}
+            entry_urls = {nodes.this_node: [self._url]} if is_from_entry and nodes else {}
             self._pools = {
                 node: old_pools.get(node)
                 or NodePool(node, self, [*entry_urls.get(node, ()), node.url(self._url)])
@@ -293,10 +293,10 @@ class Pools:
         for node in old_pools.keys() - set(nodes):
             old_pools[node].close()
         if is_from_entry:
-            self._entry.dispose()
+            self._entry_engine.dispose()
         log.info("fleet.changed nodes=%s", ",".join(node.name for node in nodes) or "-")
 
-    def of(self, node: Node) -> NodePool:
+    def pool_for_node(self, node: Node) -> NodePool:
         """Return a node's pool, or raise OutageError if the node has just left the fleet."""
         if (pool := self._pools.get(node)) is None:
             raise OutageError
@@ -305,8 +305,8 @@ class Pools:
     def engine(self, node: Node | None) -> Engine:
         """Return a node's engine, or ``entry`` for None or for the owner of a dissolved fleet."""
         if node is None or (node.is_owner and not self.known):
-            return self._entry
-        return self.of(node).engine
+            return self._entry_engine
+        return self.pool_for_node(node).engine
 
     @contextmanager
     def borrow_connection(self, node: Node | None) -> Iterator[Connection[Any]]:
@@ -323,23 +323,23 @@ class Pools:
         """Return the owner, or while that is away another node. None on a single database."""
         nodes = self.known
         fallback = nodes.owner if nodes else None
-        return next((node for node in nodes if not self.is_away(node)), fallback)
+        return next((node for node in nodes if not self.is_unreachable(node)), fallback)
 
     def reachable_url(self) -> str:
         """Return a connection string for ``first_reachable_node``."""
         self.fleet()
         node = self.first_reachable_node()
-        return self._url if node is None else self.of(node).url
+        return self._url if node is None else self.pool_for_node(node).url
 
-    def is_away(self, node: Node) -> bool:
+    def is_unreachable(self, node: Node) -> bool:
         """Return whether a node failed its last health check, or has failed a request since."""
         pool = self._pools.get(node)
         return pool.is_away if pool else not node.is_owner
 
-    def note_away(self, node: Node, error: BaseException) -> None:
+    def mark_unreachable(self, node: Node, error: BaseException) -> None:
         """Mark a node as away, so that requests skip it until it responds again."""
         if pool := self._pools.get(node):
-            pool.note_away(error)
+            pool.mark_unreachable(error)
 
     def remember_tenant_node(self, tenant: str, node: Node) -> None:
         """Remember which node accepted a tenant's events, for the fast path to route by."""
@@ -351,8 +351,8 @@ class Pools:
         """Close spare connections every second until ``dispose``. Run this in its own thread."""
         while not self._is_closed:
             threading.Event().wait(1)
-            for engine in (self._entry, *(pool.engine for pool in self._pools.values())):
-                cast("ReservingPool", engine.pool).shrink()
+            for engine in (self._entry_engine, *(pool.engine for pool in self._pools.values())):
+                cast("ReservingPool", engine.pool).close_spare_connections()
 
     def dispose(self) -> None:
         """Stop checking on the nodes, and close their connections."""
@@ -397,7 +397,7 @@ def current_node() -> Node | None:
     return cast("Node | None", request.environ[NODE_ENVIRON_KEY])
 
 
-def session_scope() -> object:
+def session_scope_key() -> object:
     """Return the key of the current session: one per request, and one per block on another node."""
     return OTHER_NODE_SCOPE.get() or id(g._get_current_object())  # noqa: SLF001
 

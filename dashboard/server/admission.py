@@ -16,8 +16,12 @@ from werkzeug.exceptions import TooManyRequests
 from fencepost.dashboard.access import tabs
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.db.pools import IS_PAGE_ENVIRON_KEY
-from fencepost.dashboard.runtime import is_portal
-from fencepost.dashboard.server.tenant_quotas import Limits, QuotaExceededError, TenantQuotas
+from fencepost.dashboard.runtime import is_portal_request
+from fencepost.dashboard.server.tenant_quotas import (
+    QuotaExceededError,
+    TenantQuotas,
+    TenantRequestLimits,
+)
 from fencepost.errors import OverloadedError
 
 PUBLISHING_ROUTES: Final = frozenset({"api.publish_event", "api.publish_batch"})
@@ -25,8 +29,8 @@ HEALTH_PROBE_ROUTES: Final = frozenset({"health.healthz", "health.readyz", "heal
 """Every route that is neither a health probe nor publishes counts as a "page", even in the API."""
 
 MAX_PAGE_THREADS: Final = 320
-TENANT_PAGE_LIMITS: Final = Limits(running=3, admitted=16, part=0.25, delayed=200)
-TENANT_PUBLISH_LIMITS: Final = Limits(running=8, admitted=64, delayed=40)
+TENANT_PAGE_LIMITS: Final = TenantRequestLimits(running=3, admitted=16, part=0.25, delayed=200)
+TENANT_PUBLISH_LIMITS: Final = TenantRequestLimits(running=8, admitted=64, delayed=40)
 MAX_IN_PROGRESS_PER_TENANT: Final = {
     False: TENANT_PAGE_LIMITS.admitted + 24,
     True: TENANT_PUBLISH_LIMITS.admitted + 4,
@@ -40,10 +44,10 @@ excess requests are refused and the queue keeps moving.
 _MAX_CACHED_CREDENTIALS: Final = 10_000
 # Under this key, the WSGI environment holds an ExitStack that releases the request's slots.
 _HELD_SLOTS_KEY: Final = "fencepost.held"
-_HAS_SLOT_KEY: Final = "fencepost.has_turn"
+_HAS_QUOTA_SLOT_KEY: Final = "fencepost.has_turn"
 _AUTHORIZATION_PATTERN: Final = re.compile(rb"\r\n(?i:authorization):([^\r]*)")
 _PORTAL_COOKIE_PATTERN: Final = re.compile(rb"_portal_session=([^;\r]*)")
-_PUBLISH_REQUEST_LINE: Final = re.compile(rb"POST [^ ?]*/api/v1/events[/? ]")
+_PUBLISH_LINE_PATTERN: Final = re.compile(rb"POST [^ ?]*/api/v1/events[/? ]")
 
 
 class TenantRequestClass(NamedTuple):
@@ -54,7 +58,7 @@ class TenantRequestClass(NamedTuple):
 
 
 @dataclass(slots=True)
-class Admission:
+class AdmissionState:
     """The admission state of one process: tenants' quotas, and the threads left for pages.
 
     ``known`` has the tenant of each recent credential, and whether it may publish, so that a
@@ -80,7 +84,7 @@ class Admission:
                 )
                 if cached := self.known.get(key):
                     tenant, may_publish = cached
-                    is_publishing = may_publish and _PUBLISH_REQUEST_LINE.match(head) is not None
+                    is_publishing = may_publish and _PUBLISH_LINE_PATTERN.match(head) is not None
                     return TenantRequestClass(tenant, is_publishing)
         return None
 
@@ -98,13 +102,13 @@ def quota_exceeded_error() -> TooManyRequests:
 
 def init_app(app: Flask) -> None:
     """Run admission control on every request before it is authenticated."""
-    app.extensions["fencepost_admission"] = Admission()
+    app.extensions["fencepost_admission"] = AdmissionState()
     app.before_request(_admit_request)
     app.after_request(_hold_slot_for_download)
     app.teardown_request(_release_slots)
 
 
-def note_tenant_and_take_slot(tenant: str | None, *, may_publish: bool = False) -> None:
+def cache_tenant_and_take_slot(tenant: str | None, *, may_publish: bool = False) -> None:
     """Cache the authenticated credential's tenant, and wait for a quota slot if none is held."""
     credential_cache = _admission_state().known
     if tenant is None:
@@ -114,21 +118,25 @@ def note_tenant_and_take_slot(tenant: str | None, *, may_publish: bool = False) 
     if len(credential_cache) >= _MAX_CACHED_CREDENTIALS:
         credential_cache.clear()
     credential_cache[_request_credential_key()] = tenant, may_publish
-    if _HAS_SLOT_KEY not in request.environ:
+    if _HAS_QUOTA_SLOT_KEY not in request.environ:
         db.session.close()
         _take_quota_slot(tenant, may_publish=may_publish)
 
 
-def _admission_state() -> Admission:
-    return cast("Admission", current_app.extensions["fencepost_admission"])
+def _admission_state() -> AdmissionState:
+    return cast("AdmissionState", current_app.extensions["fencepost_admission"])
 
 
 def _request_credential_key() -> bytes:
-    text = tabs.current_session_cookie() if is_portal() else request.headers.get("Authorization")
-    return credential_cache_key(text, in_portal=is_portal())
+    text = (
+        tabs.current_session_cookie()
+        if is_portal_request()
+        else request.headers.get("Authorization")
+    )
+    return credential_cache_key(text, in_portal=is_portal_request())
 
 
-def _held_slots() -> ExitStack:
+def _request_slot_stack() -> ExitStack:
     return cast("ExitStack", request.environ.setdefault(_HELD_SLOTS_KEY, ExitStack()))
 
 
@@ -140,7 +148,7 @@ def _admit_request() -> None:
         threads = _admission_state().page_threads
         if not threads.acquire(blocking=False):
             raise OverloadedError("Too many requests right now; try again in a few seconds.")
-        _held_slots().callback(threads.release)
+        _request_slot_stack().callback(threads.release)
     if cached := _admission_state().known.get(_request_credential_key()):
         tenant, may_publish = cached
         _take_quota_slot(tenant, may_publish=may_publish)
@@ -150,16 +158,16 @@ def _take_quota_slot(tenant: str, *, may_publish: bool) -> None:
     is_publishing = may_publish and request.endpoint in PUBLISHING_ROUTES
     quotas = _admission_state().publishing if is_publishing else _admission_state().pages
     try:
-        _held_slots().enter_context(quotas.turn(tenant))
+        _request_slot_stack().enter_context(quotas.hold_slot(tenant))
     except QuotaExceededError:
         raise quota_exceeded_error() from None
-    request.environ[_HAS_SLOT_KEY] = True
+    request.environ[_HAS_QUOTA_SLOT_KEY] = True
 
 
 def _hold_slot_for_download(response: Response) -> Response:
     """Hold the quota slot until a CSV export is fully sent. Live streams have their own limit."""
     if response.mimetype == "text/csv" and response.is_streamed:
-        slots = _held_slots().pop_all()
+        slots = _request_slot_stack().pop_all()
         response.response = _stream_then_release(response.response, slots)
         response.call_on_close(slots.close)  # also release the slot if the body is never read
     return response
@@ -171,4 +179,4 @@ def _stream_then_release(parts: Iterable[str | bytes], slots: ExitStack) -> Iter
 
 
 def _release_slots(_error: BaseException | None) -> None:
-    _held_slots().close()
+    _request_slot_stack().close()

@@ -40,26 +40,26 @@ from werkzeug.http import http_date
 from fencepost import events
 from fencepost.dashboard.api import errors
 from fencepost.dashboard.api.events import (
-    check_type_in_path,
+    check_event_type_in_path,
+    envelope_from_query,
     payload_content_type,
     publish_event,
-    routing_from_query,
 )
 from fencepost.dashboard.api.requests import check_query_parameters
 from fencepost.dashboard.auth import Actor
 from fencepost.dashboard.db.pools import Pools
 from fencepost.dashboard.security import client_socket
 from fencepost.dashboard.server import admission
-from fencepost.dashboard.server.group_commit import Committer
+from fencepost.dashboard.server.group_commit import GroupCommitter
 from fencepost.dashboard.server.waiting_room import WaitingRoom
 from fencepost.errors import ForbiddenError, InvalidInputError
 from fencepost.publish import NewEvent
 from fencepost.store.fleet import Node
-from fencepost.store.publishing.publish import Call
+from fencepost.store.publishing.publish import PublishRequest
 
 log = logging.getLogger(__name__)
 
-CACHE_KEY_HEADERS: Final = (
+CALLER_CACHE_KEY_HEADERS: Final = (
     "authorization", "content-encoding", "content-type", "host", "x-forwarded-host",
     "x-forwarded-prefix", "x-forwarded-proto", "x-forwarded-protocol", "x-forwarded-ssl",
 )  # fmt: skip
@@ -67,7 +67,7 @@ CACHE_KEY_HEADERS: Final = (
 
 The fast path takes a request only if they equal those of a request that the view recently accepted.
 """
-DISQUALIFYING_HEADERS: Final = frozenset({"expect", "fencepost-delivery", "transfer-encoding"})
+HEADERS_NEEDING_FLASK: Final = frozenset({"expect", "fencepost-delivery", "transfer-encoding"})
 
 _PUBLISH_PATH_PREFIX: Final = "/api/v1/events/"
 _PUBLISH_VIEW_NAME: Final = "api.publish_event"
@@ -80,7 +80,7 @@ _REQUEST_HEAD_PATTERN: Final = re.compile(
 _JSON_CONTENT_TYPE_LINE: Final = f"Content-Type: {events.JSON_CONTENT_TYPE}\r\n"
 _MAX_HEAD_BYTES: Final = 4000  # below gunicorn's size limits for the request line and headers
 _MAX_REQUEST_BYTES: Final = 65_536
-_MAX_BATCH_SIZE: Final = 200
+_MAX_REQUESTS_PER_COMMIT: Final = 200
 _MAX_CACHED_CALLERS: Final = 10_000
 # After this long, a caller's next request goes through Flask, which records the token's last use.
 _CALLER_CACHE_SECONDS: Final = 60
@@ -117,7 +117,7 @@ def parse_request_head(data: bytes) -> RequestHead | None:
     start = match.end()
     if (
         len(headers) < len(lines)
-        or not DISQUALIFYING_HEADERS.isdisjoint(headers)
+        or not HEADERS_NEEDING_FLASK.isdisjoint(headers)
         or connection not in {"close", "keep-alive"}
         or not length.isdigit()
     ):
@@ -126,7 +126,7 @@ def parse_request_head(data: bytes) -> RequestHead | None:
     if not start < end <= _MAX_REQUEST_BYTES:
         return None
     cache_key_text = "\n".join(
-        [prefix, version, *[headers.get(name, "\0") for name in CACHE_KEY_HEADERS]]
+        [prefix, version, *[headers.get(name, "\0") for name in CALLER_CACHE_KEY_HEADERS]]
     )
     # Hash the headers, so that the cache of accepted callers holds no API token.
     key = hashlib.blake2s(cache_key_text.encode()).digest()
@@ -135,16 +135,18 @@ def parse_request_head(data: bytes) -> RequestHead | None:
     )
 
 
-def parse_publish_call(app: Flask, head: RequestHead, body: bytes, actor: Actor) -> Call | None:
+def parse_publish_call(
+    app: Flask, head: RequestHead, body: bytes, actor: Actor
+) -> PublishRequest | None:
     """Build a publish call, checking the path and query as the view does. None if a check fails."""
     tenant = actor.tenant
     refs: Mapping[str, str] | None = None
     try:
-        _check_route(app, head.event_type)
+        _check_routes_to_publish(app, head.event_type)
         if head.query:
             args = MultiDict(parse_qsl(head.query, keep_blank_values=True))
             check_query_parameters(publish_event, args)
-            tenant, refs, subscription = routing_from_query(head.query.encode(), args, actor)
+            tenant, refs, subscription = envelope_from_query(head.query.encode(), args, actor)
             if subscription is not None:
                 return None
         content_type = payload_content_type(
@@ -156,12 +158,12 @@ def parse_publish_call(app: Flask, head: RequestHead, body: bytes, actor: Actor)
         return None
     trace = head.headers.get(events.TRACEPARENT_HEADER)
     traceparent = trace if trace and events.is_traceparent(trace) else None
-    return Call(actor.id, event, traceparent)
+    return PublishRequest(actor.id, event, traceparent)
 
 
 @lru_cache(maxsize=4096)
-def _check_route(app: Flask, event_type: str) -> None:
-    check_type_in_path(event_type)
+def _check_routes_to_publish(app: Flask, event_type: str) -> None:
+    check_event_type_in_path(event_type)
     endpoint, _ = app.url_map.bind("").match(_PUBLISH_PATH_PREFIX + event_type, "POST")
     if endpoint != _PUBLISH_VIEW_NAME:
         raise LookupError(event_type)
@@ -176,21 +178,21 @@ class _AcceptedCaller(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Request:
+class _QueuedRequest:
     """A complete request that waits for its commit."""
 
     conn: TConn
     data: bytes
     head: RequestHead
     accepted: _AcceptedCaller
-    call: Call
+    call: PublishRequest
 
 
 @dataclass(slots=True)
 class _CommitQueue:
     """The requests waiting to be committed to one database. A queued None stops its thread."""
 
-    waiting: SimpleQueue[_Request | None] = field(default_factory=SimpleQueue)
+    waiting: SimpleQueue[_QueuedRequest | None] = field(default_factory=SimpleQueue)
     stalled_at: float = math.inf
 
 
@@ -201,19 +203,21 @@ class FastPath:
         self._worker: Final = worker
         self._app: Final[Flask] = worker.wsgi
         conventions = self._app.extensions["fencepost"].settings.conventions
-        self._delivery_header: Final[str] = conventions.headers.delivery.lower()
-        self._accepted: Final[dict[bytes, _AcceptedCaller]] = {}
+        self._delivery_header: Final[str] = conventions.header_names.delivery.lower()
+        self._accepted_callers: Final[dict[bytes, _AcceptedCaller]] = {}
         # Requests that the Flask view is handling. If it accepts a request, the caller is cached
         # and may use the fast path.
-        self._candidates: Final[dict[socket.socket | None, RequestHead]] = {}
+        self._requests_in_view: Final[dict[socket.socket | None, RequestHead]] = {}
         # Partly received requests: the bytes so far, and a deadline.
-        self._incomplete: Final[dict[TConn, tuple[bytes, float]]] = {}
+        self._incomplete_requests: Final[dict[TConn, tuple[bytes, float]]] = {}
         self._pools: Final[Pools] = self._app.extensions["fencepost_pools"]
         self._fleet = self._pools.known
         self._queues: Final[dict[Node | None, _CommitQueue]] = {}
-        self._kept_alive: Final[Future[bool]] = Future()
-        self._kept_alive.set_result(True)
-        self._admission: Final[admission.Admission] = self._app.extensions["fencepost_admission"]
+        self._keep_alive_future: Final[Future[bool]] = Future()
+        self._keep_alive_future.set_result(True)
+        self._admission: Final[admission.AdmissionState] = self._app.extensions[
+            "fencepost_admission"
+        ]
         self.room: Final = WaitingRoom(
             admission.MAX_IN_PROGRESS_PER_TENANT,
             places=waiting_places,
@@ -221,7 +225,7 @@ class FastPath:
         )
         with self._app.app_context():
             refusal = errors.error_response(admission.quota_exceeded_error())
-        self._refusal: Final = (
+        self._quota_refusal_bytes: Final = (
             f"HTTP/1.1 {refusal.status}\r\nConnection: close\r\n"
             f"{_format_headers(refusal, without=set())}\r\n"
         ).encode() + refusal.get_data()
@@ -229,27 +233,27 @@ class FastPath:
 
     # These methods run in gunicorn's event loop, and must not block
 
-    def begin(self, conn: TConn) -> None:
+    def begin_request(self, conn: TConn) -> None:
         """Take a connection that is new or has something to read."""
         pipelined = b"" if conn.parser is None else conn.parser.unreader.buf.getvalue()
         if pipelined:
             self._enter_waiting_room(conn, pipelined, partial(self._pass_to_view, conn, b""))
         else:
-            self._read(conn, b"", time.monotonic() + _SLOW_CLIENT_SECONDS)
+            self._read_request_bytes(conn, b"", time.monotonic() + _SLOW_CLIENT_SECONDS)
 
-    def end(self, conn: TConn) -> None:
+    def end_request(self, conn: TConn) -> None:
         """Clean up after a connection's request, whether or not it reached the view."""
-        self._candidates.pop(conn.sock, None)
-        self.room.leave(conn)
+        self._requests_in_view.pop(conn.sock, None)
+        self.room.finish_and_admit_next(conn)
 
-    def pass_on_slow_clients(self) -> None:
+    def hand_slow_clients_to_threads(self) -> None:
         """Hand requests that are arriving too slowly to the thread pool.
 
         A connection that has sent nothing is treated as idle instead. In the thread pool, its
         request would bypass the waiting room.
         """
-        while self._incomplete:
-            conn, (data, until) = next(iter(self._incomplete.items()))
+        while self._incomplete_requests:
+            conn, (data, until) = next(iter(self._incomplete_requests.items()))
             if time.monotonic() < until:
                 break
             self._pop_incomplete_request(conn)
@@ -258,44 +262,48 @@ class FastPath:
             else:
                 self._release_connections([(conn, self._may_keep_alive())])
 
-    def _read(self, conn: TConn, data: bytes, until: float) -> None:
+    def _read_request_bytes(self, conn: TConn, data: bytes, until: float) -> None:
         try:
             received = conn.sock.recv(_MAX_REQUEST_BYTES, socket.MSG_DONTWAIT)
         except BlockingIOError:
-            self._wait(conn, data, until)
+            self._wait_for_more_bytes(conn, data, until)
             return
         except OSError:
             received = b""
         if received and not data:
-            self._enter_waiting_room(conn, received, partial(self._start, conn, received))
+            self._enter_waiting_room(
+                conn, received, partial(self._handle_admitted_request, conn, received)
+            )
         elif received:
-            self._take_or_pass_to_view(conn, data + received, until)
+            self._handle_or_pass_to_view(conn, data + received, until)
         elif data:
             self._pass_to_view(conn, data)
         else:
             self._close_connection(conn)
 
     def _enter_waiting_room(self, conn: TConn, data: bytes, proceed: Callable[[], None]) -> None:
-        self.room.enter(conn, self._admission.classify_raw_request(data), len(data), proceed)
+        self.room.admit_or_queue(
+            conn, self._admission.classify_raw_request(data), len(data), proceed
+        )
 
     def _refuse_and_close(self, conn: TConn) -> None:
         with suppress(OSError):
-            conn.sock.send(self._refusal, socket.MSG_DONTWAIT)
+            conn.sock.send(self._quota_refusal_bytes, socket.MSG_DONTWAIT)
         self._close_connection(conn)
 
-    def _start(self, conn: TConn, data: bytes) -> None:
-        self._take_or_pass_to_view(conn, data, time.monotonic() + _SLOW_CLIENT_SECONDS)
+    def _handle_admitted_request(self, conn: TConn, data: bytes) -> None:
+        self._handle_or_pass_to_view(conn, data, time.monotonic() + _SLOW_CLIENT_SECONDS)
 
-    def _take_or_pass_to_view(self, conn: TConn, data: bytes, until: float) -> None:
+    def _handle_or_pass_to_view(self, conn: TConn, data: bytes, until: float) -> None:
         try:
-            is_taken = self._try_take_request(conn, data, until)
+            is_taken = self._try_handle_request(conn, data, until)
         except Exception:  # an uncaught error in the event loop would end the process
             log.exception("api.defect")
             is_taken = False
         if not is_taken:
             self._pass_to_view(conn, data)
 
-    def _try_take_request(self, conn: TConn, data: bytes, until: float) -> bool:
+    def _try_handle_request(self, conn: TConn, data: bytes, until: float) -> bool:
         head = parse_request_head(data)
         now = time.monotonic()
         if head is None or len(data) > head.body_end or now > until:
@@ -303,21 +311,21 @@ class FastPath:
         # Leave a webhook delivery to the Flask view, which refuses our own deliveries looping back.
         if self._delivery_header in head.headers:
             return False
-        accepted = self._accepted.get(head.precedent_key)
+        accepted = self._accepted_callers.get(head.precedent_key)
         if accepted is None or now > accepted.until:
-            self._candidates[conn.sock] = head
+            self._requests_in_view[conn.sock] = head
             return False
         if len(data) < head.body_end:
-            self._wait(conn, data, until)
+            self._wait_for_more_bytes(conn, data, until)
             return True
         call = parse_publish_call(self._app, head, data[head.body_start :], accepted.actor)
         queue = None if call is None else self._commit_queue_for(call)
         if call is None or queue is None or now > queue.stalled_at:
             return False
-        queue.waiting.put(_Request(conn, data, head, accepted, call))
+        queue.waiting.put(_QueuedRequest(conn, data, head, accepted, call))
         return True
 
-    def _commit_queue_for(self, call: Call) -> _CommitQueue | None:
+    def _commit_queue_for(self, call: PublishRequest) -> _CommitQueue | None:
         """Return the queue for the event's database, or None if its node is unknown or down."""
         if self._fleet is not self._pools.known:
             self._fleet = self._pools.known
@@ -328,7 +336,7 @@ class FastPath:
         if self._fleet.nodes:
             tenant = call.event.tenant
             node = self._fleet.owner if tenant is None else self._pools.homes.get(tenant)
-            if node is None or self._pools.is_away(node):
+            if node is None or self._pools.is_unreachable(node):
                 return None
         if (queue := self._queues.get(node)) is None:
             queue = self._queues[node] = _CommitQueue()
@@ -337,17 +345,17 @@ class FastPath:
             ).start()
         return queue
 
-    def _wait(self, conn: TConn, data: bytes, until: float) -> None:
-        self._incomplete[conn] = data, until
+    def _wait_for_more_bytes(self, conn: TConn, data: bytes, until: float) -> None:
+        self._incomplete_requests[conn] = data, until
         self._worker.poller.register(
             conn.sock,
             selectors.EVENT_READ,
-            lambda _: self._read(conn, *self._pop_incomplete_request(conn)),
+            lambda _: self._read_request_bytes(conn, *self._pop_incomplete_request(conn)),
         )
 
     def _pop_incomplete_request(self, conn: TConn) -> tuple[bytes, float]:
         self._worker.poller.unregister(conn.sock)
-        return self._incomplete.pop(conn)
+        return self._incomplete_requests.pop(conn)
 
     def _pass_to_view(self, conn: TConn, data: bytes) -> None:
         if data:
@@ -358,7 +366,7 @@ class FastPath:
     def _close_connection(self, conn: TConn) -> None:
         self._worker.nr_conns -= 1
         conn.close()
-        self.room.leave(conn)
+        self.room.finish_and_admit_next(conn)
 
     def _may_keep_alive(self) -> bool:
         worker = self._worker
@@ -368,15 +376,15 @@ class FastPath:
         for conn, keeps_alive in connections:
             if keeps_alive:
                 conn.init()
-                self._worker.finish_request(conn, self._kept_alive)
+                self._worker.finish_request(conn, self._keep_alive_future)
             else:
                 self._close_connection(conn)
 
     # These methods run outside the event loop
 
     def _run_commit_loop(self, queue: _CommitQueue, node: Node | None) -> None:
-        connect = (lambda: self._pools.of(node).connect()) if node else None
-        with closing(Committer(self._app.extensions["fencepost"], connect)) as committer:
+        connect = (lambda: self._pools.pool_for_node(node).connect()) if node else None
+        with closing(GroupCommitter(self._app.extensions["fencepost"], connect)) as committer:
             while True:
                 try:
                     batch = [queue.waiting.get(timeout=_CALLER_CACHE_SECONDS)]
@@ -385,7 +393,7 @@ class FastPath:
                 except Empty:
                     committer.close()
                     continue
-                while len(batch) < _MAX_BATCH_SIZE and not queue.waiting.empty():
+                while len(batch) < _MAX_REQUESTS_PER_COMMIT and not queue.waiting.empty():
                     batch.append(queue.waiting.get())
                 queue.stalled_at = time.monotonic() + _COMMIT_STALL_SECONDS
                 if requests := [each for each in batch if each]:
@@ -394,7 +402,7 @@ class FastPath:
                 if batch[-1] is None:
                     return
 
-    def _commit_batch(self, committer: Committer, batch: list[_Request]) -> None:
+    def _commit_batch(self, committer: GroupCommitter, batch: list[_QueuedRequest]) -> None:
         defer_to_event_loop = self._worker.method_queue.defer
         try:
             ids = committer.publish([queued.call for queued in batch])
@@ -411,11 +419,14 @@ class FastPath:
             else:
                 body = f'{{"id":"{id_}","duplicate":false}}\n'
                 answered.append(
-                    (queued.conn, self._send(queued, "202 ACCEPTED", _JSON_CONTENT_TYPE_LINE, body))
+                    (
+                        queued.conn,
+                        self._send_response(queued, "202 ACCEPTED", _JSON_CONTENT_TYPE_LINE, body),
+                    )
                 )
         defer_to_event_loop(self._release_connections, answered)
 
-    def _send_error(self, queued: _Request, error: Exception) -> bool:
+    def _send_error(self, queued: _QueuedRequest, error: Exception) -> bool:
         try:
             with self._app.app_context():
                 response = errors.error_response(error)
@@ -423,9 +434,11 @@ class FastPath:
             log.exception("api.defect")
             return False
         headers = _format_headers(response, without={"Content-Length", "Cache-Control"})
-        return self._send(queued, response.status, headers, response.get_data(as_text=True))
+        return self._send_response(
+            queued, response.status, headers, response.get_data(as_text=True)
+        )
 
-    def _send(self, queued: _Request, status: str, headers: str, body: str) -> bool:
+    def _send_response(self, queued: _QueuedRequest, status: str, headers: str, body: str) -> bool:
         """Respond without blocking, and return whether to keep the connection."""
         keeps_alive = queued.head.keeps_alive and self._may_keep_alive()
         connection = "keep-alive" if keeps_alive else "close"
@@ -442,14 +455,14 @@ class FastPath:
         return bool(keeps_alive and sent == len(response))
 
     def _remember_caller(self, _app: Flask, response: Response) -> None:
-        head = self._candidates.pop(client_socket(), None)
+        head = self._requests_in_view.pop(client_socket(), None)
         if head is None or (request.endpoint, response.status_code) != (_PUBLISH_VIEW_NAME, 202):
             return
-        if len(self._accepted) >= _MAX_CACHED_CALLERS:
-            self._accepted.clear()
+        if len(self._accepted_callers) >= _MAX_CACHED_CALLERS:
+            self._accepted_callers.clear()
         headers = _format_headers(response, without={"Content-Length", "Content-Type"})
         until = time.monotonic() + _CALLER_CACHE_SECONDS
-        self._accepted[head.precedent_key] = _AcceptedCaller(g.actor, headers, until)
+        self._accepted_callers[head.precedent_key] = _AcceptedCaller(g.actor, headers, until)
 
 
 def _format_headers(response: Response, *, without: set[str]) -> str:

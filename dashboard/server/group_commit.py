@@ -14,44 +14,48 @@ from psycopg import Connection
 
 from fencepost import connections
 from fencepost.dashboard.db import database
-from fencepost.dashboard.db.pools import Open
+from fencepost.dashboard.db.pools import ConnectionFactory
 from fencepost.dashboard.runtime import Runtime
-from fencepost.publish import seal_each
+from fencepost.publish import validate_and_seal_events
 from fencepost.store.connections import is_outage
-from fencepost.store.publishing.publish import Call, publish_http_batch
+from fencepost.store.publishing.publish import PublishRequest, publish_http_batch
 
 log = logging.getLogger(__name__)
 
 
-class Committer:
+class GroupCommitter:
     """Publishes batches of events over its own connection, opened on first use. Not thread-safe."""
 
-    def __init__(self, runtime: Runtime, connect: Open | None = None) -> None:
+    def __init__(self, runtime: Runtime, connect: ConnectionFactory | None = None) -> None:
         settings = runtime.settings
         self._runtime: Final = runtime
         self._connect = connect or partial(database.connect, str(settings.database_url), settings)
         self._conn: Connection[Any] | None = None
         self._producer = runtime.producer()
         # Identifies the version of the keys and schemas that the producer has cached.
-        self._stamp = b""
+        self._cache_version = b""
 
-    def publish(self, calls: Sequence[Call], *, may_retry: bool = True) -> list[UUID | None]:
+    def publish(
+        self, calls: Sequence[PublishRequest], *, may_retry: bool = True
+    ) -> list[UUID | None]:
         """Return each new event's id, or None where it is certain that nothing was published.
 
         After an exception the events may or may not exist, so they must not be published again.
         """
         ids: list[UUID | None] = [None] * len(calls)
         try:
-            conn = self._open()
-            run = connections.join(conn, in_transaction=False)
-            sealed = seal_each(run, [call.event for call in calls], producer=self._producer)
+            conn = self._ensure_connection()
+            run = connections.join_transaction(conn, in_transaction=False)
+            sealed = validate_and_seal_events(
+                run, [call.event for call in calls], producer=self._producer
+            )
         except Exception:  # noqa: BLE001  # the Flask view retries each call and reports errors
             return ids
         valid = [(index, each) for index, each in enumerate(sealed) if each]
         batch = [(calls[index], each) for index, each in valid]
         try:
             stamp, published_numbers = publish_http_batch(
-                conn, batch, stamp=self._stamp, node=self._producer.node
+                conn, batch, stamp=self._cache_version, node=self._producer.node
             )
         except psycopg.Error as error:
             if conn.closed or is_outage(error):
@@ -60,8 +64,8 @@ class Committer:
             if isinstance(error, psycopg.errors.ReadOnlySqlTransaction):
                 self.close()  # reconnect next time, in case a failover made another server primary
             return ids
-        if stamp != self._stamp:
-            self._stamp = stamp
+        if stamp != self._cache_version:
+            self._cache_version = stamp
             self._producer = self._runtime.producer()
             return self.publish(calls, may_retry=False) if may_retry else ids
         for number in published_numbers:
@@ -75,7 +79,7 @@ class Committer:
             self._conn.close()
             self._conn = None
 
-    def _open(self) -> Connection[Any]:
+    def _ensure_connection(self) -> Connection[Any]:
         if self._conn is None or _is_closed_by_server(self._conn):
             self.close()
             self._conn = self._connect()

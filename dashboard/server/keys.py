@@ -11,7 +11,7 @@ from fencepost.dashboard.db.database import transaction
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.server import admission
-from fencepost.encryption.kms import Purpose
+from fencepost.encryption.kms import KeyPurpose
 from fencepost.store.lists import fetch_column
 from fencepost.store.queries import load_sql_file
 
@@ -25,18 +25,18 @@ def prefetch_kms_keys() -> None:
     """
     app_runtime = runtime()
     if request.endpoint in admission.PUBLISHING_ROUTES:
-        if app_runtime.keyring.is_kms_first:
+        if app_runtime.keyring.seals_with_kms_key:
             db.session.close()
-            app_runtime.keyring.prefetch(())
+            app_runtime.keyring.prefetch_kms_keys(())
     elif request.endpoint not in admission.HEALTH_PROBE_ROUTES:
         for ring in (app_runtime.keyring, app_runtime.endpoint_keyring):
             if ring.wrapped is not None:
                 key_ids = _read_wrapped_key_ids(ring.wrapped.purpose)
                 db.session.close()
-                ring.prefetch(key_ids)
+                ring.prefetch_kms_keys(key_ids)
 
 
-def _read_wrapped_key_ids(purpose: Purpose) -> list[str]:
+def _read_wrapped_key_ids(purpose: KeyPurpose) -> list[str]:
     def read_key_ids() -> list[str]:
         with transaction() as conn:
             return list(fetch_column(conn, _SQL.read_wrapped_keys, {"purpose": purpose}))

@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 from typing import Final
 
 # A tenant that was idle is spared this much throttling delay, so that a short burst is not slowed.
-_BURST_CREDIT_SECONDS: Final = 2.0
+_BURST_ALLOWANCE_SECONDS: Final = 2.0
 _MAX_THROTTLE_SECONDS: Final = 2.0
-_REFUSALS_PER_SECOND: Final = 25
+_MAX_429S_PER_SECOND: Final = 25
 
 
 class QuotaExceededError(Exception):
@@ -22,7 +22,7 @@ class QuotaExceededError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class TenantRequestLimits:
     """The limits on one tenant's requests in one process.
 
     Attributes:
@@ -50,22 +50,22 @@ class _TenantState:
     rests_until: float = -math.inf
 
     @property
-    def size(self) -> int:
+    def request_count(self) -> int:
         return self.running + len(self.waiting)
 
 
 class TenantQuotas:
     """Admits each tenant's requests in the order of their arrival."""
 
-    def __init__(self, limits: Limits) -> None:
+    def __init__(self, limits: TenantRequestLimits) -> None:
         self.limits = limits
         self._last_refusal = -math.inf  # when the last delayed 429 will be sent
         self._lock: Final = threading.Lock()
         # Only tenants with running or waiting requests have an entry.
-        self._shares: Final[dict[str, _TenantState]] = {}
+        self._states_by_tenant: Final[dict[str, _TenantState]] = {}
 
     @contextmanager
-    def turn(self, tenant: str) -> Iterator[None]:
+    def hold_slot(self, tenant: str) -> Iterator[None]:
         """Run a block once the tenant has a free slot, or raise QuotaExceededError."""
         if (share := self._wait_for_slot(tenant)) is None:
             self._delay_refusal()
@@ -75,31 +75,33 @@ class TenantQuotas:
             yield
         finally:
             with self._lock:
-                self._throttle(share, began)
+                self._extend_throttle_delay(share, began)
                 share.running -= 1
-                self._wake_waiters_and_prune(tenant, share)
+                self._wake_waiters_drop_if_idle(tenant, share)
 
-    def count(self, tenant: str) -> int:
+    def count_requests(self, tenant: str) -> int:
         """Return how many requests of a tenant run or wait."""
-        share = self._shares.get(tenant)
-        return share.size if share else 0
+        share = self._states_by_tenant.get(tenant)
+        return share.request_count if share else 0
 
     def _wait_for_slot(self, tenant: str) -> _TenantState | None:
         ticket = object()
         with self._lock:
-            share = self._shares.setdefault(tenant, _TenantState(threading.Condition(self._lock)))
-            if share.size >= self.limits.admitted:
+            share = self._states_by_tenant.setdefault(
+                tenant, _TenantState(threading.Condition(self._lock))
+            )
+            if share.request_count >= self.limits.admitted:
                 return None
             share.waiting.append(ticket)
             try:
-                self._wait(share, ticket)
+                self._wait_until_next_in_line(share, ticket)
                 share.running += 1
             finally:
                 share.waiting.remove(ticket)
-                self._wake_waiters_and_prune(tenant, share)
+                self._wake_waiters_drop_if_idle(tenant, share)
         return share
 
-    def _wait(self, share: _TenantState, ticket: object) -> None:
+    def _wait_until_next_in_line(self, share: _TenantState, ticket: object) -> None:
         until = time.monotonic() + self.limits.wait_seconds
         while (now := time.monotonic()) < until:
             is_next = share.waiting[0] is ticket and share.running < self.limits.running
@@ -113,21 +115,21 @@ class TenantQuotas:
         """Delay a 429, or a client that retries immediately would keep the process busy."""
         with self._lock:
             now = time.monotonic()
-            at = max(now, self._last_refusal + 1 / _REFUSALS_PER_SECOND)
-            if (at - now) * _REFUSALS_PER_SECOND > self.limits.delayed:
+            at = max(now, self._last_refusal + 1 / _MAX_429S_PER_SECOND)
+            if (at - now) * _MAX_429S_PER_SECOND > self.limits.delayed:
                 return
             self._last_refusal = at
         threading.Event().wait(at - now)
 
-    def _throttle(self, share: _TenantState, began: float) -> None:
+    def _extend_throttle_delay(self, share: _TenantState, began: float) -> None:
         """Delay the tenant's next requests in proportion to how long the finished request took."""
-        if share.size > 1 and self.limits.part < 1:
+        if share.request_count > 1 and self.limits.part < 1:
             now = time.monotonic()
             cost = (now - began) / share.running / self.limits.part
-            since = max(share.rests_until, began - _BURST_CREDIT_SECONDS)
+            since = max(share.rests_until, began - _BURST_ALLOWANCE_SECONDS)
             share.rests_until = min(since + cost, now + _MAX_THROTTLE_SECONDS)
 
-    def _wake_waiters_and_prune(self, tenant: str, share: _TenantState) -> None:
+    def _wake_waiters_drop_if_idle(self, tenant: str, share: _TenantState) -> None:
         share.changed.notify_all()
-        if not share.size:
-            del self._shares[tenant]
+        if not share.request_count:
+            del self._states_by_tenant[tenant]

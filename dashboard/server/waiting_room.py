@@ -34,52 +34,52 @@ class WaitingRoom:
     def __init__(
         self, maximum: Mapping[bool, int], *, places: int, turn_away: Callable[[TConn], None]
     ) -> None:
-        self._most: Final = maximum
-        self._free = places
-        self._turn_away: Final = turn_away
-        self._inside: Final[dict[TConn, TenantRequestClass]] = {}
-        self._counts: Final[Counter[TenantRequestClass]] = Counter()
-        self._lines: Final[dict[TenantRequestClass, deque[_WaitingRequest]]] = {}
+        self._max_in_progress: Final = maximum
+        self._free_places = places
+        self._reject: Final = turn_away
+        self._in_progress: Final[dict[TConn, TenantRequestClass]] = {}
+        self._in_progress_counts: Final[Counter[TenantRequestClass]] = Counter()
+        self._queues: Final[dict[TenantRequestClass, deque[_WaitingRequest]]] = {}
 
-    def enter(
+    def admit_or_queue(
         self, conn: TConn, party: TenantRequestClass | None, size: int, proceed: Callable[[], None]
     ) -> None:
         """Call ``proceed`` once the party has a free slot. ``size`` is the bytes read so far."""
         if party is None:
             proceed()
-        elif self._counts[party] < self._most[party.is_publishing]:
-            self._counts[party] += 1
-            self._inside[conn] = party
+        elif self._in_progress_counts[party] < self._max_in_progress[party.is_publishing]:
+            self._in_progress_counts[party] += 1
+            self._in_progress[conn] = party
             proceed()
         else:
             waiting = _WaitingRequest(conn, 1 + size // _BYTES_PER_QUEUE_SLOT, proceed)
-            self._lines.setdefault(party, deque()).append(waiting)
-            self._free -= waiting.places
-            while self._free < 0:
-                longest = max(self._lines, key=lambda each: len(self._lines[each]))
-                self._turn_away(self._pop_next_request(longest).conn)
+            self._queues.setdefault(party, deque()).append(waiting)
+            self._free_places -= waiting.places
+            while self._free_places < 0:
+                longest = max(self._queues, key=lambda each: len(self._queues[each]))
+                self._reject(self._pop_next_request(longest).conn)
 
-    def leave(self, conn: TConn) -> None:
+    def finish_and_admit_next(self, conn: TConn) -> None:
         """Note that a connection's request has ended, and let its party's next one in."""
-        if (party := self._inside.pop(conn, None)) is None:
+        if (party := self._in_progress.pop(conn, None)) is None:
             return
-        if party in self._lines:
+        if party in self._queues:
             waiting = self._pop_next_request(party)
-            self._inside[waiting.conn] = party
+            self._in_progress[waiting.conn] = party
             waiting.proceed()
-        elif self._counts[party] > 1:
-            self._counts[party] -= 1
+        elif self._in_progress_counts[party] > 1:
+            self._in_progress_counts[party] -= 1
         else:
-            del self._counts[party]
+            del self._in_progress_counts[party]
 
-    def clear(self) -> None:
+    def reject_all_waiting(self) -> None:
         """Reject all waiting requests."""
-        while self._lines:
-            self._turn_away(self._pop_next_request(next(iter(self._lines))).conn)
+        while self._queues:
+            self._reject(self._pop_next_request(next(iter(self._queues))).conn)
 
     def _pop_next_request(self, party: TenantRequestClass) -> _WaitingRequest:
-        waiting = self._lines[party].popleft()
-        self._free += waiting.places
-        if not self._lines[party]:
-            del self._lines[party]
+        waiting = self._queues[party].popleft()
+        self._free_places += waiting.places
+        if not self._queues[party]:
+            del self._queues[party]
         return waiting

@@ -12,7 +12,7 @@ from fencepost.models import Subscription, Tenant
 
 
 @dataclass(frozen=True, slots=True)
-class Action:
+class ActionButton:
     """An action that a user can take."""
 
     name: str  # the last segment of the action's URL
@@ -24,18 +24,18 @@ class Action:
     asks_reason: bool = False
 
 
-DELIVERY_ACTIONS: Final[Mapping[Cause, Action]] = {
-    Cause.SEND_NOW: Action(
+DELIVERY_ACTIONS: Final[Mapping[Cause, ActionButton]] = {
+    Cause.SEND_NOW: ActionButton(
         "replay", "Send now", "The next attempt is made now and counts toward the limit.",
         Role.OPERATOR, "play", asks_reason=True,
     ),
-    Cause.REPLAY: Action(
+    Cause.REPLAY: ActionButton(
         "replay", "Replay",
         "It is sent again with the same webhook-id and a fresh set of attempts. A receiver "
         "that already processed it will see it again.",
         Role.OPERATOR, "replay", asks_reason=True,
     ),
-    Cause.DISCARD: Action(
+    Cause.DISCARD: ActionButton(
         "discard", "Discard",
         "It will never be sent again, and bulk replays skip it. Nothing is deleted.",
         Role.OPERATOR, "bin", "danger", asks_reason=True,
@@ -45,55 +45,55 @@ DELIVERY_ACTIONS: Final[Mapping[Cause, Action]] = {
 SENDING_ACTION_CAUSES: Final = frozenset({Cause.SEND_NOW, Cause.REPLAY})
 
 SUBSCRIPTION_ACTIONS: Final = (
-    Action(
+    ActionButton(
         "pause", "Pause", "Its deliveries are held, not dropped, until it is resumed.",
         Role.OPERATOR, "pause", asks_reason=True,
     ),
-    Action(
+    ActionButton(
         "turn-off", "Turn off",
         "It gets no events until it is turned on, and none wait for it. What it misses can be "
         "sent later.", Role.OPERATOR, "square", asks_reason=True,
     ),
-    Action(
+    ActionButton(
         "resume", "Resume", "It gets its events again.", Role.OPERATOR, "play", "primary",
     ),
-    Action(
+    ActionButton(
         "test", "Send test event",
         "Only this endpoint gets it. It is signed and retried like any other event.",
         Role.OPERATOR, "arrow",
     ),
-    Action(
+    ActionButton(
         "reveal-secret", "Reveal secret",
         "Anyone who has the secret can forge requests to this endpoint.", Role.ADMIN, "lock",
     ),
-    Action(
+    ActionButton(
         "rotate-secret", "Rotate secret",
         "A new signing secret is created. Until the old one stops, requests are signed with "
         "both, so that the receiver has time to switch.", Role.ADMIN, "loop",
     ),
-    Action(
+    ActionButton(
         "revoke-secret", "Revoke old secrets",
         "All secrets but the newest stop signing immediately. A receiver that still uses an old "
         "one will reject deliveries.", Role.ADMIN, "lock", "danger",
     ),
-    Action(
+    ActionButton(
         "remove", "Remove",
         "It receives no more events, and its pending deliveries are not sent. Its history "
         "is kept.", Role.ADMIN, "bin", "danger",
     ),
 )  # fmt: skip
 
-_KEY_PAIR_ACTIONS: Final = (
-    Action(
+_ED25519_ACTIONS: Final = (
+    ActionButton(
         "reveal-secret", "Show public key", "It only verifies requests, so anyone may have it.",
         Role.ADMIN, "lock",
     ),
-    Action(
+    ActionButton(
         "rotate-secret", "Rotate key",
         "A new key pair is created. Until the old one stops, requests are signed with both, so "
         "that the receiver has time to fetch the new public key.", Role.ADMIN, "loop",
     ),
-    Action(
+    ActionButton(
         "revoke-secret", "Revoke old keys",
         "All keys but the newest stop signing immediately. A receiver that still uses an old "
         "public key or secret will reject deliveries.", Role.ADMIN, "lock", "danger",
@@ -108,7 +108,7 @@ _SINGLE_SIGNATURE_ROTATION_TEXT: Final = (
 
 TENANT_ACTIONS: Final = (
     *(each for each in SUBSCRIPTION_ACTIONS if each.name in {"pause", "resume"}),
-    Action(
+    ActionButton(
         "update", "Set limits",
         "They apply to all its endpoints together, in addition to each endpoint's own.",
         Role.ADMIN, "pen",
@@ -116,15 +116,19 @@ TENANT_ACTIONS: Final = (
 )  # fmt: skip
 
 
-def actions_for_tenant(tenant: Tenant, actor: Actor) -> list[Action]:
+def actions_for_tenant(tenant: Tenant, actor: Actor) -> list[ActionButton]:
     """Return the actions that ``actor`` may take on a tenant. A tenant-bound actor gets none."""
     if tenant.removed_at is not None or actor.tenant is not None:
         return []
     hidden = "pause" if tenant.state == "paused" else "resume"
-    return [each for each in TENANT_ACTIONS if each.name != hidden and actor.role.may(each.role)]
+    return [
+        each for each in TENANT_ACTIONS if each.name != hidden and actor.role.is_at_least(each.role)
+    ]
 
 
-def actions_for_delivery(state: State, *, is_discarded: bool, is_sendable: bool) -> list[Action]:
+def actions_for_delivery(
+    state: State, *, is_discarded: bool, is_sendable: bool
+) -> list[ActionButton]:
     """Return the actions available for a delivery in ``state``."""
     if is_discarded:
         return []
@@ -136,7 +140,7 @@ def actions_for_delivery(state: State, *, is_discarded: bool, is_sendable: bool)
 
 def actions_for_subscription(
     subscription: Subscription, role: Role, *, has_old_secrets: bool
-) -> list[Action]:
+) -> list[ActionButton]:
     """Return the actions that ``role`` may take on a subscription."""
     if subscription.removed_at is not None:
         return []
@@ -148,12 +152,16 @@ def actions_for_subscription(
     if subscription.signature_scheme == "ed25519":
         hidden.add("reveal-secret")
     offered = (
-        each for each in SUBSCRIPTION_ACTIONS if each.name not in hidden and role.may(each.role)
+        each
+        for each in SUBSCRIPTION_ACTIONS
+        if each.name not in hidden and role.is_at_least(each.role)
     )
-    return [reword_for_subscription(subscription, each) for each in offered]
+    return [reword_action_for_subscription(subscription, each) for each in offered]
 
 
-def reword_for_subscription(subscription: Subscription, action: Action) -> Action:
+def reword_action_for_subscription(
+    subscription: Subscription, action: ActionButton
+) -> ActionButton:
     """Return an action in the words that fit the subscription's signature scheme and state."""
     if subscription.off_at and action.name == "resume":
         return replace(action, label="Turn on")
@@ -161,4 +169,4 @@ def reword_for_subscription(subscription: Subscription, action: Action) -> Actio
         return replace(action, effect=_SINGLE_SIGNATURE_ROTATION_TEXT)
     if subscription.signature_scheme != "ed25519":
         return action
-    return next((each for each in _KEY_PAIR_ACTIONS if each.name == action.name), action)
+    return next((each for each in _ED25519_ACTIONS if each.name == action.name), action)

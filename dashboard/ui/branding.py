@@ -14,21 +14,21 @@ _WHITE = "#ffffff"
 _LIGHT_PANEL_COLOUR = "#f4f5f7"
 _DARK_PANEL_COLOUR = "#1b2029"
 # The largest share of the accent colour that app.css mixes into a background.
-_MAX_TINT_FRACTION: Final = 0.12
-_MIN_CONTRAST: Final = 4.6  # WCAG AA's contrast ratio of 4.5, plus a margin for rounding
+_MAX_BACKGROUND_TINT: Final = 0.12
+_MIN_CONTRAST_RATIO: Final = 4.6  # WCAG AA's contrast ratio of 4.5, plus a margin for rounding
 
 
 def branded_static_files(settings: Settings) -> dict[str, bytes]:
     """Return the static files that the settings add, by name."""
     files = {}
     if settings.portal_accent:
-        files["accent.css"] = _stylesheet(settings.portal_accent).encode()
+        files["accent.css"] = _brand_stylesheet(settings.portal_accent).encode()
     if settings.portal_logo and not logo_origin(settings):
-        files[logo_name(settings)] = Path(settings.portal_logo).read_bytes()
+        files[logo_file_name(settings)] = Path(settings.portal_logo).read_bytes()
     return files
 
 
-def logo_name(settings: Settings) -> str:
+def logo_file_name(settings: Settings) -> str:
     """Return the logo's name among the static files."""
     return "logo" + Path(settings.portal_logo).suffix.lower()
 
@@ -39,15 +39,17 @@ def logo_origin(settings: Settings) -> str | None:
     return f"https://{urlsplit(logo).netloc}" if "://" in logo else None
 
 
-def contrast(first_colour: str, second_colour: str) -> float:
+def contrast_ratio(first_colour: str, second_colour: str) -> float:
     """Return the WCAG 2 contrast ratio of two ``#rrggbb`` colours."""
     darker, lighter = sorted(map(_luminance, (first_colour, second_colour)))
     return (lighter + 0.05) / (darker + 0.05)
 
 
-def _stylesheet(brand: str) -> str:
+def _brand_stylesheet(brand: str) -> str:
     """Return CSS that gives buttons the brand colour, and text its nearest readable shade."""
-    is_white_readable = contrast(brand, _WHITE) >= min(_MIN_CONTRAST, contrast(brand, _BLACK))
+    is_white_readable = contrast_ratio(brand, _WHITE) >= min(
+        _MIN_CONTRAST_RATIO, contrast_ratio(brand, _BLACK)
+    )
     label = _WHITE if is_white_readable else _BLACK
     light = _nearest_readable_shade(brand, _LIGHT_PANEL_COLOUR, _BLACK)
     dark = _nearest_readable_shade(brand, _DARK_PANEL_COLOUR, _WHITE)
@@ -59,7 +61,8 @@ def _nearest_readable_shade(colour: str, background: str, towards: str) -> str:
     return next(
         each
         for each in shades
-        if contrast(each, _mix_colours(background, each, _MAX_TINT_FRACTION)) >= _MIN_CONTRAST
+        if contrast_ratio(each, _mix_colours(background, each, _MAX_BACKGROUND_TINT))
+        >= _MIN_CONTRAST_RATIO
     )
 
 

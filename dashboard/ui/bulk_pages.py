@@ -11,37 +11,37 @@ from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import ONE_OFF_QUERY_TIMEOUT, connection
-from fencepost.dashboard.runtime import is_portal, noun_for_audience
+from fencepost.dashboard.db.database import SLOW_QUERY_TIMEOUT, connection
+from fencepost.dashboard.runtime import is_portal_request, noun_for_audience
 from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.filters import (
-    TYPED_CONFIRM_THRESHOLD,
+    MIN_COUNT_FOR_TYPED_CONFIRM,
     check_confirmation_count,
     describe_filter,
     parse_confirmation_count,
     read_bulk_action_scope,
 )
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
-from fencepost.dashboard.ui.names import read_id, subscription_names
+from fencepost.dashboard.ui.names import parse_path_id, subscription_names
 from fencepost.deliveries.filters import DeliveryFilter, parse_ids
 from fencepost.errors import ConflictError, InvalidInputError, RateLimitedError
 from fencepost.models import BulkAction
 from fencepost.store.lists import read_database_time
 from fencepost.store.sending import bulk
 
-B = TypeVar("B", bound=BulkAction)
+BulkActionT = TypeVar("BulkActionT", bound=BulkAction)
 
 
-def find_bulk_action(kind: type[B], id_: str) -> B:
+def find_bulk_action(kind: type[BulkActionT], id_: str) -> BulkActionT:
     """Return the bulk action with the id from the URL, or raise NotFoundError."""
-    return ops.bulk.find_action(ctx, kind, read_id(id_, kind.thing))
+    return ops.bulk.find_action(ctx, kind, parse_path_id(id_, kind.thing))
 
 
-def scope_in_words(action: BulkAction) -> str:
+def describe_scope(action: BulkAction) -> str:
     """Describe which deliveries a bulk action covers."""
     missed = bulk.time_from_filter(action.filter, bulk.MISSED_SINCE_KEY)
     since = missed or bulk.time_from_filter(action.filter, bulk.FAILED_SINCE_KEY)
-    if since or is_portal():
+    if since or is_portal_request():
         recipients = ", ".join(
             subscription_names(
                 parse_ids("sub", action.filter.get("sub", ())), with_tenants=True
@@ -49,7 +49,7 @@ def scope_in_words(action: BulkAction) -> str:
         )
         if since is None:
             return f"Selected deliveries to {recipients}" if recipients else "Selected deliveries"
-        if not recipients and not is_portal():
+        if not recipients and not is_portal_request():
             recipients = ", ".join(f"tenant {each}" for each in action.filter.get("tenant", ()))
         recipients = recipients or f"all {noun_for_audience('subscriptions')}"
         period = f"since {presentation.format_time_to_minute(since)}"
@@ -61,7 +61,7 @@ def scope_in_words(action: BulkAction) -> str:
     return describe_filter(DeliveryFilter.from_json(dict(action.filter)))
 
 
-def draft(create_draft: Callable[..., BulkAction]) -> BaseResponse:
+def create_draft_from_form(create_draft: Callable[..., BulkAction]) -> BaseResponse:
     """Create a draft from the submitted form and redirect to its confirmation page."""
     return redirect_to_draft(
         create_draft(ctx, read_bulk_action_scope(request.form), may_leave_out=True)
@@ -88,38 +88,41 @@ def render_confirmation_form(
         url=_bulk_action_url(action),
         is_backfill=bulk.MISSED_SINCE_KEY in action.filter,
         is_redraft=bulk.is_redraft(action),
-        back=_back_url(action),
-        scope_in_words=scope_in_words(action),
+        back=_back_link_url(action),
+        scope_in_words=describe_scope(action),
         is_expired=action.expires_at <= g.now,
         faults=faults,
         given=request.form or _draft_form_values(action),
-        confirm_from=TYPED_CONFIRM_THRESHOLD,
+        confirm_from=MIN_COUNT_FOR_TYPED_CONFIRM,
         **extra_context,
     )
 
 
-def start(
-    kind: type[B], id_: str, start_action: Callable[..., B], render_form: Callable[..., Response]
+def start_draft_from_form(
+    kind: type[BulkActionT],
+    id_: str,
+    start_action: Callable[..., BulkActionT],
+    render_form: Callable[..., Response],
 ) -> BaseResponse:
-    """Start a draft by calling ``start_action``, or render its form again with ``render_form`` on an error.
+    """Start a draft with ``start_action``, or on an error show it again with ``render_form``.
 
     The scope always comes from the draft, never from the form.
     """
     typed_count = parse_confirmation_count(request.form.get("confirm", ""))
     action = find_bulk_action(kind, id_)
     reason = request.form.get("reason")
-    if is_portal():
+    if is_portal_request():
         reason = "requested in the portal"
     try:
         check_confirmation_count(action.eligible, typed_count)
         start_action = partial(start_action, action, reason=reason, confirm=typed_count)
-        ops.bulk.start(
+        ops.bulk.start_action(
             ctx,
             kind,
             action.id,
             start_action,
             asked={"reason": reason},
-            timeout=ONE_OFF_QUERY_TIMEOUT,
+            timeout=SLOW_QUERY_TIMEOUT,
         )
     except InvalidInputError as error:
         return render_form(action, faults={error.field: str(error)}, status=422)
@@ -137,35 +140,37 @@ def start(
     return redirect_after_post(_bulk_action_url(action))
 
 
-def confirm_cancel(kind: type[BulkAction], id_: str) -> Response:
+def render_cancel_confirmation(kind: type[BulkAction], id_: str) -> Response:
     """Ask for confirmation before cancelling a bulk action."""
     action = find_bulk_action(kind, id_)
     return render_page_or_fragment("bulk/cancel.html", bulk=action, url=_bulk_action_url(action))
 
 
-def pause_resume_or_cancel(kind: type[BulkAction], id_: str, verb: bulk.Move) -> BaseResponse:
+def pause_resume_or_cancel(
+    kind: type[BulkAction], id_: str, verb: bulk.ActionCommand
+) -> BaseResponse:
     """Pause, resume or cancel a bulk action."""
-    action = ops.bulk.change_action_state(ctx, kind, read_id(id_, kind.thing), verb)
+    action = ops.bulk.change_action_state(ctx, kind, parse_path_id(id_, kind.thing), verb)
     # Go back after cancelling a draft: it never started, so it has no progress to show.
     if action.started_at is None:
-        return redirect_after_post(_back_url(action))
+        return redirect_after_post(_back_link_url(action))
     return redirect_after_post(_bulk_action_url(action))
 
 
 def _draft_form_values(action: BulkAction) -> Mapping[str, object]:
     """Return the values that a draft's form starts with."""
-    rate = action.terms.get("rate_per_second")
+    rate = action.kind_specific_options.get("rate_per_second")
     return {
         "reason": action.reason or "",
-        "order": action.terms.get("order"),
+        "order": action.kind_specific_options.get("order"),
         "rate": "" if rate is None else str(rate).removesuffix(".0"),
     }
 
 
-def _back_url(action: BulkAction) -> str:
+def _back_link_url(action: BulkAction) -> str:
     if bulk.MISSED_SINCE_KEY in action.filter:
         return url_for("subscriptions.show", subscription_id=action.filter["sub"][0])
-    endpoint = "replays.index" if is_portal() else "dlq.index"
+    endpoint = "replays.index" if is_portal_request() else "dlq.index"
     return url_for(endpoint)
 
 

@@ -16,7 +16,7 @@ from fencepost.dashboard.runtime import noun_for_audience
 from fencepost.dashboard.ui.names import select_subscription_ids, subscription_names
 from fencepost.deliveries import filters
 from fencepost.health.diagnosis import name_with_tenant
-from fencepost.store.configuration.tenants import find_tenants
+from fencepost.store.configuration.tenants import search_tenants_by_id
 
 blueprint = Blueprint("choices", __name__)
 
@@ -37,7 +37,7 @@ class FilterPicker:
     is_open: bool  # the picker is rendered expanded, as after a search without JavaScript
 
     @property
-    def is_cut(self) -> bool:
+    def has_more_matches(self) -> bool:
         """Whether there are more matches than the picker shows."""
         return len(self.matches) > MAX_MATCHES_SHOWN
 
@@ -68,12 +68,12 @@ def build_filter_picker(name: str, *, is_open: bool = False) -> FilterPicker:
 
 
 def _read_query_parameter(name: str) -> str:
-    return filters.text(name, request.args.get(name, "").strip() or None) or ""
+    return filters.parse_search_text(name, request.args.get(name, "").strip() or None) or ""
 
 
 def _search_tenants(part: str) -> dict[str, str]:
     """Return the tenants whose id contains ``part``, with an exact match first."""
-    tenants = find_tenants(connection(), part, first=[part], limit=MAX_MATCHES_SHOWN + 1)
+    tenants = search_tenants_by_id(connection(), part, first=[part], limit=MAX_MATCHES_SHOWN + 1)
     return {each.id: each.id for each in tenants}
 
 

@@ -11,7 +11,7 @@ from uuid import UUID
 
 from flask import request
 
-from fencepost.deliveries.causes import SharedCause
+from fencepost.deliveries.causes import FailureCause
 from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.health.diagnosis import Diagnosis
@@ -21,7 +21,7 @@ _GROUP_HASH_LENGTH: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
-class ShownGroup:
+class DeadLetterGroupRow:
     """A subscription's dead letters of one cause."""
 
     group: DeadGroup
@@ -35,8 +35,8 @@ class CauseSection:
 
     error: str
     status: int
-    cause: SharedCause | None = None
-    groups: list[ShownGroup] = field(default_factory=list)
+    cause: FailureCause | None = None
+    groups: list[DeadLetterGroupRow] = field(default_factory=list)
 
     @property
     def mark(self) -> str:
@@ -44,7 +44,7 @@ class CauseSection:
         return _hash_group_key(self.error, self.status)
 
     @property
-    def marks(self) -> str:
+    def section_and_group_hashes(self) -> str:
         """The hashes of the section and its groups, as ``read_displayed_hashes`` parses them."""
         return self.mark + "".join(row.mark for row in self.groups)
 
@@ -59,7 +59,7 @@ def read_displayed_hashes() -> list[str]:
 
 def arrange_groups_by_cause(
     grouped: DeadGroups,
-    causes: Sequence[SharedCause],
+    causes: Sequence[FailureCause],
     list_filter: DeliveryFilter,
     *,
     before: Sequence[str] = (),
@@ -67,23 +67,23 @@ def arrange_groups_by_cause(
     """Arrange groups in sections by cause. Those already shown (``before``) keep their order."""
     places = {mark: display_position for display_position, mark in enumerate(before)}
 
-    def display_position(each: CauseSection | ShownGroup) -> int:
+    def display_position(each: CauseSection | DeadLetterGroupRow) -> int:
         return places.get(each.mark, len(before))
 
     sections = {(one.error, one.status): CauseSection(one.error, one.status, one) for one in causes}
     for row in sorted(
-        (_to_shown_group(group, list_filter) for group in grouped.rows), key=display_position
+        (_build_group_row(group, list_filter) for group in grouped.rows), key=display_position
     ):
         key = row.group.error, row.group.status
         sections.setdefault(key, CauseSection(*key)).groups.append(row)
     return sorted(sections.values(), key=display_position)
 
 
-def _to_shown_group(group: DeadGroup, list_filter: DeliveryFilter) -> ShownGroup:
-    scope = group.scope(list_filter)
+def _build_group_row(group: DeadGroup, list_filter: DeliveryFilter) -> DeadLetterGroupRow:
+    scope = group.narrow_filter(list_filter)
     mark = _hash_group_key(group.subscription_id, group.error, group.status)
     params = None if scope is None else scope.to_params()
-    return ShownGroup(group, mark, params)
+    return DeadLetterGroupRow(group, mark, params)
 
 
 def _hash_group_key(*key: object) -> str:
@@ -91,7 +91,7 @@ def _hash_group_key(*key: object) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class ReplayableByHealth:
+class ReplayableCountsByHealth:
     """The dead letters that could be replayed, by how their subscriptions are doing now."""
 
     ready: int  # how many dead letters belong to healthy or recovering subscriptions
@@ -99,7 +99,7 @@ class ReplayableByHealth:
     failing_names: Mapping[UUID, str]
 
     @classmethod
-    def of(cls, grouped: DeadGroups, healths: Mapping[UUID, Diagnosis]) -> Self:
+    def from_groups(cls, grouped: DeadGroups, healths: Mapping[UUID, Diagnosis]) -> Self:
         """Count the groups' replayable dead letters by their subscription's health."""
         counts = Counter[Health]()
         names = {}
@@ -108,6 +108,6 @@ class ReplayableByHealth:
             if diagnosis and not group.obstacle:
                 counts[diagnosis.health] += group.count
                 if diagnosis.health is Health.FAILING:
-                    names[group.subscription_id] = diagnosis.full_name
+                    names[group.subscription_id] = diagnosis.subscription_full_name
         ready = counts[Health.HEALTHY] + counts[Health.RECOVERING]
         return cls(ready, counts[Health.FAILING], names)

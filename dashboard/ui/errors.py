@@ -24,9 +24,9 @@ from fencepost.dashboard.db.database import (
     translate_db_error,
 )
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.runtime import is_path_under, is_portal, reword_for_portal
+from fencepost.dashboard.runtime import is_path_under, is_portal_request, reword_for_portal
 from fencepost.dashboard.ui import layout, window
-from fencepost.dashboard.ui.htmx import VARY_HEADER_VALUE, is_htmx
+from fencepost.dashboard.ui.htmx import VARY_HEADER_VALUE, is_htmx_fragment_request
 from fencepost.errors import (
     ConflictError,
     DatabaseUnavailableError,
@@ -34,7 +34,7 @@ from fencepost.errors import (
     ForbiddenError,
     InvalidInputError,
     KeyUnavailableError,
-    NodeAwayError,
+    NodeUnreachableError,
     NotFoundError,
     OverloadedError,
     RateLimitedError,
@@ -46,7 +46,7 @@ log = logging.getLogger(__name__)
 
 _PLAIN_TEXT_HEADERS: Final = {"Content-Type": "text/plain; charset=utf-8"}
 
-_SPACE_OR_CONTROL: Final = re.compile(r"[\x00-\x20\x7f]")
+_SPACE_OR_CONTROL_PATTERN: Final = re.compile(r"[\x00-\x20\x7f]")
 _TITLES_BY_STATUS: Final = {
     400: "Bad request",
     401: "Log in first",
@@ -98,16 +98,16 @@ def error_page(
 ) -> Response:
     """Return an error page, or plain text for htmx. ``field`` names the invalid parameter."""
     if status == 401:  # noqa: PLR2004
-        if is_portal() and not is_htmx():
+        if is_portal_request() and not is_htmx_fragment_request():
             return portal_logged_out_page("out", 401)
-        if is_portal() or _wants_html_page():
+        if is_portal_request() or _wants_html_page():
             return _redirect_to_login()
         return _unauthorized_response()
-    if is_portal():
+    if is_portal_request():
         message = (
             for_customers or _PORTAL_MESSAGES_BY_STATUS.get(status) or reword_for_portal(message)
         )
-    if is_htmx():
+    if is_htmx_fragment_request():
         response = make_response(escape_keeping_lines(message), status, _PLAIN_TEXT_HEADERS)
     else:
         page = render_template(
@@ -168,7 +168,7 @@ def _unauthorized_response() -> Response:
 
 
 def _redirect_to_login() -> Response:
-    if is_htmx():
+    if is_htmx_fragment_request():
         response = make_response("", 401)
         response.headers["HX-Redirect"] = login_url()
     else:
@@ -197,7 +197,7 @@ def _handle_fencepost_error(error: FencepostError) -> Response:
     if status == 500:  # noqa: PLR2004
         return _handle_unexpected_error(error)
     message = disclosure.message_for_caller(error)
-    if isinstance(error, NodeAwayError):
+    if isinstance(error, NodeUnreachableError):
         is_owner_away = isinstance(error, OwnerAwayError)
         customer_message = OwnerAwayError.FOR_CUSTOMERS if is_owner_away else _NODE_AWAY_MESSAGE
         return error_page(status, message, for_customers=customer_message)
@@ -232,7 +232,7 @@ def _handle_unexpected_error(error: Exception) -> Response:
 
 def home_path() -> str:
     """Return the first page after a login."""
-    return "/subscriptions" if is_portal() else "/overview"
+    return "/subscriptions" if is_portal_request() else "/overview"
 
 
 def safe_redirect_path(target: str | None, root: str = "") -> str:
@@ -244,7 +244,7 @@ def safe_redirect_path(target: str | None, root: str = "") -> str:
     home = root + home_path()
     if target is None or not target.startswith("/") or target[1:2] in {"/", "\\"}:
         return home
-    if "\\" in target or _SPACE_OR_CONTROL.search(target):
+    if "\\" in target or _SPACE_OR_CONTROL_PATTERN.search(target):
         return home
     try:
         parts = urlsplit(target)
@@ -264,7 +264,7 @@ def login_url() -> str:
         parts = urlsplit(browser_url)
         return_path = f"{parts.path}?{parts.query}" if parts.query else parts.path
     elif request.method == "GET":
-        return_path = auth.page_url()
+        return_path = auth.current_page_url()
     else:
         return_path = root + home_path()
     target = safe_redirect_path(return_path, root)

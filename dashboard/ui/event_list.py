@@ -23,13 +23,13 @@ from fencepost.dashboard.ui.presentation import StateStyle
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import InvalidInputError
 from fencepost.models import Event, EventRoutingStatus
-from fencepost.publish import time_of
+from fencepost.publish import uuid7_timestamp
 from fencepost.store.history.event_log import MAX_LISTED_PER_EVENT, EventFilter, LoggedEvent
 from fencepost.store.history.events import ProducerIdentifiers
 from fencepost.store.lists import resolve_relative_times
 
 _FILTER_PARAMETERS: Final = ("tenant", "type", "q", "from", "to")
-_TONES_WORST_FIRST: Final = ("bad", "warn", "busy", "quiet")
+_STATUS_TONES_WORST_FIRST: Final = ("bad", "warn", "busy", "quiet")
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,21 +64,21 @@ def read_event_filter(args: MultiDict[str, str]) -> tuple[EventFilter, str]:
     return scope, f"events {parsed.fingerprint()}"
 
 
-def load_list_context() -> dict[str, Any]:
+def load_list_template_context() -> dict[str, Any]:
     """Load the template context of the list that this request asks for."""
     raw_params = {name: request.args.get(name, "").strip() for name in _FILTER_PARAMETERS}
     params: dict[str, Any] = {name: value for name, value in raw_params.items() if value}
     scope, cursor_scope = read_event_filter(MultiDict(params))
-    cursors = runtime().pagination_cursors()
+    cursors = runtime().cursor_codec()
     after = request.args.get("after") or None
     limit = rows_per_page()
     page = ops.event_log.list_page(
-        ctx, scope, limit=limit, after=cursors.read(after, scope=cursor_scope, field="after")
+        ctx, scope, limit=limit, after=cursors.decode(after, scope=cursor_scope, field="after")
     )
     names = subscription_names(
         {each.subscription_id for row in page.rows for each in row.deliveries[:1]}
     )
-    next_cursor = cursors.write(page.next, scope=cursor_scope)
+    next_cursor = cursors.encode(page.next, scope=cursor_scope)
     scan_end = page.next if len(page.rows) < limit else None
     return {
         "url": url_for("events.index", **params, after=after),
@@ -86,7 +86,7 @@ def load_list_context() -> dict[str, Any]:
         "rows": [_build_event_row(logged, names) for logged in page.rows],
         "newest_url": after and url_for("events.index", **params),
         "older_url": next_cursor and url_for("events.index", **params, after=next_cursor),
-        "looked_to": scan_end and time_of(cast("UUID", scan_end.id)),
+        "looked_to": scan_end and uuid7_timestamp(cast("UUID", scan_end.id)),
     }
 
 
@@ -94,11 +94,11 @@ def _build_event_row(logged: LoggedEvent, names: Mapping[UUID, str]) -> EventRow
     event = logged.event
     routing = logged.routing
     label = ProducerIdentifiers.of(logged.refs, event.idempotency_key).text
-    styles = [presentation.status(delivery) for delivery in logged.deliveries]
+    styles = [presentation.delivery_status_style(delivery) for delivery in logged.deliveries]
     if not styles:
         is_pending = routing is EventRoutingStatus.PENDING
         look = presentation.PENDING_STYLE if is_pending else presentation.NOT_SENT_STYLE
-        return EventRow(event, label, routing, look, why_unsent(event, routing))
+        return EventRow(event, label, routing, look, explain_no_delivery(event, routing))
     if len(styles) > 1:
         counts = Counter(look.label.lower() for look in styles)
         outcome = ", ".join(f"{count} {status}" for status, count in counts.items())
@@ -107,12 +107,13 @@ def _build_event_row(logged: LoggedEvent, names: Mapping[UUID, str]) -> EventRow
     else:
         outcome = names.get(logged.deliveries[0].subscription_id, "a removed subscription")
     worst = min(
-        styles, key=lambda look: (_TONES_WORST_FIRST.index(look.tone), look.label == "Delivered")
+        styles,
+        key=lambda look: (_STATUS_TONES_WORST_FIRST.index(look.tone), look.label == "Delivered"),
     )
     return EventRow(event, label, routing, worst, outcome)
 
 
-def why_unsent(event: Event, routing: EventRoutingStatus) -> str:
+def explain_no_delivery(event: Event, routing: EventRoutingStatus) -> str:
     """Tell an operator why an event has no delivery, without a full stop."""
     tenant_phrase = f"of {event.tenant}" if event.tenant else "without a tenant"
     reasons = {

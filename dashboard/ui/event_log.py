@@ -17,7 +17,7 @@ from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.filters import narrow_to_dead_letters
 from fencepost.dashboard.ui.names import read_query_choice, subscription_names
 from fencepost.dashboard.ui.presentation import StateStyle
-from fencepost.dashboard.ui.rows import Rows
+from fencepost.dashboard.ui.rows import DeliveryListRows
 from fencepost.deliveries import filters
 from fencepost.deliveries.filters import DeliveryFilter, KeysetPosition, Page
 from fencepost.deliveries.states import HELD, State
@@ -27,7 +27,7 @@ from fencepost.store.history.events import ProducerIdentifiers
 
 STATUS_TAB_LABELS: Final = {"all": "All", "retrying": "Retrying", "failed": "Failed"}
 ROWS_PER_PAGE: Final = 25
-SHORT_LOG_ROWS: Final = 8  # rows in the short log below the portal's list of endpoints
+LOG_PREVIEW_ROWS: Final = 8  # rows in the short log below the portal's list of endpoints
 _DELIVERY_FILTERS_BY_TAB: Final = {
     "retrying": DeliveryFilter(state=(State.RETRIED,), min_attempts=1),
     "failed": narrow_to_dead_letters(DeliveryFilter()),
@@ -48,23 +48,25 @@ class LogLine:
     delivery: Delivery | None = None
 
 
-def load_log_context(limit: int = ROWS_PER_PAGE, *, is_paged: bool = True) -> dict[str, Any]:
+def load_log_template_context(
+    limit: int = ROWS_PER_PAGE, *, is_paged: bool = True
+) -> dict[str, Any]:
     """Load the template context of the log that this request asks for.
 
     A refresh lists only what existed when the page was loaded, so that no line moves.
     """
     tab = read_query_choice("show", tuple(STATUS_TAB_LABELS))
-    q = filters.text("q", request.args.get("q", "").strip() or None)
-    cursors = runtime().pagination_cursors()
+    q = filters.parse_search_text("q", request.args.get("q", "").strip() or None)
+    cursors = runtime().cursor_codec()
     scope = f"log {tab} {q}"
     cursor = (request.args.get("after") or None) if is_paged else None
-    after = cursors.read(cursor, scope=scope, field="after")
+    after = cursors.decode(cursor, scope=scope, field="after")
     until = _page_loaded_at()
     lines, next_position = _read_page_of_lines(tab, q, limit, after, until)
     has_news = until is not None and not after and _has_lines_since(until, tab, q)
     params: dict[str, Any] = {"show": None if tab == "all" else tab, "q": q}
-    loaded_at = presentation.rfc3339(until or g.now) if lines else None
-    next_cursor = cursors.write(next_position, scope=scope)
+    loaded_at = presentation.format_rfc3339(until or g.now) if lines else None
+    next_cursor = cursors.encode(next_position, scope=scope)
     return {
         "shows": STATUS_TAB_LABELS,
         "show": tab,
@@ -105,7 +107,7 @@ def _read_page_of_lines(
     page: Page[Any]
     if tab == "all":
         page = ops.event_log.list_page(ctx, EventFilter(q=q, until=until), limit=limit, after=after)
-        return lines_of_events(page.rows), page.next
+        return log_lines_for_events(page.rows), page.next
     scope = ops.deliveries.list_filter_for_caller(
         ctx, replace(_DELIVERY_FILTERS_BY_TAB[tab], q=q, until=until)
     )
@@ -113,7 +115,7 @@ def _read_page_of_lines(
     return list(_lines_of_deliveries(page.rows, is_by_entry=tab == "failed").values()), page.next
 
 
-def lines_of_events(events: Sequence[LoggedEvent]) -> list[LogLine]:
+def log_lines_for_events(events: Sequence[LoggedEvent]) -> list[LogLine]:
     """Return the log lines of the events, in the events' order."""
     delivery_lines = _lines_of_deliveries([each for logged in events for each in logged.deliveries])
     return [line for logged in events for line in _lines_of_one_event(logged, delivery_lines)]
@@ -127,7 +129,12 @@ def _lines_of_one_event(
     is_pending = logged.routing is EventRoutingStatus.PENDING
     look = presentation.PENDING_STYLE if is_pending else presentation.NOT_SENT_STYLE
     line = LogLine(
-        event.id, event.event_type, label, event.created_at, look, logged.routing.why or ""
+        event.id,
+        event.event_type,
+        label,
+        event.created_at,
+        look,
+        logged.routing.why_no_delivery or "",
     )
     yield from (replace(delivery_lines[each.id], at=event.created_at) for each in logged.deliveries)
     for each in logged.filtered:
@@ -140,7 +147,11 @@ def _lines_of_one_event(
 def _lines_of_deliveries(
     deliveries: Sequence[Delivery], *, is_by_entry: bool = False
 ) -> dict[UUID, LogLine]:
-    rows = Rows.of(deliveries, ctx.nodes(g.actor.tenant)) if deliveries else ()
+    rows = (
+        DeliveryListRows.on_fitting_time_scale(deliveries, ctx.nodes(g.actor.tenant))
+        if deliveries
+        else ()
+    )
     lines = {}
     for delivery, label, _, outcome, _ in rows:
         at = cast("datetime", delivery.dead_at) if is_by_entry else delivery.created_at
@@ -151,7 +162,7 @@ def _lines_of_deliveries(
             delivery.event_type,
             label.text,
             at,
-            presentation.status(delivery),
+            presentation.delivery_status_style(delivery),
             text,
             delivery.subscription_id,
             delivery,

@@ -17,13 +17,13 @@ from typing import Final
 
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.runtime import runtime
-from fencepost.dashboard.ui.header_parts import masked_headers
+from fencepost.dashboard.ui.header_parts import render_masked_headers
 from fencepost.deliveries.states import Fact, State
 from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.models import Delivery, Event, Subscription, TrailRow
 from fencepost.store.history.timelines import StoredResponse
 from fencepost.store.sending.bodies import read_transformed_body
-from fencepost.subscriptions.credentials import MASK
+from fencepost.subscriptions.credentials import MASKED_VALUE
 from fencepost.subscriptions.request import request_headers
 from fencepost.text import escape_keeping_lines, escape_to_one_line
 
@@ -61,10 +61,10 @@ _CHARSET_SUPERSETS: Final = {
     "gbk": "gb18030", "euc_kr": "cp949",
 }  # fmt: skip
 """The superset that browsers decode with when a charset is declared (encoding.spec.whatwg.org)."""
-_NON_WEB_CODECS: Final = frozenset(
+_CODECS_BROWSERS_LACK: Final = frozenset(
     {"idna", "punycode", "raw-unicode-escape", "unicode-escape", "utf-7"}
 )
-_MAX_CHARACTER_BYTES: Final = 4
+_MAX_BYTES_PER_CHARACTER: Final = 4
 _CONTROL_CHAR_PATTERN: Final = re.compile("[\x00-\x06\x0e-\x1a\x1c-\x1f\x7f]")
 _MAX_CONTROL_CHAR_RATIO: Final = 0.1
 _MAX_HEX_DUMP_BYTES: Final = 4096
@@ -78,7 +78,7 @@ _JSON_DECODER: Final = json.JSONDecoder(parse_int=str, parse_float=str)
 _JSON_TOKEN_PATTERN: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"|[][{},:]|[^][{},:"\s]+')
 _OPENING_BRACKETS: Final = frozenset("[{")
 _CLOSING_BRACKETS: Final = frozenset("]}")
-_MAX_JSON_DEPTH: Final = 64
+_MAX_JSON_INDENT_DEPTH: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,7 +175,8 @@ def _rebuild_request_headers(
     dummy_signature = signature.sign(["-"], message_id=str(event.id), timestamp=at, body=b"")
     secret_header_names = {signature.header, "webhook-signature"}
     signature_headers = [
-        (name, MASK if name in secret_header_names else value) for name, value in dummy_signature
+        (name, MASKED_VALUE if name in secret_header_names else value)
+        for name, value in dummy_signature
     ]
     _, *other_headers = request_headers(
         subscription,
@@ -186,14 +187,16 @@ def _rebuild_request_headers(
         to_tenant=delivery.tenant is not None,
         delivery_id=delivery.id,
         attempt=number,
-        token=MASK if sent.fencing_token is None else sent.fencing_token,
+        token=MASKED_VALUE if sent.fencing_token is None else sent.fencing_token,
         signed=(at, signature_headers),
         # Name the event's tenant only for a "*" subscription, whose deliveries have no tenant.
         tenant=None if delivery.tenant else event.tenant,
         traceparent=event.traceparent,
         custom=[
-            *_masked_secret_headers(subscription, MASK),
-            *masked_headers(subscription, delivery, tenant=event.tenant, timestamp=at, mask=MASK),
+            *_masked_secret_headers(subscription, MASKED_VALUE),
+            *render_masked_headers(
+                subscription, delivery, tenant=event.tenant, timestamp=at, mask=MASKED_VALUE
+            ),
         ],
     )
     with suppress(KeyUnavailableError, UndecryptableError):
@@ -231,7 +234,9 @@ def headers_for_manual_resend(
         tenant=None if delivery.tenant else tenant,
         custom=[
             *_masked_secret_headers(subscription, "***"),
-            *masked_headers(subscription, delivery, tenant=tenant, timestamp=now, mask="***"),
+            *render_masked_headers(
+                subscription, delivery, tenant=tenant, timestamp=now, mask="***"
+            ),
         ],
     )
     return [(name, value) for name, value in headers if value]
@@ -310,11 +315,11 @@ def _candidate_charsets(data: bytes, content_type: str) -> Iterator[str]:
 def _try_decode_charset(data: bytes, charset: str, *, is_cut: bool) -> str | None:
     try:
         name = codecs.lookup(charset).name
-        if name in _NON_WEB_CODECS:
+        if name in _CODECS_BROWSERS_LACK:
             return None
         return data.decode(_CHARSET_SUPERSETS.get(name, name))
     except UnicodeDecodeError as error:
-        if is_cut and 0 < len(data) - error.start < _MAX_CHARACTER_BYTES:
+        if is_cut and 0 < len(data) - error.start < _MAX_BYTES_PER_CHARACTER:
             return _try_decode_charset(data[: error.start], charset, is_cut=False)
         return None
     except (LookupError, ValueError):  # the charset is unknown, or is not a text encoding
@@ -400,7 +405,7 @@ def _indent_json(text: str) -> str | None:
         pieces.append(": " if part == ":" else part)
         if part in _OPENING_BRACKETS:
             depth += 1
-        if depth > _MAX_JSON_DEPTH:
+        if depth > _MAX_JSON_INDENT_DEPTH:
             return None
     indented = "".join(pieces)
     return indented if "\n" in indented and indented != text.strip() else None

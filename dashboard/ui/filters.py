@@ -15,12 +15,12 @@ from werkzeug.datastructures import MultiDict
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.runtime import is_portal, noun_for_audience
+from fencepost.dashboard.runtime import is_portal_request, noun_for_audience
 from fencepost.dashboard.ui import names, presentation
 from fencepost.dashboard.ui.names import subscription_names
 from fencepost.dashboard.ui.window import PRESET_RANGE_LABELS
 from fencepost.deliveries.filters import (
-    PARAMETERS,
+    FILTER_PARAMETERS,
     DeliveryFilter,
     format_time_bound,
     parse_ids,
@@ -31,7 +31,7 @@ from fencepost.errors import InvalidInputError
 from fencepost.store.lists import resolve_relative_times
 
 _FILTER_BAR_PARAMS: Final = frozenset({"tenant", "sub", "q", "status", "from", "to"})
-_PARAMETER_LABELS: Final = {name: each.label for name, each in PARAMETERS.items()} | {
+_PARAMETER_LABELS: Final = {name: each.label for name, each in FILTER_PARAMETERS.items()} | {
     "status": "status"
 }
 _STATES_BY_PORTAL_STATUS: Final[Mapping[str, set[str]]] = {
@@ -40,9 +40,9 @@ _STATES_BY_PORTAL_STATUS: Final[Mapping[str, set[str]]] = {
     "failed": {"dlq"},
 }
 """The portal's ``status`` parameter, and the states that it stands for."""
-_PORTAL_PARAMS: Final = [name for name, each in PARAMETERS.items() if each.is_in_portal]
+_PORTAL_PARAMS: Final = [name for name, each in FILTER_PARAMETERS.items() if each.is_in_portal]
 # To start a bulk action on this many deliveries or more, the user must type their count.
-TYPED_CONFIRM_THRESHOLD: Final = 100
+MIN_COUNT_FOR_TYPED_CONFIRM: Final = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,20 +51,20 @@ class FilterForm:
 
     chosen: Mapping[str, Sequence[str]]
 
-    def value(self, name: str) -> str:
+    def field_value(self, name: str) -> str:
         """Return a field's first value, or an empty string."""
         return next(iter(self.chosen.get(name, ())), "")
 
     @property
-    def numbers(self) -> list[tuple[str, str]]:
+    def numeric_fields(self) -> list[tuple[str, str]]:
         """The name and label of each filter that takes a number."""
-        return [(name, each.label) for name, each in PARAMETERS.items() if each.value == "N"]
+        return [(name, each.label) for name, each in FILTER_PARAMETERS.items() if each.value == "N"]
 
     @property
-    def since(self) -> str:
+    def time_window_label(self) -> str:
         """The label of the selected time window."""
-        since = self.value("from")
-        until = self.value("to")
+        since = self.field_value("from")
+        until = self.field_value("to")
         if since and until:
             return f"{_format_time_bound(since)} to {_format_time_bound(until)}"
         if until:
@@ -74,7 +74,7 @@ class FilterForm:
         return f"since {_format_time_bound(since)}" if since else "any time"
 
     @property
-    def states(self) -> list[tuple[str, str]]:
+    def state_choices(self) -> list[tuple[str, str]]:
         """The value and label of each state of the trail."""
         return [(state.lower(), presentation.TRAIL_ROW_STYLES[state].label) for state in State]
 
@@ -93,7 +93,7 @@ def status_tabs(params: Mapping[str, list[str]]) -> list[tuple[str, dict[str, An
 
 
 @dataclass(frozen=True, slots=True)
-class Chip:
+class FilterChip:
     """An active filter, with the URL that removes it."""
 
     label: str
@@ -107,7 +107,7 @@ def active_filter_chips(
     params: Mapping[str, list[str]],
     names: Mapping[UUID, str],
     preserved_params: Mapping[str, Any],
-) -> Sequence[Chip]:
+) -> Sequence[FilterChip]:
     """Return a chip for each active filter value."""
     result = []
     is_tab = any(is_chosen for *_, is_chosen in status_tabs(params))
@@ -120,7 +120,7 @@ def active_filter_chips(
             value_label = _format_filter_value(name, value, names)
             url = url_for(endpoint, **rest)
             result.append(
-                Chip(noun_for_audience(_PARAMETER_LABELS[name]), value_label, url, is_in_bar)
+                FilterChip(noun_for_audience(_PARAMETER_LABELS[name]), value_label, url, is_in_bar)
             )
     return result
 
@@ -132,7 +132,7 @@ def url_with_absolute_times(
     preserved_params: Mapping[str, Any],
 ) -> str:
     """Return the absolute URL of a list, with relative times converted to timestamps."""
-    pinned: dict[str, Any] = to_params(resolve_relative_times(conn, list_filter))
+    pinned: dict[str, Any] = filter_to_query_params(resolve_relative_times(conn, list_filter))
     return url_for(endpoint, _external=True, **pinned, **preserved_params)
 
 
@@ -158,12 +158,12 @@ def _format_time_bound(text: str) -> str:
 # Scopes of bulk actions
 
 
-def read_filter(source: MultiDict[str, str] | None = None) -> DeliveryFilter:
+def read_delivery_filter(source: MultiDict[str, str] | None = None) -> DeliveryFilter:
     """Parse a filter from ``source`` or the query string. Raises InvalidInputError."""
     if source is None:
         source = request.args
     params = source.to_dict(flat=False)
-    if is_portal():
+    if is_portal_request():
         params = {name: params[name] for name in _PORTAL_PARAMS if name in params}
         if status := names.read_query_choice("status", ("", *_STATES_BY_PORTAL_STATUS)):
             params |= {"state": list(_STATES_BY_PORTAL_STATUS[status]), "discarded": ["0"]}
@@ -172,10 +172,10 @@ def read_filter(source: MultiDict[str, str] | None = None) -> DeliveryFilter:
     )
 
 
-def to_params(scope: DeliveryFilter) -> dict[str, list[str]]:
-    """Return the query string that ``read_filter`` parses as ``scope``."""
+def filter_to_query_params(scope: DeliveryFilter) -> dict[str, list[str]]:
+    """Return the query string that ``read_delivery_filter`` parses as ``scope``."""
     params = scope.to_params()
-    if is_portal() and (states := set(params.pop("state", ()))):
+    if is_portal_request() and (states := set(params.pop("state", ()))):
         params.pop("discarded", None)
         params["status"] = [
             name for name, group in _STATES_BY_PORTAL_STATUS.items() if group == states
@@ -196,7 +196,7 @@ def read_bulk_action_scope(form: MultiDict[str, str]) -> DeliveryFilter:
     """
     filter_query = form.get("filter")
     params = form if filter_query is None else MultiDict(parse_qsl(filter_query))
-    scope = read_filter(params)
+    scope = read_delivery_filter(params)
     if form.get("all"):
         # Accept ref_hash too: the form of an expired draft resubmits it, because a draft stores
         # only the hashes of the reference that it filters by.
@@ -223,7 +223,7 @@ def describe_filter(scope: DeliveryFilter) -> str:
         if at
     ]
     scope = replace(scope, err=(), since=None, until=None)
-    if scope.is_by_entry:
+    if scope.is_sorted_by_dlq_time:
         subject = "dead letters"
         singular = "dead letter"
         rest = replace(scope, sub=(), state=(), discarded=None)
@@ -244,7 +244,7 @@ def describe_filter(scope: DeliveryFilter) -> str:
     conditions = [f"subscription {subscription_list}"] if subscription_list else []
     conditions += times
     if rest != DeliveryFilter():
-        conditions.append(rest.in_words())
+        conditions.append(rest.describe())
     if causes:
         conditions.append(f"cause {causes}")
     if conditions:
@@ -260,5 +260,5 @@ def parse_confirmation_count(text: str) -> int | None:
 
 def check_confirmation_count(eligible: int, typed_count: int | None) -> None:
     """Raise InvalidInputError if a large bulk action was not confirmed with its count."""
-    if eligible >= TYPED_CONFIRM_THRESHOLD and typed_count != eligible:
+    if eligible >= MIN_COUNT_FOR_TYPED_CONFIRM and typed_count != eligible:
         raise InvalidInputError("confirm", f"Type {eligible} to confirm.")

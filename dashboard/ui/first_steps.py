@@ -10,7 +10,7 @@ from uuid import UUID
 from flask import g, request, url_for
 
 from fencepost.dashboard.db.database import connection
-from fencepost.dashboard.runtime import is_portal, runtime
+from fencepost.dashboard.runtime import is_portal_request, runtime
 from fencepost.events import EVERY_TENANT
 from fencepost.local import practice
 from fencepost.models import Subscription
@@ -20,14 +20,14 @@ from fencepost.store.configuration.subscriptions import get_subscription
 _EXAMPLE_EVENT_TYPE: Final = "invoice.paid"
 
 
-class FirstEventUrls(NamedTuple):
+class FirstPublishUrls(NamedTuple):
     """The API URL and form URL for publishing an event that a subscription will receive."""
 
     api_url: str
     form_url: str
 
 
-def first_event_urls(subscription_id: UUID | None) -> FirstEventUrls:
+def first_publish_urls(subscription_id: UUID | None) -> FirstPublishUrls:
     """Return publishing URLs with an event type and tenant that match the subscription, if any."""
     event_type = _EXAMPLE_EVENT_TYPE
     tenant = None
@@ -36,7 +36,7 @@ def first_event_urls(subscription_id: UUID | None) -> FirstEventUrls:
         event_type = _matching_event_type(subscription)
         tenant = None if subscription.tenant == EVERY_TENANT else subscription.tenant
     query = f"?{urlencode({'tenant': tenant})}" if tenant else ""
-    return FirstEventUrls(
+    return FirstPublishUrls(
         f"{request.url_root}api/v1/events/{quote(event_type)}{query}",
         url_for("events.new", event_type=event_type, tenant=tenant),
     )
@@ -52,7 +52,7 @@ def _matching_event_type(subscription: Subscription) -> str:
 
 def offers_practice_receiver() -> bool:
     """Return whether the current user is offered the practice receiver."""
-    return bool(runtime().settings.practice_port) and not is_portal() and not g.actor.tenant
+    return bool(runtime().settings.practice_port) and not is_portal_request() and not g.actor.tenant
 
 
 def uses_practice_receiver(subscription: Subscription) -> bool:

@@ -40,7 +40,7 @@ def read_placeholder_values(
     )
 
 
-def masked_headers(
+def render_masked_headers(
     subscription: Subscription, delivery: Delivery, *, tenant: str | None, timestamp: int, mask: str
 ) -> list[Header]:
     """Render a delivery's header templates, with ``mask`` for each part that needs the secret."""
@@ -60,4 +60,4 @@ def masked_headers(
         refs=refs,
         delivery_id=delivery.id,
     )
-    return templates.render(lines, values, timestamp=timestamp, signer=mask)
+    return templates.render_headers(lines, values, timestamp=timestamp, signer=mask)

@@ -33,7 +33,7 @@ VARY_HEADER_VALUE: Final = "HX-Request, HX-Target, HX-History-Restore-Request, C
 _BLANK_CSRF_INPUT: Final = b'<input type="hidden" name="csrf_token" value="">'
 
 
-def is_htmx() -> bool:
+def is_htmx_fragment_request() -> bool:
     """Return whether htmx wants a fragment. History restores and boosted links get whole pages."""
     headers = request.headers
     return (
@@ -45,7 +45,7 @@ def is_htmx() -> bool:
 
 def target_element_id() -> str | None:
     """Return the id of the element to swap, if any. htmx 4 sends it as ``div#results``."""
-    if not is_htmx():
+    if not is_htmx_fragment_request():
         return None
     return unquote(request.headers.get("HX-Target", "").partition("#")[2]) or None
 
@@ -66,12 +66,16 @@ def render_page_or_fragment(template: str, *, status: int = 200, **context: Any)
 def render_list(template: str, *, url: str, **context: Any) -> Response:  # noqa: ANN401
     """Render a list and push its canonical ``url`` to the address bar."""
     response = render_page_or_fragment(template, **context)
-    if is_htmx() and target_element_id() != "modal-body" and url != _current_browser_url():
+    if (
+        is_htmx_fragment_request()
+        and target_element_id() != "modal-body"
+        and url != _current_browser_url()
+    ):
         response.headers["HX-Push-Url"] = url
     return response
 
 
-def render_refreshing_block(
+def render_block_or_304(
     template: str,
     block: str,
     *,
@@ -83,9 +87,9 @@ def render_refreshing_block(
     etag_inputs = (
         build,
         g.actor.tenant,
-        str(zones.request_zone()),
+        str(zones.request_time_zone()),
         zones.wants_relative_times(),
-        fleet.away(),
+        fleet.list_missing_nodes(),
         version,
     )
     tag = hashlib.sha256(repr(etag_inputs).encode()).hexdigest()[:24]
@@ -99,7 +103,7 @@ def render_refreshing_block(
     return response
 
 
-def shared(view: Callable[..., Response]) -> Callable[..., Response]:
+def coalesce_identical_requests(view: Callable[..., Response]) -> Callable[..., Response]:
     """Render a fragment once for concurrent requests with the same tenant, role and preferences.
 
     The fragment must not contain anything specific to a user, except the CSRF field of its forms.
@@ -121,10 +125,10 @@ def shared(view: Callable[..., Response]) -> Callable[..., Response]:
             request.url,
             g.actor.tenant,
             g.actor.role,
-            zones.request_zone(),
+            zones.request_time_zone(),
             *layout.current_preferences().values(),
         )
-        rendered = runtime().coalescer.ask(key, render_once)
+        rendered = runtime().coalescer.run_or_join(key, render_once)
         response = Response(rendered.data, rendered.status, rendered.headers)
         if _BLANK_CSRF_INPUT in rendered.data:
             field = get_template_attribute("_ui.html", "token")()
@@ -137,7 +141,7 @@ def shared(view: Callable[..., Response]) -> Callable[..., Response]:
 
 def redirect_after_post(url: str) -> BaseResponse:
     """Redirect after a POST, with or without htmx."""
-    if is_htmx():
+    if is_htmx_fragment_request():
         return Response(status=204, headers={"HX-Redirect": url, "Vary": VARY_HEADER_VALUE})
     return redirect(url, 303)
 

@@ -11,24 +11,30 @@ from flask import g, url_for
 from werkzeug.datastructures import MultiDict
 
 from fencepost.dashboard.db.database import connection
-from fencepost.dashboard.runtime import is_portal, noun_for_audience
+from fencepost.dashboard.runtime import is_portal_request, noun_for_audience
 from fencepost.dashboard.ui import presentation
-from fencepost.dashboard.ui.filters import to_params
+from fencepost.dashboard.ui.filters import filter_to_query_params
 from fencepost.dashboard.ui.presentation import StateStyle
 from fencepost.dashboard.ui.revealing import read_response_excerpt
 from fencepost.deliveries import customer_wording, filters
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.reasons import reason_for_code
 from fencepost.errors import InvalidInputError
-from fencepost.health.incidents import QUIET_TIME_TO_RECOVER, Health, Incident, Stage, StepKind
+from fencepost.health.incidents import (
+    FAILURE_FREE_TIME_TO_RECOVER,
+    Health,
+    HistoryStepKind,
+    Incident,
+    Stage,
+)
 from fencepost.health.story import (
     MAX_DELIVERIES_COUNTED,
     IncidentReport,
     TimelineEntry,
     TimelineEntryKind,
     affected_delivery_filters,
+    build_incident_timeline,
     format_missing_count,
-    timeline,
 )
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.lists import resolve_relative_times
@@ -47,14 +53,14 @@ _TONE_AND_ICON_BY_KIND: Final[Mapping[str, tuple[str, str]]] = {
     TimelineEntryKind.MAIL: ("quiet", "inbox"),
     TimelineEntryKind.REPLAY: ("busy", "replay"),
     TimelineEntryKind.SETTLED: ("ok", "healthy"),
-    StepKind.OPENED: ("bad", "failing"),
-    StepKind.TOLD: ("quiet", "arrow"),
-    StepKind.REMINDED: ("warn", "clock"),
-    StepKind.PAUSED: ("warn", "pause"),
-    StepKind.RESUMED: ("quiet", "play"),
-    StepKind.RECOVERED: ("ok", "check"),
-    StepKind.RELAPSED: ("bad", "loop"),
-    StepKind.REMOVED: ("quiet", "square"),
+    HistoryStepKind.OPENED: ("bad", "failing"),
+    HistoryStepKind.TOLD: ("quiet", "arrow"),
+    HistoryStepKind.REMINDED: ("warn", "clock"),
+    HistoryStepKind.PAUSED: ("warn", "pause"),
+    HistoryStepKind.RESUMED: ("quiet", "play"),
+    HistoryStepKind.RECOVERED: ("ok", "check"),
+    HistoryStepKind.RELAPSED: ("bad", "loop"),
+    HistoryStepKind.REMOVED: ("quiet", "square"),
 }
 """The colour tone and icon of each kind of timeline entry."""
 
@@ -85,14 +91,14 @@ def stage_badge(incident: Incident) -> StateStyle:
     """Return the badge of an incident."""
     if incident.is_open and incident.health is Health.RECOVERING:
         return presentation.HEALTH_STYLES[Health.RECOVERING]
-    if is_portal() and incident.stage is Stage.TOLD:
+    if is_portal_request() and incident.stage is Stage.TOLD:
         return _BADGES_BY_STAGE[Stage.FAILING]
     return _BADGES_BY_STAGE[incident.stage]
 
 
 def describe_last_failure(incident: Incident) -> str:
     """Describe an incident's last failure, without a full stop."""
-    if is_portal():
+    if is_portal_request():
         return customer_wording.describe_attempt_outcome(incident.status, incident.cause)
     cause = presentation.error_class_label(incident.cause)
     return f"{cause} ({incident.status})" if incident.status else cause
@@ -101,7 +107,7 @@ def describe_last_failure(incident: Incident) -> str:
 def format_failure_duration(incident: Incident) -> str:
     """Return how long an incident's endpoint failed, or has been failing so far."""
     end = incident.recovered_at or incident.closed_at or g.now
-    return presentation.duration(max(0, (end - incident.began_at).total_seconds()))
+    return presentation.format_duration_seconds(max(0, (end - incident.began_at).total_seconds()))
 
 
 class OutcomeCount(NamedTuple):
@@ -123,7 +129,7 @@ def delivery_counts_by_outcome(report: IncidentReport) -> list[OutcomeCount]:
         "dead": noun_for_audience("Dead letters"),
     }
     if account.discarded:
-        labels["discarded"] = "Cancelled" if is_portal() else "Discarded"
+        labels["discarded"] = "Cancelled" if is_portal_request() else "Discarded"
     touched = f"{account.touched:,}"
     if account.is_capped:
         touched += "+"
@@ -133,7 +139,7 @@ def delivery_counts_by_outcome(report: IncidentReport) -> list[OutcomeCount]:
         )
     ]
     for name, label in labels.items():
-        has_list = not (is_portal() and name == "discarded")
+        has_list = not (is_portal_request() and name == "discarded")
         url = _delivery_list_url(affected_delivery_filters(id_)[name]) if has_list else None
         text = presentation.format_capped_count(getattr(account, name), MAX_DELIVERIES_COUNTED)
         counts.append(OutcomeCount(name, label, text, url))
@@ -141,7 +147,7 @@ def delivery_counts_by_outcome(report: IncidentReport) -> list[OutcomeCount]:
 
 
 def _delivery_list_url(scope: DeliveryFilter) -> str:
-    params: dict[str, Any] = to_params(scope)
+    params: dict[str, Any] = filter_to_query_params(scope)
     return url_for("deliveries.index", **params)
 
 
@@ -154,22 +160,26 @@ class NextStep:
     button: str | None = None
 
 
-def next_step(report: IncidentReport) -> NextStep | None:
+def suggest_next_step(report: IncidentReport) -> NextStep | None:
     """Return what to do now, or None if nothing is left to do."""
     incident = report.incident
     account = report.account
-    if report.subscription.removed_at or not (incident.is_open or account.missing):
+    if report.subscription.removed_at or not (incident.is_open or account.waiting_or_dead):
         return None
     if report.is_tenant_paused:
         return NextStep(
             f"Nothing is sent while the {noun_for_audience('tenant')} is paused.", "warn"
         )
-    send_label = f"Send {format_missing_count(account)} now" if account.missing else None
+    send_label = f"Send {format_missing_count(account)} now" if account.waiting_or_dead else None
     if report.is_paused:
-        resume = f"Resume and send {format_missing_count(account)}" if account.missing else "Resume"
+        resume = (
+            f"Resume and send {format_missing_count(account)}"
+            if account.waiting_or_dead
+            else "Resume"
+        )
         return NextStep("Nothing is sent while it is paused. Repair it first.", "warn", resume)
     if incident.is_open and not report.is_endpoint_answering:
-        follow_up = " Then send what is missing." if account.missing else ""
+        follow_up = " Then send what is missing." if account.waiting_or_dead else ""
         button = None if report.is_replaying else send_label
         return NextStep(f"{_repair_advice(report)}{follow_up}".strip(), "bad", button)
     return _next_step_after_recovery(report, send_label)
@@ -181,18 +191,19 @@ def _next_step_after_recovery(report: IncidentReport, send_label: str | None) ->
         return NextStep(
             "What has failed is not sent again until you ask for it.", "warn", send_label
         )
-    if account.missing:
+    if account.waiting_or_dead:
         button = None if report.is_replaying else send_label
         return NextStep("The rest is on its way.", "busy", button)
     return NextStep(
-        f"The incident ends after {QUIET_TIME_TO_RECOVER.seconds} s without a failure.", "busy"
+        f"The incident ends after {FAILURE_FREE_TIME_TO_RECOVER.seconds} s without a failure.",
+        "busy",
     )
 
 
 def _repair_advice(report: IncidentReport) -> str:
     incident = report.incident
     failure = report.last_failure
-    if is_portal():
+    if is_portal_request():
         return customer_wording.suggest_fix(
             incident.status, incident.cause, failure and failure.message
         )
@@ -214,7 +225,10 @@ class TimelineLine:
 
 def timeline_lines(report: IncidentReport) -> Sequence[TimelineLine]:
     """Return the incident's timeline, worded for an operator or, in the portal, a customer."""
-    return [_build_timeline_line(entry) for entry in timeline(report, for_customer=is_portal())]
+    return [
+        _build_timeline_line(entry)
+        for entry in build_incident_timeline(report, for_customer=is_portal_request())
+    ]
 
 
 def _build_timeline_line(entry: TimelineEntry) -> TimelineLine:

@@ -9,7 +9,7 @@ from typing import Final
 from jinja2.ext import Extension
 from jinja2.lexer import TOKEN_DATA, Token, TokenStream
 
-_PREFORMATTED_TAG: Final = re.compile(r"(</?(?:pre|textarea)\b)")
+_PREFORMATTED_TAG_PATTERN: Final = re.compile(r"(</?(?:pre|textarea)\b)")
 _WHITESPACE: Final = re.compile(r"[ \n]+")
 
 
@@ -31,8 +31,8 @@ class CollapseWhitespace(Extension):
                 yield token
                 continue
             parts = []
-            for part in _PREFORMATTED_TAG.split(token.value):
-                if _PREFORMATTED_TAG.fullmatch(part):
+            for part in _PREFORMATTED_TAG_PATTERN.split(token.value):
+                if _PREFORMATTED_TAG_PATTERN.fullmatch(part):
                     is_preformatted = not part.startswith("</")
                 text = part if is_preformatted else _WHITESPACE.sub(" ", part)
                 parts.append(text)

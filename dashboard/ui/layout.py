@@ -44,8 +44,8 @@ from fencepost.dashboard.runtime import (
     cookie_options,
     cookie_prefix,
     event_type_display_name,
-    is_framed,
-    is_portal,
+    is_in_iframe,
+    is_portal_request,
     noun_for_audience,
     runtime,
     site_root,
@@ -62,7 +62,7 @@ from fencepost.dashboard.ui import (
     zones,
 )
 from fencepost.deliveries.filters import DeliveryFilter, parse_time_bound
-from fencepost.errors import InvalidInputError, NodeAwayError
+from fencepost.errors import InvalidInputError, NodeUnreachableError
 from fencepost.health.diagnosis import name_with_tenant
 from fencepost.local import practice
 from fencepost.models import Replay
@@ -75,7 +75,7 @@ from fencepost.text import escape_keeping_lines
 YEAR_SECONDS: Final = 365 * 86400
 # CSS refers to font files by name, so their names contain a version instead of a content hash.
 _FONT_SUFFIX: Final = ".woff2"
-_SERVED_SUFFIXES: Final = frozenset({".css", ".js", ".svg", _FONT_SUFFIX})
+_STATIC_FILE_SUFFIXES: Final = frozenset({".css", ".js", ".svg", _FONT_SUFFIX})
 # List the media types explicitly: not every Python's mimetypes module knows WebP and WOFF2.
 _MEDIA_TYPES_BY_SUFFIX: Final = {**IMAGE_MIME_TYPES, _FONT_SUFFIX: "font/woff2"}
 _JINJA_MACRO_FILES: Final = {
@@ -86,28 +86,32 @@ _JINJA_MACRO_FILES: Final = {
 }
 """Macro files, registered as Jinja globals so that a block rendered on its own can use them."""
 _MAX_RUNNING_REPLAYS_SHOWN: Final = 3
-_NAV_SECTIONS: Final = {"discards": "dlq", "docs": "event_types"}
+_NAV_SECTION_BY_BLUEPRINT: Final = {"discards": "dlq", "docs": "event_types"}
 """For each blueprint without a navigation link, the blueprint whose link is highlighted instead."""
-_PORTAL_NAV_SECTIONS: Final = {"deliveries": "events"}
+_PORTAL_NAV_BY_BLUEPRINT: Final = {"deliveries": "events"}
 
 
 class Navigation:
     """Navigation data, loaded lazily so that fragments do not query it."""
 
     @cached_property
-    def dead(self) -> int:
+    def dead_letter_count(self) -> int:
         """The number of dead letters, counted up to a limit."""
-        with suppress(NodeAwayError):
-            return ops.dead_letters.count(ctx, filters.narrow_to_dead_letters(DeliveryFilter()))
+        with suppress(NodeUnreachableError):
+            return ops.dead_letters.count_matching(
+                ctx, filters.narrow_to_dead_letters(DeliveryFilter())
+            )
         return 0
 
     @cached_property
-    def environment(self) -> AcceptedEnvironments | None:
+    def mismatched_environment(self) -> AcceptedEnvironments | None:
         """The environments that the database accepts, if a mismatch with ours stops the workers."""
         name = runtime().settings.environment
-        with suppress(NodeAwayError):
-            per_node = ctx.each(lambda conn: environment.read_accepted(conn, name))
-            return next((each for each in per_node if each and each.mismatch), None)
+        with suppress(NodeUnreachableError):
+            per_node = ctx.run_on_each_node(
+                lambda conn: environment.read_accepted_environments(conn, name)
+            )
+            return next((each for each in per_node if each and each.mismatch_message), None)
         return None
 
     @cached_property
@@ -116,9 +120,9 @@ class Navigation:
         return g.actor.tenant is None and names.has_tenants()
 
     @cached_property
-    def running(self) -> Sequence[Replay]:
+    def running_replays(self) -> Sequence[Replay]:
         """The bulk replays that are running or were paused automatically."""
-        with suppress(NodeAwayError):
+        with suppress(NodeUnreachableError):
             return ops.bulk.list_running_actions(ctx, Replay, _MAX_RUNNING_REPLAYS_SHOWN)
         return ()
 
@@ -126,28 +130,28 @@ class Navigation:
 def init_app(app: Flask) -> None:
     """Register the template globals and context."""
     app.jinja_env.finalize = _escape_unsafe_characters
-    app.jinja_env.filters.update(markdown=markdown.as_html, plain=markdown.as_plain)
+    app.jinja_env.filters.update(markdown=markdown.as_html, plain=markdown.as_plain_text)
     app.jinja_env.globals["present"] = presentation
     app.jinja_env.globals["version"] = __version__
     app.jinja_env.globals.update(
-        portal=is_portal, site_root=site_root, word=noun_for_audience, logo=_logo_url
+        portal=is_portal_request, site_root=site_root, word=noun_for_audience, logo=_logo_url
     )
     app.jinja_env.globals.update(
         all_nodes=fleet.fleet, nodes_unreachable=fleet.unreachable_node_names
     )
     app.jinja_env.globals.update(
         picker=choices.build_filter_picker,
-        opened=names.opened_delivery_id,
+        opened=names.side_panel_delivery_id,
         full_name_of=name_with_tenant,
     )
-    app.jinja_env.globals.update(framed=is_framed, way_back=portal_return_url)
+    app.jinja_env.globals.update(framed=is_in_iframe, way_back=portal_return_url)
     app.jinja_env.globals.update(
         stage_look=incidents.stage_badge,
         cause_of=incidents.describe_last_failure,
         lasted=incidents.format_failure_duration,
     )
     app.jinja_env.globals.update(
-        first_event=first_steps.first_event_urls,
+        first_event=first_steps.first_publish_urls,
         has_practice=first_steps.offers_practice_receiver,
         is_practice=first_steps.uses_practice_receiver,
         practice_status=first_steps.practice_receiver_status,
@@ -179,7 +183,7 @@ def _logo_url() -> str:
     settings = runtime().settings
     if not settings.portal_logo or branding.logo_origin(settings):
         return settings.portal_logo
-    return _asset_url(branding.logo_name(settings))
+    return _asset_url(branding.logo_file_name(settings))
 
 
 def _may_see_operator_details(actor: Actor | None) -> bool:
@@ -188,17 +192,17 @@ def _may_see_operator_details(actor: Actor | None) -> bool:
     A request with a rejected token has no actor, but may come from a tenant.
     """
     if actor is None:
-        return not is_portal() and "Authorization" not in request.headers
+        return not is_portal_request() and "Authorization" not in request.headers
     return actor.tenant is None
 
 
 def _template_context() -> dict[str, Any]:
     actor: Actor | None = g.get("actor")
     name = request.blueprint or ""
-    nav_sections = _PORTAL_NAV_SECTIONS if is_portal() else _NAV_SECTIONS
+    nav_sections = _PORTAL_NAV_BY_BLUEPRINT if is_portal_request() else _NAV_SECTION_BY_BLUEPRINT
     return {
         "actor": actor,
-        "may": lambda role: actor is not None and actor.role.may(Role(role)),
+        "may": lambda role: actor is not None and actor.role.is_at_least(Role(role)),
         "environment": runtime().settings.environment if _may_see_operator_details(actor) else "",
         "notice": runtime().settings.notice if actor and _may_see_operator_details(actor) else None,
         "company": runtime().settings.portal_name,
@@ -207,7 +211,7 @@ def _template_context() -> dict[str, Any]:
         "is_partitioned": cookie_options()["partitioned"],
         "nav": Navigation(),
         # The nodes that the view could not reach, noted before the navigation runs its own queries.
-        "nodes_missed": fleet.away(),
+        "nodes_missed": fleet.list_missing_nodes(),
         "now": g.get("now"),
         "section": f"{nav_sections.get(name, name)}.index",  # the navigation link to highlight
         "prefs": current_preferences(),
@@ -265,7 +269,7 @@ PREFERENCES: Final[Mapping[str, Preference]] = {
 def current_preferences() -> Mapping[str, str]:
     """Return this browser's preferences, with defaults for missing or invalid values."""
     cookies = {name: request.cookies.get(preference_cookie_name(name), "") for name in PREFERENCES}
-    if is_portal():  # the embedding application may pass its own page's theme in the URL
+    if is_portal_request():  # the embedding application may pass its own page's theme in the URL
         cookies["theme"] = request.args.get("theme", cookies["theme"])
     values = {}
     for name, preference in PREFERENCES.items():
@@ -312,7 +316,7 @@ class Assets:
     def __init__(self, folder: Path, added: Mapping[str, bytes] | None = None) -> None:
         self.names: dict[str, str] = {}  # maps each file's name to its name with a content hash
         self._files: dict[str, bytes] = {}
-        paths = (path for path in sorted(folder.rglob("*")) if path.suffix in _SERVED_SUFFIXES)
+        paths = (path for path in sorted(folder.rglob("*")) if path.suffix in _STATIC_FILE_SUFFIXES)
         folder_files = {str(path.relative_to(folder)): path.read_bytes() for path in paths}
         for name, content in {**folder_files, **(added or {})}.items():
             stem, _, suffix = name.rpartition(".")
@@ -326,12 +330,12 @@ class Assets:
         url = url_for("assets.file", name=self.names[name])
         return site_root() + url.removeprefix(request.script_root)
 
-    def find(self, hashed: str) -> bytes | None:
+    def content_by_hashed_name(self, hashed: str) -> bytes | None:
         """Return the file with a hashed name. Only files indexed at startup are served."""
         return self._files.get(hashed)
 
 
-def serve_assets(app: Flask, added: Mapping[str, bytes]) -> Assets:
+def register_asset_routes(app: Flask, added: Mapping[str, bytes]) -> Assets:
     """Register the static routes."""
     assets = Assets(resource_path("static"), added)
     app.extensions["fencepost_assets"] = assets
@@ -344,7 +348,7 @@ def serve_assets(app: Flask, added: Mapping[str, bytes]) -> Assets:
 @also_in_portal
 def file(name: str) -> Response:
     """Serve a static file as immutable."""
-    content = _assets().find(name)
+    content = _assets().content_by_hashed_name(name)
     if content is None:
         abort(404)
     media = _MEDIA_TYPES_BY_SUFFIX.get(Path(name).suffix)

@@ -23,11 +23,11 @@ from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.filters import (
-    Chip,
+    FilterChip,
     active_filter_chips,
+    filter_to_query_params,
     narrow_to_dead_letters,
-    read_filter,
-    to_params,
+    read_delivery_filter,
     url_with_absolute_times,
 )
 from fencepost.dashboard.ui.layout import PREFERENCES, rows_per_page
@@ -36,7 +36,7 @@ from fencepost.deliveries.filters import DeliveryFilter, KeysetPosition, Page
 from fencepost.deliveries.states import State
 from fencepost.errors import InvalidInputError
 from fencepost.models import MAX_ROWS_COUNTED, Delivery
-from fencepost.publish import time_of
+from fencepost.publish import uuid7_timestamp
 from fencepost.stats.figures import TimeWindow
 from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import count_within_scan_limit, merge_capped_counts
@@ -47,15 +47,15 @@ from fencepost.text import escape_keeping_lines, format_timestamp
 PAGE_SIZES: Final = sorted(map(int, PREFERENCES["rows"].values))
 MAX_NEW_ROWS_COUNTED: Final = 100
 LAST_PAGE_CURSOR: Final = "end"  # ``before=end`` requests the last page; real cursors are longer
-_SIGNIFICANT_DIGITS: Final = 3  # an estimated match count is rounded to this many digits
+_ESTIMATE_SIGNIFICANT_DIGITS: Final = 3  # an estimated match count is rounded to this many digits
 
 MAX_EXPORT_ROWS: Final = 100_000  # per CSV file; spreadsheets struggle with more
 EXPORT_BATCH_ROWS: Final = 1_000  # rows per export query, about 10 ms
 # If counting an export's rows takes longer than this, the CSV file's name omits the total.
-_COUNT_TIMEOUT: Final = "500 ms"
+_EXPORT_COUNT_TIMEOUT: Final = "500 ms"
 _NO_COUNT_LIMIT: Final = 2**62
 # Characters that can start a spreadsheet formula. Excel also accepts their full-width forms.
-_FORMULA_PREFIXES: Final = tuple("=+-@\t\r\n＝＋－＠")  # noqa: RUF001
+_SPREADSHEET_FORMULA_PREFIXES: Final = tuple("=+-@\t\r\n＝＋－＠")  # noqa: RUF001
 _BYTE_ORDER_MARK: Final = "\ufeff"  # makes Excel read the CSV as UTF-8, not the locale's encoding
 _CSV_COLUMNS: Final = (
     "delivery_id", "event_id", "event_type", "subscription_id", "subscription", "state", "attempts",
@@ -64,14 +64,14 @@ _CSV_COLUMNS: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Listing:
+class DeliveryListPage:
     """One page of a delivery list, newest first."""
 
     scope: DeliveryFilter  # the user's filter plus the page's own conditions, such as "in the DLQ"
     params: Mapping[str, list[str]]  # only the user's filter, for forms and links
-    chips: Sequence[Chip]
+    chips: Sequence[FilterChip]
     rows: Sequence[Delivery]
-    matched: ListCount
+    matched: MatchCount
     looked_to: datetime | None  # how far back the scan got, if it stopped before filling the page
     url: str
     clear_url: str
@@ -85,33 +85,33 @@ class Listing:
     names: Mapping[UUID, str]  # subscription names by id
 
     @property
-    def selectable(self) -> Mapping[str, list[str]]:
+    def bulk_action_params(self) -> Mapping[str, list[str]]:
         """The filter for bulk actions. It lists the states, or they would cover only the DLQ."""
         return replace(self.scope, state=self.scope.state or tuple(State)).to_params()
 
     @property
-    def is_top(self) -> bool:
+    def is_first_page(self) -> bool:
         """Whether this was the first page when it was loaded."""
         return self.prev_url is None and (bool(self.rows) or self.newest_url is None)
 
     @property
-    def news(self) -> NewRows:
+    def initial_new_rows(self) -> NewRowCount:
         """The initial, zero count of new rows."""
-        return NewRows(0, self.top)
+        return NewRowCount(0, self.top)
 
 
-def read_listing(
+def read_delivery_list_page(
     conn: Connection[Any],
     endpoint: str,
     *,
     is_dlq: bool = False,
     default_window: timedelta | None = None,
     preserved_params: Mapping[str, Any] | None = None,
-) -> Listing:
+) -> DeliveryListPage:
     """Load the page that the query string asks for. Raises InvalidInputError.
 
-    ``default_window`` is the time window if there is no filter at all; ``from=`` means all time. ``preserved_params``
-    holds parameters other than filters that every link preserves.
+    ``default_window`` is the time window if there is no filter at all; ``from=`` means all time.
+    ``preserved_params`` holds parameters other than filters that every link preserves.
     """
     requested_filter = _read_filter_or_default(default_window)
     scope = narrow_to_dead_letters(requested_filter) if is_dlq else requested_filter
@@ -121,7 +121,7 @@ def read_listing(
     limit = _read_page_size()
     fingerprint = scope.fingerprint()
     after, before = _read_cursors()
-    params = to_params(user_filter)
+    params = filter_to_query_params(user_filter)
     preserved_params = preserved_params or {}
     share_url = url_with_absolute_times(conn, endpoint, user_filter, preserved_params)
     page = _read_page(scope, limit, after=after, before=before)
@@ -129,7 +129,7 @@ def read_listing(
         since=default_window
     )
     filter_params: Mapping[str, Any] = (
-        {} if is_default_window else _params_or_all_time(params, default_window)
+        {} if is_default_window else _params_bypassing_default(params, default_window)
     )
     query = {**filter_params, **preserved_params}
     if limit != rows_per_page():
@@ -139,21 +139,23 @@ def read_listing(
         return url_for(endpoint, **{**query, **cursor})
 
     def encode_cursor(position: KeysetPosition | None) -> str | None:
-        return runtime().pagination_cursors().write(position, scope=fingerprint)
+        return runtime().cursor_codec().encode(position, scope=fingerprint)
 
     names = subscription_names({*scope.sub, *(row.subscription_id for row in page.rows)})
     is_first_page = not (after or before)
     stopped_at = _oldest_scanned_time(page, limit)
     # If the first page's scan stopped early, skip counting, which would scan the same rows again.
     is_counted = stopped_at and is_first_page
-    return Listing(
+    return DeliveryListPage(
         scope=scope,
         params=params,
         chips=[]
         if is_default_window
         else active_filter_chips(endpoint, params, names, preserved_params),
         rows=page.rows,
-        matched=ListCount(len(page.rows), False) if is_counted else count_list(scope),
+        matched=MatchCount(len(page.rows), False)
+        if is_counted
+        else count_matching_deliveries(scope),
         looked_to=stopped_at,
         url=page_url(after=after, before=before),
         clear_url=url_for(endpoint, **preserved_params),
@@ -169,7 +171,7 @@ def read_listing(
 
 
 def _read_filter_or_default(default_window: timedelta | None) -> DeliveryFilter:
-    requested_filter = read_filter()
+    requested_filter = read_delivery_filter()
     if (
         default_window is not None
         and requested_filter == DeliveryFilter()
@@ -190,7 +192,7 @@ def _read_cursors() -> tuple[str | None, str | None]:
 def _read_page(
     scope: DeliveryFilter, limit: int, *, after: str | None, before: str | None
 ) -> Page[Delivery]:
-    read = partial(runtime().pagination_cursors().read, scope=scope.fingerprint())
+    read = partial(runtime().cursor_codec().decode, scope=scope.fingerprint())
     is_from_end = before == LAST_PAGE_CURSOR
     return ops.deliveries.list_page(
         ctx,
@@ -202,7 +204,7 @@ def _read_page(
     )
 
 
-def _params_or_all_time(
+def _params_bypassing_default(
     params: Mapping[str, list[str]], default_window: timedelta | None
 ) -> Mapping[str, Any]:
     """Return a filter's parameters, or ``from=`` if it has none, to bypass the default window."""
@@ -213,29 +215,29 @@ def _oldest_scanned_time(page: Page[Delivery], limit: int) -> datetime | None:
     """Return how far back the scan went, if it stopped before the page was full."""
     if page.next is None or len(page.rows) >= limit:
         return None
-    return page.next.at or time_of(cast("UUID", page.next.id))
+    return page.next.at or uuid7_timestamp(cast("UUID", page.next.id))
 
 
 @dataclass(frozen=True, slots=True)
-class NewRows:
+class NewRowCount:
     """The number of rows added to a list since it was loaded."""
 
     count: int  # capped at MAX_NEW_ROWS_COUNTED
     top: str | None  # cursor of the first row at load time
 
     @property
-    def in_words(self) -> str:
+    def button_label(self) -> str:
         """The label of the button that shows the new rows."""
         plus = "+" if self.count >= MAX_NEW_ROWS_COUNTED else ""
         return f"{self.count}{plus} new, show"
 
 
-def count_new_rows(scope: DeliveryFilter) -> NewRows:
+def count_new_rows(scope: DeliveryFilter) -> NewRowCount:
     """Count the rows newer than the ``top`` cursor, which must belong to this list."""
     top = request.args.get("top") or None
-    before = runtime().pagination_cursors().read(top, scope=scope.fingerprint(), field="top")
+    before = runtime().cursor_codec().decode(top, scope=scope.fingerprint(), field="top")
     page = ops.deliveries.list_page(ctx, scope, limit=MAX_NEW_ROWS_COUNTED, before=before)
-    return NewRows(len(page.rows), top)
+    return NewRowCount(len(page.rows), top)
 
 
 def _read_page_size() -> int:
@@ -249,7 +251,7 @@ def _read_page_size() -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class ListCount:
+class MatchCount:
     """The number of rows that match a filter."""
 
     count: int  # MAX_ROWS_COUNTED + 1 means "more than MAX_ROWS_COUNTED"
@@ -257,7 +259,7 @@ class ListCount:
     about: int | None = None  # an estimate from the statistics, if over MAX_ROWS_COUNTED rows match
 
     @property
-    def in_words(self) -> str:
+    def as_sentence(self) -> str:
         """The count as a sentence."""
         if self.about is not None:
             return f"About {self.about:,} match."
@@ -270,23 +272,23 @@ class ListCount:
         return text if self.is_whole else f"At least {text} The count stopped early."
 
     @property
-    def in_short(self) -> str:
+    def as_short_label(self) -> str:
         """The count for a button, with a plus sign if there may be more."""
         text = presentation.format_capped_count(self.count, MAX_ROWS_COUNTED)
         return text if self.is_whole else f"{text}+"
 
 
-def count_list(scope: DeliveryFilter) -> ListCount:
+def count_matching_deliveries(scope: DeliveryFilter) -> MatchCount:
     """Count the deliveries of all nodes that match a filter."""
-    counts = fleet.each(
+    counts = fleet.run_on_each_node(
         lambda: count_within_scan_limit(connection(), scope, MAX_ROWS_COUNTED),
         ops.deliveries.nodes_for_list_filter(ctx, scope),
     )
     matches = merge_capped_counts(counts, MAX_ROWS_COUNTED)
-    if fleet.away():
-        return ListCount(matches.count, matches.count > MAX_ROWS_COUNTED)
+    if fleet.list_missing_nodes():
+        return MatchCount(matches.count, matches.count > MAX_ROWS_COUNTED)
     estimate = _estimate_count(scope) if matches.count > MAX_ROWS_COUNTED else None
-    return ListCount(matches.count, matches.is_whole, estimate)
+    return MatchCount(matches.count, matches.is_whole, estimate)
 
 
 def _estimate_count(scope: DeliveryFilter) -> int | None:
@@ -298,7 +300,7 @@ def _estimate_count(scope: DeliveryFilter) -> int | None:
     )
     if scope != supported:
         return None
-    pinned = scope.pinned(g.now)
+    pinned = scope.with_absolute_times(g.now)
     window = TimeWindow(pinned.since, pinned.until or g.now)  # type: ignore[arg-type]  # now datetimes
     tenant = next(iter(scope.tenant), g.actor.tenant)
     subs: Sequence[UUID | None] = scope.sub or (None,)
@@ -311,17 +313,19 @@ def _estimate_count(scope: DeliveryFilter) -> int | None:
         )
 
     count = sum(
-        fleet.each(count_received_on_node, ops.deliveries.nodes_for_list_filter(ctx, scope))
+        fleet.run_on_each_node(
+            count_received_on_node, ops.deliveries.nodes_for_list_filter(ctx, scope)
+        )
     )
     if count <= MAX_ROWS_COUNTED:
         return None
-    return round(count, _SIGNIFICANT_DIGITS - len(str(count)))
+    return round(count, _ESTIMATE_SIGNIFICANT_DIGITS - len(str(count)))
 
 
 # CSV export
 
 
-def as_csv(scope: DeliveryFilter, *, name: str) -> Response:
+def export_deliveries_as_csv(scope: DeliveryFilter, *, name: str) -> Response:
     """Stream the matching deliveries as CSV. The file name says if the export is incomplete."""
     scope = resolve_relative_times(connection(), scope)
     total = _count_exactly(scope)
@@ -331,23 +335,25 @@ def as_csv(scope: DeliveryFilter, *, name: str) -> Response:
             name += f"-of-{total}"
     # Read the first batch before streaming starts, so that a failure still gets an error page.
     first_batch = _read_export_batch(scope, None)
-    if away := fleet.away():
+    if away := fleet.list_missing_nodes():
         if g.actor.tenant:
             name += "-incomplete"
         else:
             name += f"-without-node-{'-and-'.join(away)}"
-    return csv_download(stream_with_context(_stream_csv_chunks(scope, first_batch)), name=name)
+    return csv_download_response(
+        stream_with_context(_stream_csv_chunks(scope, first_batch)), name=name
+    )
 
 
-def csv_download(parts: Iterable[str], *, name: str) -> Response:
-    """Return chunks from ``csv_lines`` as a download called ``<name>.csv``."""
+def csv_download_response(parts: Iterable[str], *, name: str) -> Response:
+    """Return chunks from ``format_csv_lines`` as a download called ``<name>.csv``."""
     response = Response(chain([_BYTE_ORDER_MARK], parts), content_type="text/csv; charset=utf-8")
     response.headers["Content-Disposition"] = f'attachment; filename="{name}.csv"'
     response.headers["Cache-Control"] = "no-store"
     return response
 
 
-def csv_lines(rows: Iterable[Iterable[object]]) -> str:
+def format_csv_lines(rows: Iterable[Iterable[object]]) -> str:
     """Format rows as RFC 4180 CSV, with CRLF line endings."""
     text = io.StringIO()
     csv.writer(text).writerows(map(escape_csv_cell, row) for row in rows)
@@ -357,18 +363,26 @@ def csv_lines(rows: Iterable[Iterable[object]]) -> str:
 def escape_csv_cell(value: object) -> str:
     """Escape a cell against spreadsheet formulas and terminal control sequences."""
     text = "" if value is None else escape_keeping_lines(str(value))
-    return f"'{text}" if isinstance(value, str) and text.startswith(_FORMULA_PREFIXES) else text
+    return (
+        f"'{text}"
+        if isinstance(value, str) and text.startswith(_SPREADSHEET_FORMULA_PREFIXES)
+        else text
+    )
 
 
 def _count_exactly(scope: DeliveryFilter) -> int | None:
     """Return the exact count, or None if counting takes too long."""
 
     def count_on_node() -> int:
-        with transaction(timeout=_COUNT_TIMEOUT, conn=runtime().replica.connection()) as conn:
+        with transaction(
+            timeout=_EXPORT_COUNT_TIMEOUT, conn=runtime().replica.connection()
+        ) as conn:
             return deliveries.count_capped(conn, scope, _NO_COUNT_LIMIT)
 
     try:
-        return sum(fleet.each(count_on_node, ops.deliveries.nodes_for_list_filter(ctx, scope)))
+        return sum(
+            fleet.run_on_each_node(count_on_node, ops.deliveries.nodes_for_list_filter(ctx, scope))
+        )
     except StatementTimeoutError:
         return None
 
@@ -383,17 +397,17 @@ def _stream_csv_chunks(scope: DeliveryFilter, page: Page[Delivery]) -> Iterator[
     all_but_tenant = slice(-1)
     columns = slice(None) if has_tenants() else all_but_tenant
     db.session.remove()
-    yield csv_lines([(*_CSV_COLUMNS[columns], "references")])
+    yield format_csv_lines([(*_CSV_COLUMNS[columns], "references")])
     rows_left = MAX_EXPORT_ROWS
-    away = fleet.away()
+    away = fleet.list_missing_nodes()
     while True:
         names = subscription_names({row.subscription_id for row in page.rows})
-        references = ops.deliveries.read_references(ctx, scope, page.rows)
+        references = ops.deliveries.read_event_references(ctx, scope, page.rows)
         # Abort if a node went down during the export: the file name does not say rows are missing.
-        if fleet.away() != away:
-            raise ctx.node_away(*fleet.away())
+        if fleet.list_missing_nodes() != away:
+            raise ctx.node_unreachable_error(*fleet.list_missing_nodes())
         db.session.remove()  # release the connection while the client downloads
-        yield csv_lines(
+        yield format_csv_lines(
             [
                 row.id, row.event_id, row.event_type, row.subscription_id,
                 names.get(row.subscription_id, ""), row.current_state, row.attempt_count,

@@ -16,7 +16,7 @@ _ALLOWED_LINK_SCHEMES: Final = ("https://", "http://", "mailto:")
 
 
 @cache
-def _parser() -> MarkdownIt:
+def _markdown_parser() -> MarkdownIt:
     from markdown_it import MarkdownIt  # noqa: PLC0415 - few pages need it
 
     parser = MarkdownIt("js-default").disable("image")
@@ -26,7 +26,7 @@ def _parser() -> MarkdownIt:
 
 def as_html(text: object) -> Markup:
     """Render a description. Links open in a new tab, because the portal may be in a frame."""
-    parser = _parser()
+    parser = _markdown_parser()
     tokens = parser.parse(escape_keeping_lines(str(text)))
     for token in tokens:
         # Drop the alignment of table columns, because the CSP forbids inline styles.
@@ -39,12 +39,12 @@ def as_html(text: object) -> Markup:
     return Markup(parser.renderer.render(tokens, parser.options, {}))  # noqa: S704 - HTML is escaped
 
 
-def as_plain(text: str) -> str:
+def as_plain_text(text: str) -> str:
     """Return a description as plain text, for a list or a menu."""
     if not any(mark in text for mark in "*_`[#&\\>"):
         return text
     parts: list[str] = []
-    for block in _parser().parse(text):
+    for block in _markdown_parser().parse(text):
         for span in block.children or ():
             is_line_break = span.type == "softbreak"
             parts.append(" " if is_line_break else span.content)

@@ -21,8 +21,8 @@ from fencepost.health.diagnosis import name_with_tenant
 
 # A form's menu lists at most this many subscriptions. Any other is reached from its own page.
 MAX_SUBSCRIPTION_CHOICES: Final = 500
-_MAX_PACKED_IDS: Final = 100
-_PACKED_ID_LENGTH: Final = 22  # a UUID's 16 bytes in base64, without padding
+_MAX_IDS_PACKED_IN_URL: Final = 100
+_BASE64_ID_LENGTH: Final = 22  # a UUID's 16 bytes in base64, without padding
 
 
 def subscription_names(ids: Collection[UUID], *, with_tenants: bool = False) -> Mapping[UUID, str]:
@@ -44,7 +44,7 @@ def has_tenants() -> bool:
     return db.session.scalar(select(Tenant.id).limit(1)) is not None
 
 
-def first_subscription_time() -> datetime | None:
+def oldest_subscription_time() -> datetime | None:
     """Return when the first subscription was added. No delivery is older than that."""
     return db.session.scalar(select(Subscription.created_at).order_by(Subscription.id).limit(1))
 
@@ -71,7 +71,7 @@ def subscription_choices() -> Sequence[tuple[UUID, str]]:
     return choices
 
 
-def read_id(text: str, noun: str) -> UUID:
+def parse_path_id(text: str, noun: str) -> UUID:
     """Parse an id from a URL path. A malformed id raises NotFoundError."""
     id_ = parse_id(text)
     if id_ is None:
@@ -79,7 +79,7 @@ def read_id(text: str, noun: str) -> UUID:
     return id_
 
 
-def opened_delivery_id() -> UUID | None:
+def side_panel_delivery_id() -> UUID | None:
     """Return the id of the delivery that ``?open=`` asks to show beside the list, if any."""
     return parse_id(request.args.get("open", ""))
 
@@ -99,19 +99,19 @@ def read_query_choice(name: str, values: Sequence[str]) -> str:
     return value
 
 
-def pack_ids(ids: Iterable[UUID]) -> str:
+def encode_ids_for_url(ids: Iterable[UUID]) -> str:
     """Encode ids compactly, so that a hundred fit in a request line."""
-    return "".join(base64.urlsafe_b64encode(id_.bytes).decode()[:_PACKED_ID_LENGTH] for id_ in ids)
+    return "".join(base64.urlsafe_b64encode(id_.bytes).decode()[:_BASE64_ID_LENGTH] for id_ in ids)
 
 
-def unpack_ids(text: str) -> list[UUID]:
-    """Decode the output of ``pack_ids``. Raises InvalidInputError."""
+def decode_ids_from_url(text: str) -> list[UUID]:
+    """Decode the output of ``encode_ids_for_url``. Raises InvalidInputError."""
     parts = [
-        text[offset : offset + _PACKED_ID_LENGTH]
-        for offset in range(0, len(text), _PACKED_ID_LENGTH)
+        text[offset : offset + _BASE64_ID_LENGTH]
+        for offset in range(0, len(text), _BASE64_ID_LENGTH)
     ]
     try:
-        if len(parts) > _MAX_PACKED_IDS:
+        if len(parts) > _MAX_IDS_PACKED_IN_URL:
             parts = [""]  # too many ids: an empty part fails to decode, which raises the error
         return [
             UUID(bytes=base64.b64decode(part + "==", altchars=b"-_", validate=True))
@@ -122,15 +122,15 @@ def unpack_ids(text: str) -> list[UUID]:
 
 
 def locate_delivery(text: str) -> UUID:
-    """Parse a delivery's id, and switch the request to its node. Raises NodeAwayError."""
-    return ops.deliveries.switch_to_delivery_node(ctx, read_id(text, "delivery"))
+    """Parse a delivery's id, and switch the request to its node. Raises NodeUnreachableError."""
+    return ops.deliveries.switch_to_delivery_node(ctx, parse_path_id(text, "delivery"))
 
 
 def locate_event(text: str) -> UUID:
-    """Parse an event's id, and switch the request to its node. Raises NodeAwayError."""
-    return ops.deliveries.switch_to_event_node(ctx, read_id(text, "event"))
+    """Parse an event's id, and switch the request to its node. Raises NodeUnreachableError."""
+    return ops.deliveries.switch_to_event_node(ctx, parse_path_id(text, "event"))
 
 
 def node_name_to_show() -> str | None:
     """Return the name of the request's node, or None without a fleet or for a bound user."""
-    return ctx.node.name if ctx.node and ctx.sees_nodes else None
+    return ctx.current_node.name if ctx.current_node and ctx.may_see_node_names else None

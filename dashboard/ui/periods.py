@@ -18,17 +18,17 @@ from fencepost.dashboard.ui.presentation import format_time_to_minute
 from fencepost.dashboard.ui.window import PRESET_RANGE_LABELS, check_start_before_end
 from fencepost.deliveries import filters as read
 from fencepost.events import EVERY_TENANT, check_tenant
-from fencepost.publish import time_of
+from fencepost.publish import uuid7_timestamp
 from fencepost.stats.figures import (
+    DURATION_KINDS_IN_SEGMENT,
     END_TO_END_KIND,
     HOUR,
-    MEASURES_IN_SEGMENT,
     MINUTE,
     TimeWindow,
-    floor,
+    round_down_to_period,
     round_up_to_period,
 )
-from fencepost.stats.histograms import RELATIVE_ERROR
+from fencepost.stats.histograms import MAX_PERCENTILE_ERROR
 from fencepost.store.statistics.rollups import MINUTE_ROLLUP_RETENTION
 
 DEFAULT_PERIOD: Final = timedelta(hours=1)
@@ -38,8 +38,11 @@ COMPARISON_LABELS: Final = {
     "day": "yesterday",
     "week": "last week",
 }
-_SHORTEST_PERIOD: Final = timedelta(minutes=15)
-_LONGER_PERIODS: Final = (timedelta(hours=6), *(timedelta(days=days) for days in (1, 7, 30)))
+_SHORTEST_DEFAULT_PERIOD: Final = timedelta(minutes=15)
+_LONGER_DEFAULT_PERIODS: Final = (
+    timedelta(hours=6),
+    *(timedelta(days=days) for days in (1, 7, 30)),
+)
 _MAX_CHART_STEPS: Final = 60
 _CHART_STEP_SIZES: Final = (
     *(timedelta(minutes=minutes) for minutes in (1, 2, 5, 10, 15, 30)),
@@ -63,7 +66,7 @@ class Period:
     is_default: bool = False  # the period is DEFAULT_PERIOD, so URLs need no ``from``
 
     @property
-    def whose(self) -> str | None:
+    def effective_tenant(self) -> str | None:
         """The tenant whose statistics to read: the one in the URL, or else a bound user's own."""
         return self.tenant or cast("str | None", g.actor.tenant)
 
@@ -73,35 +76,35 @@ class Period:
         return self.window.until - self.window.since
 
     @property
-    def drawn(self) -> TimeWindow:
+    def chart_window(self) -> TimeWindow:
         """The chart window, aligned to a step so that bars do not shift between refreshes."""
-        return TimeWindow(first_step_start(self.window, self.step), self.window.until)
+        return TimeWindow(first_chart_step_start(self.window, self.step), self.window.until)
 
-    def minutes_since_creation(self, created_at: datetime | None) -> float:
+    def length_in_minutes(self, created_at: datetime | None) -> float:
         """Return the period's length in minutes, leaving out any time before ``created_at``."""
         since = self.window.since.replace(second=0, microsecond=0)
         since = max(since, created_at or since)
         return max(1.0, (self.window.until - since) / timedelta(minutes=1))
 
     @property
-    def text(self) -> str:
+    def from_param(self) -> str:
         """The period's start, formatted as the URL parameter ``from``."""
         return read.format_time_bound(self.since)[0]
 
     @property
     def in_words(self) -> str:
         """The period's label."""
-        if self.until is None and self.text in PRESET_RANGE_LABELS:
-            return PRESET_RANGE_LABELS[self.text]
+        if self.until is None and self.from_param in PRESET_RANGE_LABELS:
+            return PRESET_RANGE_LABELS[self.from_param]
         since, until = map(format_time_to_minute, (self.window.since, self.window.until))
         return f"{since} to {until}"
 
-    def params(self, **overrides: str | None) -> dict[str, Any]:
+    def query_params(self, **overrides: str | None) -> dict[str, Any]:
         """Return the canonical query parameters, overridden by ``overrides``, without defaults."""
         params: dict[str, str | None] = {
             "tenant": self.tenant,
             "sub": None if self.sub is None else str(self.sub),
-            "from": None if self.is_default else self.text,
+            "from": None if self.is_default else self.from_param,
             "to": next(iter(read.format_time_bound(self.until)), None),
             "seg": self.seg,
             "vs": self.vs,
@@ -114,31 +117,32 @@ class Period:
         }
 
     @property
-    def counted(self) -> TimeWindow:
+    def rollup_window(self) -> TimeWindow:
         """The period widened to whole rollups, which is the time that its statistics cover."""
         since, until = self.window.since, self.window.until
         return TimeWindow(
-            floor(since, rollup_size_at(since)), round_up_to_period(until, rollup_size_at(until))
+            round_down_to_period(since, rollup_size_at(since)),
+            round_up_to_period(until, rollup_size_at(until)),
         )
 
-    def list_url(
+    def delivery_list_url(
         self, metric: str, *, from_ms: float | None = None, sub: UUID | None = None
     ) -> str:
         """Return the URL of the deliveries that a metric counts, from ``from_ms`` up if given."""
-        window = self.counted
+        window = self.rollup_window
         params: dict[str, Any] = {
             "tenant": None if self.tenant == EVERY_TENANT else self.tenant,
             "sub": sub or self.sub,
             "from": read.format_time_bound(window.since),
             "to": None if self.until is None else read.format_time_bound(window.until),
-            "min_ms": None if from_ms is None else int(from_ms / (1 + RELATIVE_ERROR)),
+            "min_ms": None if from_ms is None else int(from_ms / (1 + MAX_PERCENTILE_ERROR)),
             "counted": metric,
         }
         return url_for("deliveries.index", **params)
 
-    def list_params(self) -> dict[str, str]:
+    def delivery_list_params(self) -> dict[str, str]:
         """Return the parameters that filter a delivery list to this period."""
-        params = {"from": self.text}
+        params = {"from": self.from_param}
         if self.tenant:
             params["tenant"] = self.tenant
         if self.until is not None:
@@ -148,7 +152,7 @@ class Period:
 
 def rollup_size_at(at: datetime) -> timedelta:
     """Return the size of the rollups that cover a time: a minute, or an hour for older data."""
-    return HOUR if at < floor(g.now - MINUTE_ROLLUP_RETENTION, HOUR) else MINUTE
+    return HOUR if at < round_down_to_period(g.now - MINUTE_ROLLUP_RETENTION, HOUR) else MINUTE
 
 
 def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> Period:
@@ -162,7 +166,8 @@ def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> Period
     requested_since = read.parse_time_bound("from", request.args.get("from") or None)
     until = read.parse_time_bound("to", request.args.get("to") or None)
     seg = read_query_choice(
-        "seg", (END_TO_END_KIND, *(kind for kind in MEASURES_IN_SEGMENT if kind != END_TO_END_KIND))
+        "seg",
+        (END_TO_END_KIND, *(kind for kind in DURATION_KINDS_IN_SEGMENT if kind != END_TO_END_KIND)),
     )
     now = cast("datetime", g.now)
     # Only full pages fit the default period to the data. They pass it to their fragments (/_f/).
@@ -174,7 +179,7 @@ def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> Period
     end = now if until is None else _to_absolute_time(until, now)
     window = TimeWindow(start, end)
     check_start_before_end(window.since, window.until)
-    step = max(choose_step_size(window), rollup_size_at(window.since))
+    step = max(choose_chart_step(window), rollup_size_at(window.since))
     vs = read_query_choice("vs", tuple(COMPARISON_LABELS))
     is_default = since == default == DEFAULT_PERIOD
     return Period(since, until, window, step, sub, seg, tenant, vs, is_default)
@@ -191,17 +196,20 @@ def _choose_default_period(sub: UUID | None, tenant: str | None, now: datetime) 
     """Choose a default period: shorter if all deliveries are recent, longer if all are old."""
     effective_tenant = tenant or g.actor.tenant
     times = [
-        time_of(id_)
-        for ids in fleet.each(partial(_first_and_last_delivery_ids, sub, effective_tenant))
+        uuid7_timestamp(id_)
+        for ids in fleet.run_on_each_node(
+            partial(_first_and_last_delivery_ids, sub, effective_tenant)
+        )
         for id_ in ids
     ]
     if not times:
         return DEFAULT_PERIOD
-    if now - min(times) < _SHORTEST_PERIOD:
-        return _SHORTEST_PERIOD
+    if now - min(times) < _SHORTEST_DEFAULT_PERIOD:
+        return _SHORTEST_DEFAULT_PERIOD
     age = now - max(times)
     return next(
-        (length for length in (DEFAULT_PERIOD, *_LONGER_PERIODS) if age < length), DEFAULT_PERIOD
+        (length for length in (DEFAULT_PERIOD, *_LONGER_DEFAULT_PERIODS) if age < length),
+        DEFAULT_PERIOD,
     )
 
 
@@ -221,12 +229,12 @@ def _to_absolute_time(bound: datetime | timedelta, now: datetime) -> datetime:
     return now - bound if isinstance(bound, timedelta) else bound
 
 
-def first_step_start(window: TimeWindow, step: timedelta) -> datetime:
+def first_chart_step_start(window: TimeWindow, step: timedelta) -> datetime:
     """Return the start of the calendar-aligned step in which a window begins."""
-    return floor(window.since, step)
+    return round_down_to_period(window.since, step)
 
 
-def choose_step_size(window: TimeWindow) -> timedelta:
+def choose_chart_step(window: TimeWindow) -> timedelta:
     """Return a step size that divides a window into at most 60 steps."""
     length = window.until - window.since
     for step in _CHART_STEP_SIZES:

@@ -33,15 +33,15 @@ class EventTypeGroup:
         return {self.pattern, *(each.name for each in self.types)}
 
 
-def event_groups() -> list[EventTypeGroup]:
+def event_type_groups() -> list[EventTypeGroup]:
     """Group the catalogue's event types. A type without a group goes under its name's prefix."""
-    types = described_types()
-    count_by_wildcard = Counter(_prefix_pattern(event_type) for event_type in types)
+    types = visible_catalogue_types()
+    count_by_wildcard = Counter(_prefix_wildcard(event_type) for event_type in types)
     types_by_group = defaultdict(list)
     for event_type in types:
         if event_type.group:
             name = event_type.group
-        elif _prefix_pattern(event_type):
+        elif _prefix_wildcard(event_type):
             name = event_type.name.split(".")[0]
         else:
             name = "Other"
@@ -49,7 +49,7 @@ def event_groups() -> list[EventTypeGroup]:
     groups = []
     for name in sorted(types_by_group, key=str.casefold):
         wildcard, *other_wildcards = {
-            _prefix_pattern(event_type) for event_type in types_by_group[name]
+            _prefix_wildcard(event_type) for event_type in types_by_group[name]
         }
         is_exact_match = (
             not other_wildcards and count_by_wildcard[wildcard] == len(types_by_group[name]) > 1
@@ -59,18 +59,18 @@ def event_groups() -> list[EventTypeGroup]:
     return groups
 
 
-def described_types() -> list[EventType]:
+def visible_catalogue_types() -> list[EventType]:
     """Load the described event types that the caller may see. Private types need a login."""
     return [each for each in list_event_types(connection()) if "actor" in g or not each.is_private]
 
 
-def _prefix_pattern(event_type: EventType) -> str | None:
+def _prefix_wildcard(event_type: EventType) -> str | None:
     first, dot, _ = event_type.name.partition(".")
     return f"{first}.*" if dot else None
 
 
 @dataclass(frozen=True, slots=True)
-class Form:
+class PickerState:
     """The state of the event type picker in a form."""
 
     groups: Sequence[EventTypeGroup]
@@ -79,18 +79,18 @@ class Form:
     warned: str  # unknown patterns that the user was warned about, so the next save accepts them
     is_short: bool
 
-    def is_open(self, group: EventTypeGroup) -> bool:
+    def is_group_expanded(self, group: EventTypeGroup) -> bool:
         """Return whether a group starts unfolded."""
         return self.is_short or not group.checkbox_values.isdisjoint(self.chosen)
 
 
-def picker_form(saved: str) -> Form:
+def build_picker_state(saved: str) -> PickerState:
     """Fill the picker with what was just submitted, or else with the ``saved`` patterns."""
-    groups = event_groups()
-    patterns = read_patterns() if request.method == "POST" else saved
+    groups = event_type_groups()
+    patterns = read_submitted_patterns() if request.method == "POST" else saved
     chosen = patterns.split()
     checkbox_values = {box for group in groups for box in ("*", *group.checkbox_values)}
-    return Form(
+    return PickerState(
         groups,
         set(chosen),
         typed=[each for each in chosen if each not in checkbox_values],
@@ -99,7 +99,7 @@ def picker_form(saved: str) -> Form:
     )
 
 
-def read_patterns(saved: str = "") -> str:
+def read_submitted_patterns(saved: str = "") -> str:
     """Return the submitted patterns, separated by spaces; ``saved`` if only the order differs.
 
     Raises InvalidInputError if all saved patterns were removed, since an empty list would match
@@ -121,7 +121,7 @@ def unknown_pattern_warnings(patterns: Sequence[str]) -> dict[str, str]:
     warnings = unknown_type_warnings(connection(), patterns)
     # A tenant sees only the catalogue's types, so only an operator's check asks every node.
     if warnings and g.actor.tenant is None and fleet.nodes_for_request():
-        node_results = fleet.each(lambda: unknown_type_warnings(connection(), warnings))
+        node_results = fleet.run_on_each_node(lambda: unknown_type_warnings(connection(), warnings))
         return {
             pattern: text
             for pattern, text in warnings.items()

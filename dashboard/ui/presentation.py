@@ -8,14 +8,14 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
-from fencepost.dashboard.runtime import is_portal
+from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.ui import zones
 from fencepost.deliveries import customer_wording
 from fencepost.deliveries.explanation import (
     FENCED_OUT_LABEL,
     WAIT_REASONS,
+    describe_wait_reason,
     format_duration,
-    wait_reason,
 )
 from fencepost.deliveries.states import HELD, Fact, State
 from fencepost.deliveries.timeline import Segment, SegmentKind
@@ -35,22 +35,22 @@ _MINUTE_SECONDS: Final = 60
 _HOUR_SECONDS: Final = 3600
 _DAY_SECONDS: Final = 86400
 _UTC_TIME_PATTERN: Final = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3}Z")
-_OUTCOME_STATES: Final = frozenset(
+_ATTEMPT_OUTCOME_STATES: Final = frozenset(
     {State.DELIVERED, Fact.FAILED, Fact.LEASE_EXPIRED, Fact.RELEASED}
 )
 
-milliseconds: Final = format_duration
-zone: Final = zones.request_zone
-outcome: Final = customer_wording.describe_attempt_outcome
+format_duration_ms: Final = format_duration
+reader_time_zone: Final = zones.request_time_zone
+describe_attempt_outcome: Final = customer_wording.describe_attempt_outcome
 hint: Final = customer_wording.suggest_fix
 describe: Final = customer_wording.describe_trail_row
-describe_with_message: Final = customer_wording.describe_with_message
-waits: Final = customer_wording.FIXABLE_WAIT_TEXTS
-expression_errors: Final = customer_wording.EXPRESSION_ERRORS
-tested: Final = type_of_test_event
+describe_row_with_message: Final = customer_wording.describe_row_with_error
+fixable_wait_texts: Final = customer_wording.FIXABLE_RELEASE_TEXTS
+expression_error_classes: Final = customer_wording.FILTER_OR_TRANSFORM_ERRORS
+type_of_test: Final = type_of_test_event
 
 
-def duration(seconds: float) -> str:
+def format_duration_seconds(seconds: float) -> str:
     """Format a duration given in seconds, which may be negative."""
     sign = "-" if seconds < 0 else ""
     return sign + format_duration(abs(seconds) * 1000)
@@ -61,7 +61,7 @@ def format_milliseconds(ms: float) -> str:
     return f"{ms:.1f} ms" if 0 < ms < 1 else format_duration(ms)
 
 
-def rfc3339(moment: datetime) -> str:
+def format_rfc3339(moment: datetime) -> str:
     """Format a timestamp as RFC 3339, in UTC with milliseconds."""
     return moment.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
@@ -73,7 +73,7 @@ def format_time_to_minute(moment: datetime) -> str:
     return f"{local:%Y-%m-%d %H:%M}{suffix}"
 
 
-def second(moment: datetime) -> str:
+def format_time_to_second(moment: datetime) -> str:
     """Format a timestamp to the second, with the offset of the reader's zone."""
     return _to_reader_zone(moment).isoformat(" ", "seconds").replace("+00:00", "Z")
 
@@ -97,12 +97,12 @@ def localize_timestamps(sentence: str) -> str:
 
 def _to_reader_zone(moment: datetime) -> datetime:
     try:
-        return moment.astimezone(zone())
+        return moment.astimezone(reader_time_zone())
     except OverflowError:  # converting the last hours of the year 9999 can overflow
         return moment.astimezone(UTC)
 
 
-def format_step_size(length: timedelta) -> str:
+def format_chart_step(length: timedelta) -> str:
     """Format a chart's step size: ``minute``, ``30 minutes``, ``2 days``."""
     for name, unit in (("day", timedelta(days=1)), ("hour", timedelta(hours=1))):
         if length >= unit:
@@ -126,12 +126,16 @@ def format_relative_time(moment: datetime, now: datetime) -> str:
     return f"{text} ago" if seconds > 0 else f"in {text}"
 
 
-def when(moment: datetime, now: datetime) -> str:
+def format_preferred_time(moment: datetime, now: datetime) -> str:
     """Format a time as the reader prefers: relative, or to the second."""
-    return format_relative_time(moment, now) if zones.wants_relative_times() else second(moment)
+    return (
+        format_relative_time(moment, now)
+        if zones.wants_relative_times()
+        else format_time_to_second(moment)
+    )
 
 
-def count(number: int) -> str:
+def format_count(number: int) -> str:
     """Format a number with thousands separators."""
     return f"{number:,}"
 
@@ -154,7 +158,7 @@ def format_capped_count(number: int, cap: int = MAX_ROWS_COUNTED) -> str:
     return f"{cap:,}+" if number > cap else f"{number:,}"
 
 
-def format_axis_offset(ms: int) -> str:
+def format_time_axis_label(ms: int) -> str:
     """Format an axis label: ``0``, ``250 ms``, ``31.4 s``, ``2 min 30 s``."""
     seconds = ms / 1000
     if not ms:
@@ -178,10 +182,10 @@ def format_axis_offset(ms: int) -> str:
 
 def format_interval(length: timedelta) -> str:
     """Format a configured interval: ``15 s``, ``7 min 30 s``, ``2 h``."""
-    return format_axis_offset(length // timedelta(milliseconds=1))
+    return format_time_axis_label(length // timedelta(milliseconds=1))
 
 
-def percent(share: float) -> str:
+def format_percent(share: float) -> str:
     """Format a fraction as ``98.4 %``, never rounding to 0 or 100."""
     percentage = round(100 * share, 1)
     if percentage == 100 and share < 1:  # noqa: PLR2004
@@ -191,7 +195,7 @@ def percent(share: float) -> str:
     return f"{percentage:.1f} %"
 
 
-def rate(number: float) -> str:
+def format_rate(number: float) -> str:
     """Format a rate, with decimals only below ten."""
     return f"{number:,.0f}" if not number or number >= 10 else f"{number:.2g}"  # noqa: PLR2004
 
@@ -250,7 +254,7 @@ NOT_SENT_STYLE: Final = StateStyle("Not sent", "quiet", "square")
 PENDING_STYLE: Final = StateStyle("Pending", "quiet", "clock")
 _DISCARDED_STYLE: Final = replace(TRAIL_ROW_STYLES[Fact.DISCARDED], label="Discarded")
 
-FILTER_TRIAL_STYLES: Final[Mapping[str, StateStyle]] = {
+FILTER_PREVIEW_STYLES: Final[Mapping[str, StateStyle]] = {
     "sent": StateStyle("would be sent", "quiet", "check"),
     "filtered": StateStyle("left out", "quiet", "square"),
     "filter_failed": StateStyle("filter fails", "bad", "cross"),
@@ -259,7 +263,7 @@ FILTER_TRIAL_STYLES: Final[Mapping[str, StateStyle]] = {
 }
 """How each result of trying a filter or transformation on a past event is displayed."""
 
-TRANSFORM_LABELS: Final = {"slack": "Slack", "teams": "Microsoft Teams", "discord": "Discord"}
+CHAT_TRANSFORM_LABELS: Final = {"slack": "Slack", "teams": "Microsoft Teams", "discord": "Discord"}
 
 DELIVERY_STATUS_STYLES: Final[Mapping[State, StateStyle]] = {
     **dict.fromkeys((State.RECEIVED, State.ENCRYPTED), StateStyle("Queued", "quiet", "clock")),
@@ -334,7 +338,7 @@ _PORTAL_SEGMENT_LABELS: Final = {
     SegmentKind.IN_FLIGHT: "waiting for your server",
     SegmentKind.PARKED: "no further attempts",
 }
-_PORTAL_WAIT_LABELS: Final[Mapping[str | None, str]] = {
+_PORTAL_WAIT_REASON_LABELS: Final[Mapping[str | None, str]] = {
     "slot": "waiting for other requests to finish",
     "rate": "waiting for the rate limit",
     "order": "waiting for an earlier delivery",
@@ -400,12 +404,12 @@ AUDIT_OUTCOME_STYLES: Final[Mapping[str, StateStyle]] = {
 """How the outcome of an audit log entry is displayed."""
 
 
-def status(delivery: Delivery) -> StateStyle:
+def delivery_status_style(delivery: Delivery) -> StateStyle:
     """Return the badge for a delivery's current state."""
     state = delivery.current_state
     if delivery.dead_reason == "filtered":
         return replace(FILTERED_STYLE, label="Filtered out")
-    if not is_portal():
+    if not is_portal_request():
         return _DISCARDED_STYLE if delivery.discarded_at else DELIVERY_STATUS_STYLES[state]
     if state is State.RETRIED and delivery.last_error:
         return _PORTAL_STATUS_STYLES[Fact.FAILED]
@@ -418,7 +422,7 @@ def describe_last_outcome(delivery: Delivery) -> str:
     """Describe a delivery's last outcome to a customer, or return "" if it has none."""
     if delivery.dead_reason == "filtered":
         return customer_wording.FILTERED_OUT_TEXT
-    return outcome(delivery.last_status, delivery.last_error)
+    return describe_attempt_outcome(delivery.last_status, delivery.last_error)
 
 
 def certificate_warning(expires_at: datetime | None, now: datetime) -> StateStyle | None:
@@ -435,7 +439,7 @@ def error_class_label(error: str | None) -> str:
     return ERROR_CLASS_LABELS.get(error or "", (error or "unknown").replace("_", " ").capitalize())
 
 
-def answer(status: int | None, error: str | None) -> str:
+def status_or_error_label(status: int | None, error: str | None) -> str:
     """Return an attempt's HTTP status, or else its error's label, or "" if it has neither."""
     if status:
         suffix = " (not a success)" if error == ErrorClass.BAD_RESPONSE else ""
@@ -443,16 +447,16 @@ def answer(status: int | None, error: str | None) -> str:
     return error_class_label(error) if error else ""
 
 
-def plural(number: int, singular: str, irregular_plural: str | None = None) -> str:
+def format_count_with_noun(number: int, singular: str, irregular_plural: str | None = None) -> str:
     """Format a count with its noun: ``1 dead letter``, ``2 dead letters``."""
     plural_form = irregular_plural or singular + "s"
     noun = singular if number == 1 else plural_form
     return f"{number:,} {noun}"
 
 
-def segment_style(kind: SegmentKind) -> StateStyle:
+def timeline_segment_style(kind: SegmentKind) -> StateStyle:
     """Return how a kind of segment is displayed, with simpler labels in the portal."""
-    if is_portal():
+    if is_portal_request():
         return replace(TIMELINE_SEGMENT_STYLES[kind], label=_PORTAL_SEGMENT_LABELS[kind])
     return TIMELINE_SEGMENT_STYLES[kind]
 
@@ -462,17 +466,19 @@ def trail_row_style(row: TrailRow) -> StateStyle:
     is_filtered_out = row.state == State.DLQ and (row.detail or {}).get("reason") == "filtered"
     if is_filtered_out or customer_wording.failed_filter_condition(row):
         return FILTERED_STYLE
-    if is_portal() and row.state == Fact.LEASE_EXPIRED:
+    if is_portal_request() and row.state == Fact.LEASE_EXPIRED:
         return TRAIL_ROW_STYLES[Fact.FAILED]
     return TRAIL_ROW_STYLES[row.state]
 
 
-def segment_label(segment: Segment) -> str:
+def timeline_segment_label(segment: Segment) -> str:
     """Return a segment's label, including the reason for a wait."""
-    if is_portal():
-        return _PORTAL_WAIT_LABELS.get(segment.waited_for, _PORTAL_SEGMENT_LABELS[segment.kind])
+    if is_portal_request():
+        return _PORTAL_WAIT_REASON_LABELS.get(
+            segment.waited_for, _PORTAL_SEGMENT_LABELS[segment.kind]
+        )
     if segment.is_tenant_wait:
-        return f"waiting for {wait_reason(segment.waited_for or 'paused', of_tenant=True)}"
+        return f"waiting for {describe_wait_reason(segment.waited_for or 'paused', of_tenant=True)}"
     if segment.kind is SegmentKind.WAITING:
         reason = WAIT_REASONS.get(segment.waited_for or "")
         if reason:
@@ -482,4 +488,8 @@ def segment_label(segment: Segment) -> str:
 
 def outcome_icon(last_row: TrailRow | None) -> StateStyle | None:
     """Return the icon at the end of a timeline bar, if an attempt's outcome ended the bar."""
-    return trail_row_style(last_row) if last_row and last_row.state in _OUTCOME_STATES else None
+    return (
+        trail_row_style(last_row)
+        if last_row and last_row.state in _ATTEMPT_OUTCOME_STATES
+        else None
+    )

@@ -15,7 +15,7 @@ from fencepost.dashboard.auth import Role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection
-from fencepost.dashboard.runtime import is_portal, runtime
+from fencepost.dashboard.runtime import is_portal_request, runtime
 from fencepost.dashboard.ui.exchange import (
     BodyEncoding,
     body_excerpt,
@@ -44,7 +44,7 @@ MAX_SHOWN_PAYLOAD_BYTES: Final = 65_536  # the portal offers a larger payload as
 
 def unmasked_urls(ids: Collection[UUID]) -> dict[UUID, str]:
     """Return the unmasked endpoint URLs if the user is an admin, otherwise nothing."""
-    if not g.actor.role.may(Role.ADMIN):
+    if not g.actor.role.is_at_least(Role.ADMIN):
         return {}
     return unseal_urls(connection(), runtime().endpoint_keyring, ids)
 
@@ -54,24 +54,26 @@ def unmasked_url(subscription_id: UUID) -> str | None:
     return unmasked_urls([subscription_id]).get(subscription_id)
 
 
-def keyrings() -> Mapping[str, Keyring]:
+def keyrings_by_setting() -> Mapping[str, Keyring]:
     """Return the payload keyring and the endpoint keyring, by the name of their setting."""
     state = runtime()
     return {"FENCEPOST_KEYS": state.keyring, "FENCEPOST_ENDPOINT_KEYS": state.endpoint_keyring}
 
 
-def list_keys() -> list[Key]:
+def list_encryption_keys() -> list[Key]:
     """List the loaded key ids of each setting, the active one first, without calling AWS KMS."""
     return [
         {"setting": setting, "id": key_id, "role": "opens" if index else "seals"}
-        for setting, ring in keyrings().items()
+        for setting, ring in keyrings_by_setting().items()
         for index, key_id in enumerate(ring.key_ids)
     ]
 
 
 def list_kms_errors() -> dict[str, str]:
     """Return the current AWS KMS error of each setting that has one."""
-    return {setting: ring.trouble for setting, ring in keyrings().items() if ring.trouble}
+    return {
+        setting: ring.kms_error for setting, ring in keyrings_by_setting().items() if ring.kms_error
+    }
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,11 +90,11 @@ class LastFailure:
 
 def read_last_failure(sub: UUID) -> LastFailure | None:
     """Return the last failure among a subscription's undelivered deliveries, if any."""
-    failures = filter(None, fleet.each(lambda: _read_last_failure(sub)))
+    failures = filter(None, fleet.run_on_each_node(lambda: _read_last_failure_on_node(sub)))
     return max(failures, key=lambda failure: failure.at, default=None)
 
 
-def _read_last_failure(sub: UUID) -> LastFailure | None:
+def _read_last_failure_on_node(sub: UUID) -> LastFailure | None:
     failure = read_last_failures(connection(), [sub]).get(sub)
     if failure is None:
         return None
@@ -100,7 +102,7 @@ def _read_last_failure(sub: UUID) -> LastFailure | None:
     hint = _failure_hint(
         failure.delivery_id, failure.attempt, failure.status, failure.error, message
     )
-    if is_portal():
+    if is_portal_request():
         message = _outcome_for_customer(failure.status, failure.error, message)
     return LastFailure(
         failure.delivery_id,
@@ -154,7 +156,7 @@ def read_visible_response(
     delivery_id: UUID, attempt: int
 ) -> tuple[StoredResponse | None, str | None]:
     """Return an attempt's response or why the user cannot see it, or neither if none is stored."""
-    if not (is_portal() or g.actor.role.may(Role.OPERATOR)):
+    if not (is_portal_request() or g.actor.role.is_at_least(Role.OPERATOR)):
         return None, "Only operators can view responses."
     conn = connection()
     state = runtime()

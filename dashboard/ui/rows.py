@@ -26,7 +26,7 @@ from fencepost.store.history.row_timelines import (
 )
 
 
-class Row(NamedTuple):
+class DeliveryListRow(NamedTuple):
     """A delivery as its list shows it."""
 
     delivery: Delivery
@@ -37,47 +37,53 @@ class Row(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Rows:
+class DeliveryListRows:
     """A list's deliveries and their nodes. Iterating loads labels and trails in two queries."""
 
     deliveries: Sequence[Delivery]
     nodes: Sequence[Node] | None
-    scale: lines.Scale
+    scale: lines.RowTimeScale
 
     @classmethod
-    def of(cls, deliveries: Sequence[Delivery], nodes: Sequence[Node] | None = None) -> Rows:
+    def on_fitting_time_scale(
+        cls, deliveries: Sequence[Delivery], nodes: Sequence[Node] | None = None
+    ) -> DeliveryListRows:
         """Return rows on the smallest time scale that fits all their timelines."""
-        return cls(deliveries, nodes, lines.Scale.smallest_that_fits(deliveries, g.now))
+        return cls(deliveries, nodes, lines.RowTimeScale.smallest_that_fits(deliveries, g.now))
 
     @classmethod
-    def on_current_time_scale(cls, deliveries: Sequence[Delivery], nodes: Sequence[Node]) -> Rows:
+    def on_current_time_scale(
+        cls, deliveries: Sequence[Delivery], nodes: Sequence[Node]
+    ) -> DeliveryListRows:
         """Return rows on the time scale that the page already shows. Raises InvalidInputError."""
         return cls(
             deliveries,
             nodes,
-            lines.Scale(int(read_query_choice("end", [*map(str, lines.TICK_LABELS_BY_SCALE)]))),
+            lines.RowTimeScale(
+                int(read_query_choice("end", [*map(str, lines.TICK_LABELS_BY_SCALE)]))
+            ),
         )
 
     def count_fenced_writes(self) -> int:
         """Count the fenced writes to these deliveries."""
         ids = [row.id for row in self.deliveries]
-        return sum(ctx.each(lambda conn: count_fenced_writes(conn, ids), self.nodes))
+        return sum(ctx.run_on_each_node(lambda conn: count_fenced_writes(conn, ids), self.nodes))
 
-    def __iter__(self) -> Iterator[Row]:
+    def __iter__(self) -> Iterator[DeliveryListRow]:
         """Load the events' labels and the trails, and yield a row for each delivery."""
-        labels, marks = self._read()
+        labels, marks = self._read_labels_and_markers()
         for row in self.deliveries:
             # Ignore trail rows that were added after the delivery was read.
             row_markers = [mark for mark in marks.get(row.id, ()) if (mark.seq or 0) <= row.seq]
-            yield Row(
+            yield DeliveryListRow(
                 row,
                 labels.get(row.event_id, events.ProducerIdentifiers()),
                 lines.lay_out_row_timeline(row, row_markers, self.scale, g.now),
-                describe_outcome(row, row_markers),
+                describe_delivery_outcome(row, row_markers),
                 sum(mark.state == FENCED_STATE for mark in row_markers),
             )
 
-    def _read(
+    def _read_labels_and_markers(
         self,
     ) -> tuple[Mapping[UUID, events.ProducerIdentifiers], Mapping[UUID, Sequence[TimelineMarker]]]:
         ids = [row.id for row in self.deliveries]
@@ -85,7 +91,7 @@ class Rows:
         event_ids = {row.event_id for row in self.deliveries}
         labels: dict[UUID, events.ProducerIdentifiers] = {}
         marks: dict[UUID, Sequence[TimelineMarker]] = {}
-        for node_labels, node_markers in ctx.each(
+        for node_labels, node_markers in ctx.run_on_each_node(
             lambda conn: (
                 events.read_producer_identifiers(conn, keyring, event_ids),
                 read_timeline_markers(conn, ids),
@@ -96,13 +102,14 @@ class Rows:
             for mark in node_markers:
                 markers_by_delivery[mark.delivery_id].append(mark)
             labels |= node_labels
-            marks |= markers_by_delivery  # replace, not append: during a move, two nodes have the same trails
+            # Replace rather than append: during a move, two nodes have the same trails.
+            marks |= markers_by_delivery
         return labels, marks
 
 
-def describe_outcome(row: Delivery, marks: Sequence[TimelineMarker]) -> str:
+def describe_delivery_outcome(row: Delivery, marks: Sequence[TimelineMarker]) -> str:
     """Describe the outcome of a delivery's attempts: ``503 on all 6 attempts``."""
-    status_text = presentation.answer(row.last_status, row.last_error)
+    status_text = presentation.status_or_error_label(row.last_status, row.last_error)
     attempts = row.attempt_count
     match row.current_state:
         case State.LEASED:
@@ -112,7 +119,7 @@ def describe_outcome(row: Delivery, marks: Sequence[TimelineMarker]) -> str:
         case State.DELIVERED if (
             attempts == 1 and (latency_ms := _success_latency_ms(marks)) is not None
         ):
-            return f"{status_text} in {presentation.milliseconds(latency_ms)}"
+            return f"{status_text} in {presentation.format_duration_ms(latency_ms)}"
         case State.DELIVERED:
             return f"{status_text} on attempt {attempts}"
         case State.DLQ if attempts > 1:

@@ -21,22 +21,22 @@ UNSHOWN_VALUE_SUFFIX: Final = "*"
 """The suffix for the name of a saved value that its field does not show, such as a secret."""
 _LIST_FIELD_SEPARATORS: Final = {"event_types": " ", "headers": "\n"}
 """The fields that are merged item by item, and what separates their items."""
-_MAX_QUOTE_LENGTH: Final = 100
+_MAX_QUOTED_VALUE_LENGTH: Final = 100
 
 
-def hidden_field_hashes(saved: Mapping[str, str]) -> str:
+def saved_value_hashes(saved: Mapping[str, str]) -> str:
     """Return hashes of the saved values for a hidden field. A resubmitted form keeps its hashes."""
     return request.form.get(_HASHES_FIELD_NAME) or _hash_saved_values(saved)
 
 
-def refuse_stale(saved: Mapping[str, str], **typed: str) -> None:
+def refuse_stale_form(saved: Mapping[str, str], **typed: str) -> None:
     """Raise InvalidInputError if the saved values have changed since the form was opened.
 
     ``request.form`` is then updated with the new values in the fields that the user did not edit,
     so that it can be shown and saved again. ``typed`` overrides form fields, for values that are
     made up of several inputs.
     """
-    original_hashes = dict(parse_qsl(hidden_field_hashes(saved)))
+    original_hashes = dict(parse_qsl(saved_value_hashes(saved)))
     form = request.form.to_dict() | typed
 
     def differs_from_original(values: Mapping[str, str], name: str) -> bool:
@@ -98,8 +98,8 @@ def _field_label(name: str) -> str:
 
 
 def _quote_truncated(text: str) -> str:
-    ellipsis = "…" if len(text) > _MAX_QUOTE_LENGTH else ""
-    return f"“{text[:_MAX_QUOTE_LENGTH]}{ellipsis}”" if text else "which is empty"
+    ellipsis = "…" if len(text) > _MAX_QUOTED_VALUE_LENGTH else ""
+    return f"“{text[:_MAX_QUOTED_VALUE_LENGTH]}{ellipsis}”" if text else "which is empty"
 
 
 def _hash_saved_values(saved: Mapping[str, str]) -> str:

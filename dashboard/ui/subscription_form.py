@@ -12,31 +12,31 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import resolve_acting_tenant
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
-from fencepost.dashboard.runtime import is_portal, reword_for_portal
+from fencepost.dashboard.runtime import is_portal_request, reword_for_portal
 from fencepost.dashboard.ui import picker, stale_forms
 from fencepost.dashboard.ui.revealing import unmasked_url
 from fencepost.errors import InvalidInputError
 from fencepost.models import Subscription
 from fencepost.store.configuration.subscriptions import read_secret_fingerprints
 from fencepost.subscriptions.chat import BODY_TEMPLATES
-from fencepost.subscriptions.credentials import MASK
+from fencepost.subscriptions.credentials import MASKED_VALUE
 from fencepost.subscriptions.options import OPTIONS, Option
 from fencepost.subscriptions.spec import BACKOFF_FIELDS
 
 _FORM_OPTIONS: Final = {name: option for name, option in OPTIONS.items() if option.form}
-_OPERATOR_FIELDS: Final = tuple(
+_OPERATOR_ONLY_FIELDS: Final = tuple(
     name for name, option in _FORM_OPTIONS.items() if not option.by_customers
 )
 """The fields that the portal neither shows nor reads."""
-_COMMON_FIELDS: Final = (
+_CUSTOMER_EDITABLE_FIELDS: Final = (
     "url",
     "headers",
-    *(name for name in _FORM_OPTIONS if name not in _OPERATOR_FIELDS),
+    *(name for name in _FORM_OPTIONS if name not in _OPERATOR_ONLY_FIELDS),
 )
 _OAUTH2_FIELDS: Final = (
     "token_url", "client_id", "client_secret", "scope", "audience", "resource", "parameters",
 )  # fmt: skip
-_FIRST_INPUT_BY_FIELD: Final = {"oauth2": "token_url", "client_certificate": "certificate"}
+_ERROR_INPUT_BY_FIELD: Final = {"oauth2": "token_url", "client_certificate": "certificate"}
 _FIELD_LABELS: Final = {
     **{
         name: f"the {name.replace('_', ' ')}" for name in (*OPTIONS, *_OAUTH2_FIELDS, "client_auth")
@@ -58,40 +58,50 @@ _FIELD_LABELS: Final = {
     "set retry_preset to null": 'choose "no preset"',
 }
 """The words that replace the API's field names in the form's error messages."""
-_API_FIELD_PATTERN: Final = re.compile(
+_API_FIELD_NAME_PATTERN: Final = re.compile(
     "|".join(rf"(?<!\S){name}\b" for name in _FIELD_LABELS if "_" in name or name == "oauth2")
 )
 
 
 def list_input_names() -> tuple[str, ...]:
     """Return the names of the inputs whose errors are shown next to them."""
-    operator_inputs = () if is_portal() else ("tenant", *_OPERATOR_FIELDS)
-    return ("name", *_COMMON_FIELDS, *_OAUTH2_FIELDS, "certificate", "key", *operator_inputs)
+    operator_inputs = () if is_portal_request() else ("tenant", *_OPERATOR_ONLY_FIELDS)
+    return (
+        "name",
+        *_CUSTOMER_EDITABLE_FIELDS,
+        *_OAUTH2_FIELDS,
+        "certificate",
+        "key",
+        *operator_inputs,
+    )
 
 
-def list_options(group: str) -> list[Option]:
+def list_options_in_group(group: str) -> list[Option]:
     """Return the options that the form shows in a group."""
     return [
         option
         for option in _FORM_OPTIONS.values()
-        if option.form and option.form.group == group and (option.by_customers or not is_portal())
+        if option.form
+        and option.form.group == group
+        and (option.by_customers or not is_portal_request())
     ]
 
 
 def saved_form_values(subscription: Subscription) -> dict[str, str]:
     """Return a subscription's form values. Secrets are masked, as is the URL outside the portal."""
-    full_url = unmasked_url(subscription.id) if is_portal() else None
+    full_url = unmasked_url(subscription.id) if is_portal_request() else None
     url = full_url or subscription.endpoint_masked
     values = {
-        name: getattr(subscription, name, None) for name in (*_COMMON_FIELDS, *_OPERATOR_FIELDS)
+        name: getattr(subscription, name, None)
+        for name in (*_CUSTOMER_EDITABLE_FIELDS, *_OPERATOR_ONLY_FIELDS)
     }
     values |= subscription.oauth2 or {}
     values |= {
         "name": ""
-        if is_portal() and _is_default_name(subscription.name, url)
+        if is_portal_request() and _is_default_name(subscription.name, url)
         else subscription.name,
         "url": url,
-        "headers": "\n".join(f"{name}: {MASK}" for name in subscription.header_names),
+        "headers": "\n".join(f"{name}: {MASKED_VALUE}" for name in subscription.header_names),
         "header_templates": "\n".join(subscription.header_templates),
         "client_secret": None,
         "parameters": "\n".join(map("=".join, (values.get("parameters") or {}).items())),
@@ -100,21 +110,21 @@ def saved_form_values(subscription: Subscription) -> dict[str, str]:
         values |= {"transform_kind": subscription.transform, "transform": None}
     elif subscription.transform:
         values["transform_kind"] = "expression"
-    return {name: _as_text(value) for name, value in values.items()}
+    return {name: _to_input_text(value) for name, value in values.items()}
 
 
 def default_form_values() -> dict[str, str]:
     """Return a new subscription's form values, from the installation's default settings."""
     conventions = ctx.settings.conventions
-    values = {name: _as_text(value) for name, value in conventions.signature.items()}
+    values = {name: _to_input_text(value) for name, value in conventions.signature.items()}
     return values | {
         "header_templates": "\n".join(conventions.header_templates),
         "http_method": conventions.http_method,
-        "off_when_gone": _as_text(conventions.off_when_gone),
+        "off_when_gone": _to_input_text(conventions.off_when_gone),
     }
 
 
-def _as_text(value: object) -> str:
+def _to_input_text(value: object) -> str:
     match value:
         case float():
             return f"{value:g}"
@@ -137,7 +147,7 @@ def values_for_stale_check(
         name + stale_forms.UNSHOWN_VALUE_SUFFIX: fingerprint
         for name, fingerprint in fingerprints.items()
     }
-    hidden = _OPERATOR_FIELDS if is_portal() else ()
+    hidden = _OPERATOR_ONLY_FIELDS if is_portal_request() else ()
     return {name: text for name, text in values.items() if name not in hidden}
 
 
@@ -150,25 +160,25 @@ def read_changed_fields(current: Subscription | None = None) -> dict[str, Any]:
     """Return the submitted fields that differ from ``current``. Cleared ones reset to defaults."""
     initial = saved_form_values(current) if current else default_form_values()
     if current:
-        patterns = " ".join(sorted(set(picker.read_patterns().split())))
-        stale_forms.refuse_stale(
+        patterns = " ".join(sorted(set(picker.read_submitted_patterns().split())))
+        stale_forms.refuse_stale_form(
             values_for_stale_check(current, initial), event_types=patterns, picked=""
         )
     submitted = {name: text.strip() for name, text in {**initial, **read_submitted_text()}.items()}
     submitted["signature_prefix"] = request.form.get(
         "signature_prefix", initial.get("signature_prefix", "")
     ).lstrip()
-    submitted["event_types"] = picker.read_patterns(initial.get("event_types", ""))
+    submitted["event_types"] = picker.read_submitted_patterns(initial.get("event_types", ""))
     for name, option in _FORM_OPTIONS.items():
         if option.kind.written_as == "flag":  # browsers leave out a box that is not checked
             submitted[name] = request.form.get(name, "")
-    submitted["transform"] = choose_transform(submitted)
-    initial["transform"] = choose_transform(initial)
+    submitted["transform"] = read_chosen_transform(submitted)
+    initial["transform"] = read_chosen_transform(initial)
     fields: dict[str, Any] = {"name": submitted.get("name", "")}
-    if is_portal() and not fields["name"]:
-        fields["name"] = _choose_name(submitted.get("url", ""), current)
-    operator_fields = () if is_portal() else _OPERATOR_FIELDS
-    for name in (*_COMMON_FIELDS, *operator_fields):
+    if is_portal_request() and not fields["name"]:
+        fields["name"] = _choose_default_name(submitted.get("url", ""), current)
+    operator_fields = () if is_portal_request() else _OPERATOR_ONLY_FIELDS
+    for name in (*_CUSTOMER_EDITABLE_FIELDS, *operator_fields):
         if submitted.get(name, "") != initial.get(name, ""):
             fields[name] = to_api_value(name, submitted[name])
     if "signature_scheme" in fields and not submitted["standard_signature"]:
@@ -191,7 +201,7 @@ def _check_retry_preset(fields: Mapping[str, Any]) -> None:
             raise InvalidInputError(name, f'{preset} sets this. Choose "no preset" to change it.')
 
 
-def choose_transform(values: Mapping[str, str]) -> str:
+def read_chosen_transform(values: Mapping[str, str]) -> str:
     """Return the name of the chosen ready-made transformation, the expression, or ""."""
     kind = values.get("transform_kind", "")
     if kind != "expression":
@@ -229,13 +239,13 @@ def _read_oauth2_parameters(text: str) -> dict[str, str]:
 
 
 def _is_default_name(name: str, url: str) -> bool:
-    return re.sub(r" \(\d+\)$", "", name) == ops.subscriptions.host_of(url)
+    return re.sub(r" \(\d+\)$", "", name) == ops.subscriptions.host_of_url(url)
 
 
-def _choose_name(url: str, current: Subscription | None) -> str:
+def _choose_default_name(url: str, current: Subscription | None) -> str:
     if current and _is_default_name(current.name, url):
         return current.name
-    return ops.subscriptions.default_name(ctx, url, own_id=current.id if current else None)
+    return ops.subscriptions.default_endpoint_name(ctx, url, own_id=current.id if current else None)
 
 
 def to_api_value(name: str, text: str) -> object:
@@ -251,11 +261,11 @@ def to_api_value(name: str, text: str) -> object:
         return _read_headers(text)
     if written_as in {"texts", "numbers"}:
         words = text.replace(",", " ").split()
-        return words if written_as == "texts" else list(map(_parse_number_or_keep, words))
-    return _parse_number_or_keep(text) if written_as == "number" else text
+        return words if written_as == "texts" else list(map(_parse_number_if_valid, words))
+    return _parse_number_if_valid(text) if written_as == "number" else text
 
 
-def _parse_number_or_keep(text: str) -> object:
+def _parse_number_if_valid(text: str) -> object:
     if re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,9})?", text):
         return float(text) if "." in text else int(text)
     return text  # an invalid number is rejected later, with its field name
@@ -274,16 +284,16 @@ def _read_headers(text: str) -> dict[str, str]:
     return headers
 
 
-def error_by_input(error: InvalidInputError) -> dict[str, str]:
+def error_message_by_input(error: InvalidInputError) -> dict[str, str]:
     """Return an error's message, keyed by the form input at which to show it."""
     field = error.field
     message = str(error).removeprefix(f"{error.field}: ")
     # Do not reword an error about a filter or transformation: it quotes the user's expression.
     if field not in {"filter", "transform"}:
-        message = _API_FIELD_PATTERN.sub(_field_name_to_label, message)
-    if is_portal():
+        message = _API_FIELD_NAME_PATTERN.sub(_field_name_to_label, message)
+    if is_portal_request():
         message = reword_for_portal(message)
-    return {error.part or _FIRST_INPUT_BY_FIELD.get(field, field): message}
+    return {error.part or _ERROR_INPUT_BY_FIELD.get(field, field): message}
 
 
 def _field_name_to_label(match: re.Match[str]) -> str:

@@ -20,11 +20,11 @@ from fencepost.dashboard.ui import presentation, zones
 from fencepost.deliveries.filters import format_time_bound, parse_ids, parse_time_bound
 from fencepost.errors import InvalidInputError
 from fencepost.events import check_tenant
-from fencepost.store.history.outages import find_start, find_start_of_tenant
+from fencepost.store.history.outages import find_outage_start, find_tenant_outage_start
 
-CUSTOM_CHOICE: Final = "custom"
-LAST_SUCCESS_CHOICE: Final = "last-success"
-YESTERDAY_CHOICE: Final = "yesterday"
+CUSTOM_RANGE_CHOICE: Final = "custom"
+SINCE_LAST_SUCCESS_CHOICE: Final = "last-success"
+YESTERDAY_RANGE_CHOICE: Final = "yesterday"
 PRESET_RANGE_LABELS: Final[Mapping[str, str]] = {
     "-15m": "last 15 minutes",
     "-1h": "last hour",
@@ -55,7 +55,7 @@ class TimeRangeControls:
     def in_words(self) -> str:
         """The time range as text, for the label of its button."""
         first, last = (text.replace("T", " ") for text in (self.from_at, self.to_at))
-        if self.chosen != CUSTOM_CHOICE:
+        if self.chosen != CUSTOM_RANGE_CHOICE:
             label = self.choices[self.chosen]
             return f"{label} to {last}" if last else label
         return f"{first} to {last or 'now'}" if first else f"Before {last}"
@@ -73,22 +73,22 @@ def time_range_controls(
     since = since or ""
     until = until or ""
     choices = {"": "any time"} if any_time else {}
-    choices |= {**PRESET_RANGE_LABELS, YESTERDAY_CHOICE: "yesterday"}
+    choices |= {**PRESET_RANGE_LABELS, YESTERDAY_RANGE_CHOICE: "yesterday"}
     if last_success:
-        choices[LAST_SUCCESS_CHOICE] = "since the last success"
-    choices[CUSTOM_CHOICE] = "custom"
+        choices[SINCE_LAST_SUCCESS_CHOICE] = "since the last success"
+    choices[CUSTOM_RANGE_CHOICE] = "custom"
     choices = {value: text.capitalize() for value, text in choices.items()}
     if typed and "shown" in typed:
         chosen, from_at, to_at = (typed.get(name, "") for name in ("from", "from_at", "to_at"))
         return TimeRangeControls(
-            choices, chosen, from_at, to_at, str(_zone_of(typed)), typed["shown"]
+            choices, chosen, from_at, to_at, str(_form_time_zone(typed)), typed["shown"]
         )
     is_preset = since in choices and (since or not until)
-    chosen = since if is_preset else CUSTOM_CHOICE
-    from_at = _to_datetime_input(since) if chosen == CUSTOM_CHOICE else ""
+    chosen = since if is_preset else CUSTOM_RANGE_CHOICE
+    from_at = _to_datetime_input(since) if chosen == CUSTOM_RANGE_CHOICE else ""
     to_at = _to_datetime_input(until)
     shown = f"{since},{until},{from_at},{to_at}"
-    return TimeRangeControls(choices, chosen, from_at, to_at, str(zones.request_zone()), shown)
+    return TimeRangeControls(choices, chosen, from_at, to_at, str(zones.request_time_zone()), shown)
 
 
 def _to_datetime_input(text: str) -> str:
@@ -96,7 +96,7 @@ def _to_datetime_input(text: str) -> str:
         bound = parse_time_bound("from", text or None)
         if bound is None:
             return ""
-        return f"{_to_absolute_time(bound).astimezone(zones.request_zone()):%Y-%m-%dT%H:%M}"
+        return f"{_to_absolute_time(bound).astimezone(zones.request_time_zone()):%Y-%m-%dT%H:%M}"
     except (InvalidInputError, OverflowError):
         return ""
 
@@ -111,31 +111,31 @@ def read_time_range(
     """
     was_since, was_until, was_from_at, was_to_at, *_ = f"{form.get('shown', '')},,,".split(",")
     chosen, from_at, to_at = (form.get(name, "") for name in ("from", "from_at", "to_at"))
-    is_new_choice = chosen not in {CUSTOM_CHOICE, was_since}
+    is_new_choice = chosen not in {CUSTOM_RANGE_CHOICE, was_since}
     if from_at and from_at != was_from_at:
-        since = _local_time_to_utc("from", from_at, _zone_of(form))
-    elif chosen == YESTERDAY_CHOICE:
-        since = _midnight_days_ago(_zone_of(form), days_ago=1)
-    elif chosen == LAST_SUCCESS_CHOICE:
+        since = _local_time_to_utc("from", from_at, _form_time_zone(form))
+    elif chosen == YESTERDAY_RANGE_CHOICE:
+        since = _midnight_days_ago(_form_time_zone(form), days_ago=1)
+    elif chosen == SINCE_LAST_SUCCESS_CHOICE:
         subs = [str(sub)] if sub else form.getlist("sub")
         tenants = [tenant] if tenant else form.getlist("tenant")
         since = _last_success_time(subs, tenants)
-    elif chosen == CUSTOM_CHOICE:
+    elif chosen == CUSTOM_RANGE_CHOICE:
         since = was_since if from_at else ""
     else:
         since = chosen
     if to_at != was_to_at:
-        until = to_at and _local_time_to_utc("to", to_at, _zone_of(form))
-    elif chosen == YESTERDAY_CHOICE:
-        until = _midnight_days_ago(_zone_of(form), days_ago=0)
+        until = to_at and _local_time_to_utc("to", to_at, _form_time_zone(form))
+    elif chosen == YESTERDAY_RANGE_CHOICE:
+        until = _midnight_days_ago(_form_time_zone(form), days_ago=0)
     else:
         default_until = "" if is_new_choice else was_until
         until = form.get("to", default_until)
-    _check_period(since, until)
+    _check_range_order(since, until)
     return since, until
 
 
-def _check_period(since: str, until: str) -> None:
+def _check_range_order(since: str, until: str) -> None:
     first = parse_time_bound("from", since or None)
     last = parse_time_bound("to", until or None)
     if first is not None and last is not None:
@@ -157,11 +157,11 @@ def _to_absolute_time(bound: datetime | timedelta) -> datetime:
     return now - bound
 
 
-def _zone_of(form: Mapping[str, str]) -> tzinfo:
+def _form_time_zone(form: Mapping[str, str]) -> tzinfo:
     """Return the time zone that the form was shown in. Another tab may have changed the setting."""
     if form.get("tz") in zones.known_zone_names():
         return zones.zone_by_name(form["tz"])
-    return zones.request_zone()
+    return zones.request_time_zone()
 
 
 def _local_time_to_utc(name: str, text: str, zone: tzinfo) -> str:
@@ -195,11 +195,11 @@ def _last_success_time(subs: Sequence[str], tenants: Sequence[str]) -> str:
     subscription_ids = parse_ids("sub", filter(None, subs))
     tenants = [check_tenant(each) for each in tenants if each] or [g.actor.tenant]
     if len(subscription_ids) == 1:
-        start = find_start(
+        start = find_outage_start(
             connection(), subscription_ids[0], ops.statistics.make_node_query_runner(ctx)
         )
     elif not subscription_ids and len(tenants) == 1 and tenants[0]:
-        start = find_start_of_tenant(
+        start = find_tenant_outage_start(
             connection(), tenants[0], ops.statistics.make_node_query_runner(ctx, tenants[0])
         )
     else:
@@ -219,7 +219,10 @@ def init_app(app: Flask) -> None:
 def _redirect_to_utc_range() -> BaseResponse | None:
     """Redirect to a URL that means the same to a reader in any zone, on any later day."""
     args = request.args
-    is_submitted = "from_at" in args or args.get("from") in {LAST_SUCCESS_CHOICE, YESTERDAY_CHOICE}
+    is_submitted = "from_at" in args or args.get("from") in {
+        SINCE_LAST_SUCCESS_CHOICE,
+        YESTERDAY_RANGE_CHOICE,
+    }
     if request.method != "GET" or not is_submitted or g.get("now") is None:
         return None
     view_args = request.view_args or {}

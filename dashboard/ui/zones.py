@@ -12,7 +12,7 @@ from flask import has_request_context, request
 from fencepost.dashboard.runtime import cookie_prefix
 
 _ZONE_CACHE_KEY: Final = "fencepost.zone"
-_IS_RELATIVE_CACHE_KEY: Final = "fencepost.is_relative"
+_RELATIVE_TIMES_CACHE_KEY: Final = "fencepost.is_relative"
 TIME_ZONE_HEADER: Final = "X-Time-Zone"
 """The header in which htmx sends the page's time zone, so that a fragment uses the same zone."""
 
@@ -28,7 +28,7 @@ def zone_by_name(name: str) -> tzinfo:
     return UTC if name == "UTC" else ZoneInfo(name)
 
 
-def request_zone() -> tzinfo:
+def request_time_zone() -> tzinfo:
     """Return the zone for this request."""
     if not has_request_context():
         return UTC
@@ -58,9 +58,9 @@ def wants_relative_times() -> bool:
     if not has_request_context():
         return True
     environ = request.environ
-    if _IS_RELATIVE_CACHE_KEY not in environ:
-        environ[_IS_RELATIVE_CACHE_KEY] = _read_cookie("times") not in {"local", "UTC"}
-    return bool(environ[_IS_RELATIVE_CACHE_KEY])
+    if _RELATIVE_TIMES_CACHE_KEY not in environ:
+        environ[_RELATIVE_TIMES_CACHE_KEY] = _read_cookie("times") not in {"local", "UTC"}
+    return bool(environ[_RELATIVE_TIMES_CACHE_KEY])
 
 
 def _read_cookie(name: str) -> str:

@@ -41,7 +41,7 @@ _BLUEPRINT_BY_TARGET_KIND: Final = {
 def index() -> Response:
     """List audit entries, newest first."""
     scope = AuditLogFilter.from_params(request.args.to_dict(flat=False), known_only=True)
-    cursors = runtime().pagination_cursors()
+    cursors = runtime().cursor_codec()
     fingerprint = scope.fingerprint()
     after, before = request.args.get("after"), request.args.get("before")
     if after and before:
@@ -50,8 +50,8 @@ def index() -> Response:
         ctx,
         scope,
         limit=rows_per_page(),
-        after=cursors.read(after or None, scope=fingerprint, field="after"),
-        before=cursors.read(before or None, scope=fingerprint, field="before"),
+        after=cursors.decode(after or None, scope=fingerprint, field="after"),
+        before=cursors.decode(before or None, scope=fingerprint, field="before"),
     )
     filter_params: dict[str, Any] = dict(scope.to_params())
     targets = {id_ for each in page.rows if (id_ := parse_id(each.row.target))}
@@ -62,18 +62,20 @@ def index() -> Response:
         chosen=filter_params,
         entries=[_to_display_entry(each, names) for each in page.rows],
         newest_url=url_for(".index", **filter_params) if after or before else None,
-        prev_url=_page_url(filter_params, before=cursors.write(page.prev, scope=fingerprint)),
-        next_url=_page_url(filter_params, after=cursors.write(page.next, scope=fingerprint)),
+        prev_url=_pagination_url(
+            filter_params, before=cursors.encode(page.prev, scope=fingerprint)
+        ),
+        next_url=_pagination_url(filter_params, after=cursors.encode(page.next, scope=fingerprint)),
         in_fleet=bool(fleet.fleet()),
     )
 
 
-def _page_url(filter_params: dict[str, Any], **cursor: str | None) -> str | None:
+def _pagination_url(filter_params: dict[str, Any], **cursor: str | None) -> str | None:
     return url_for(".index", **{**filter_params, **cursor}) if any(cursor.values()) else None
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class DisplayedAuditEntry:
     """An audit entry prepared for display."""
 
     row: AuditEntry
@@ -84,7 +86,9 @@ class Entry:
     params: str
 
 
-def _to_display_entry(entry: ops.audit.NodeAuditEntry, names: Mapping[UUID, str]) -> Entry:
+def _to_display_entry(
+    entry: ops.audit.NodeAuditEntry, names: Mapping[UUID, str]
+) -> DisplayedAuditEntry:
     row = entry.row
     params = {name: value for name, value in (row.params or {}).items() if value is not None}
     reason = params.pop("reason", None)
@@ -94,7 +98,7 @@ def _to_display_entry(entry: ops.audit.NodeAuditEntry, names: Mapping[UUID, str]
         params["by_tenant"] = row.tenant
     id_ = parse_id(row.target)
     url_values: dict[str, Any] = {f"{kind}_id": id_}
-    return Entry(
+    return DisplayedAuditEntry(
         row,
         entry.node,
         url=url_for(f"{_BLUEPRINT_BY_TARGET_KIND[kind]}.show", **url_values)
@@ -103,7 +107,7 @@ def _to_display_entry(entry: ops.audit.NodeAuditEntry, names: Mapping[UUID, str]
         name=names.get(id_) if id_ else None,
         reason=None if reason is None else str(reason),
         params=", ".join(
-            f"{name.replace('_', ' ')}: {_format_param(name, each)}"
+            f"{name.replace('_', ' ')}: {_format_action_param(name, each)}"
             for name, each in params.items()
         ),
     )
@@ -117,8 +121,8 @@ def _target_kind(row: AuditEntry) -> str | None:
     )
 
 
-def _format_param(name: str, value: object) -> str:
+def _format_action_param(name: str, value: object) -> str:
     if name == "filter":
         with suppress(InvalidInputError):  # another version may have logged an unknown filter
-            return DeliveryFilter.from_json(value).in_words()
+            return DeliveryFilter.from_json(value).describe()
     return value if isinstance(value, str) else json.dumps(value)

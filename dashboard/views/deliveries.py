@@ -8,13 +8,17 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
-from fencepost.dashboard.runtime import is_portal
+from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.ui import filters, layout
-from fencepost.dashboard.ui.filters import read_filter
-from fencepost.dashboard.ui.htmx import render_list, render_refreshing_block
-from fencepost.dashboard.ui.lists import as_csv, count_new_rows, read_listing
-from fencepost.dashboard.ui.names import pack_ids, subscription_names, unpack_ids
-from fencepost.dashboard.ui.rows import Rows
+from fencepost.dashboard.ui.filters import read_delivery_filter
+from fencepost.dashboard.ui.htmx import render_block_or_304, render_list
+from fencepost.dashboard.ui.lists import (
+    count_new_rows,
+    export_deliveries_as_csv,
+    read_delivery_list_page,
+)
+from fencepost.dashboard.ui.names import decode_ids_from_url, encode_ids_for_url, subscription_names
+from fencepost.dashboard.ui.rows import DeliveryListRows
 from fencepost.dashboard.views.overview import has_no_deliveries
 from fencepost.models import delivery_phase
 
@@ -26,14 +30,18 @@ blueprint = Blueprint("deliveries", __name__)
 @also_in_portal
 def index() -> Response:
     """List deliveries, newest first, within the preferred time window by default."""
-    default_window = None if is_portal() else layout.preferred_time_window()
-    listing = read_listing(connection(), "deliveries.index", default_window=default_window)
+    default_window = None if is_portal_request() else layout.preferred_time_window()
+    listing = read_delivery_list_page(
+        connection(), "deliveries.index", default_window=default_window
+    )
     return render_list(
         "deliveries/list.html",
         url=listing.url,
         listing=listing,
-        ids=pack_ids(row.id for row in listing.rows),
-        drawn=Rows.of(listing.rows, ops.deliveries.nodes_for_list_filter(ctx, listing.scope)),
+        ids=encode_ids_for_url(row.id for row in listing.rows),
+        drawn=DeliveryListRows.on_fitting_time_scale(
+            listing.rows, ops.deliveries.nodes_for_list_filter(ctx, listing.scope)
+        ),
         tabs=filters.status_tabs(listing.params),
         gone=frozenset(),
         form=filters.FilterForm(listing.params),
@@ -45,7 +53,7 @@ def index() -> Response:
 @requires_role("viewer")
 def export() -> Response:
     """Export the matching deliveries as CSV."""
-    return as_csv(read_filter(), name="deliveries")
+    return export_deliveries_as_csv(read_delivery_filter(), name="deliveries")
 
 
 @blueprint.get("/_f/deliveries/rows")
@@ -53,24 +61,26 @@ def export() -> Response:
 @also_in_portal
 def rows() -> Response:
     """Refresh the visible rows by id, so that none moves or disappears when its state changes."""
-    scope = read_filter()
+    scope = read_delivery_filter()
     packed_ids = request.args.get("ids", "")
-    current = ops.deliveries.reload_deliveries(ctx, scope, unpack_ids(packed_ids))
+    current = ops.deliveries.reload_deliveries(ctx, scope, decode_ids_from_url(packed_ids))
     rows = [row for row, _ in current]
     unmatched_ids = frozenset(row.id for row, matches in current if not matches)
-    list_rows = Rows.on_current_time_scale(rows, ops.deliveries.nodes_for_list_filter(ctx, scope))
+    list_rows = DeliveryListRows.on_current_time_scale(
+        rows, ops.deliveries.nodes_for_list_filter(ctx, scope)
+    )
     states = [
         (row.id, row.seq, delivery_phase(row, g.now), row.id in unmatched_ids) for row in rows
     ]
     fenced_count = 0 if g.actor.tenant else list_rows.count_fenced_writes()
-    return render_refreshing_block(
+    return render_block_or_304(
         "deliveries/_body.html",
         "rows",
         version=(states, fenced_count),
         drawn=list_rows,
         gone=unmatched_ids,
         ids=packed_ids,
-        params=filters.to_params(scope),
+        params=filters.filter_to_query_params(scope),
         names=subscription_names({row.subscription_id for row in rows}),
     )
 
@@ -80,8 +90,12 @@ def rows() -> Response:
 @also_in_portal
 def new_rows() -> Response:
     """Count the deliveries received since the list was loaded."""
-    scope = read_filter()
+    scope = read_delivery_filter()
     news = count_new_rows(scope)
-    return render_refreshing_block(
-        "deliveries/list.html", "new_rows", version=news, news=news, params=filters.to_params(scope)
+    return render_block_or_304(
+        "deliveries/list.html",
+        "new_rows",
+        version=news,
+        news=news,
+        params=filters.filter_to_query_params(scope),
     )

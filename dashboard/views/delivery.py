@@ -18,7 +18,7 @@ from fencepost.dashboard.auth import also_in_portal, portal_only, requires_role
 from fencepost.dashboard.charts import waterfall
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
-from fencepost.dashboard.runtime import is_portal
+from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.ui import actions
 from fencepost.dashboard.ui.exchange import (
     BodyEncoding,
@@ -29,10 +29,10 @@ from fencepost.dashboard.ui.exchange import (
 )
 from fencepost.dashboard.ui.htmx import (
     redirect_after_post,
+    render_block_or_304,
     render_page_or_fragment,
-    render_refreshing_block,
 )
-from fencepost.dashboard.ui.lists import csv_download, csv_lines
+from fencepost.dashboard.ui.lists import csv_download_response, format_csv_lines
 from fencepost.dashboard.ui.names import (
     locate_delivery,
     node_name_to_show,
@@ -69,26 +69,32 @@ from fencepost.store.sending.bodies import read_expression_contexts
 from fencepost.store.sending.refused_rows import read_refusals_of_row
 from fencepost.subscriptions import signing
 
-TABS: Final = {
+TAB_LABELS: Final = {
     "timeline": "Timeline",
     "attempts": "Attempts",
     "payload": "Payload",
     "audit": "Trail",
 }
-PANEL_TABS: Final = {"timeline": "Timeline", "exchange": "Request and response", "trail": "Trail"}
+SIDE_PANEL_TAB_LABELS: Final = {
+    "timeline": "Timeline",
+    "exchange": "Request and response",
+    "trail": "Trail",
+}
 _EXTENSION_BY_MEDIA_TYPE: Final = {
     "application/json": "json",
     "text/plain": "txt",
     "application/xml": "xml",
 }
 
-MAX_INLINE_BODY_BYTES: Final = 8_192  # the copyable shell command reads a larger body from a file
-_BASE64_KEY_COMMAND: Final = (
+MAX_BODY_BYTES_IN_COMMAND: Final = (
+    8_192  # the copyable shell command reads a larger body from a file
+)
+_SET_BASE64_HMAC_KEY_SHELL: Final = (
     'KEY=hexkey:$(printf %s "${WEBHOOK_SECRET#whsec_}" | openssl base64 -d -A'
     " | od -An -v -tx1 | tr -d ' \\n')"
 )  # fmt: skip
-_TEXT_KEY_COMMAND: Final = 'KEY="key:$WEBHOOK_SECRET"'
-_DIGEST_OUTPUT_OPTIONS: Final = {
+_SET_TEXT_HMAC_KEY_SHELL: Final = 'KEY="key:$WEBHOOK_SECRET"'
+_OPENSSL_ARGS_BY_ENCODING: Final = {
     "hex": '-r | cut -d" " -f1',
     "base64": "-binary | openssl base64 -A",
 }
@@ -105,7 +111,7 @@ class ViewOptions:
     all: bool = False  # do not collapse a long timeline
     until: int | None = None  # epoch ms at which the timeline's growing bars outgrow its axis
 
-    def params(self, **overrides: object) -> dict[str, Any]:
+    def query_params(self, **overrides: object) -> dict[str, Any]:
         """Return the query parameters, overridden by ``overrides``, without defaults."""
         params = {
             "tab": self.tab, "scale": self.scale, "attempt": self.attempt, "before": self.before,
@@ -119,10 +125,10 @@ class ViewOptions:
         }
 
 
-def read_options() -> ViewOptions:
+def read_view_options() -> ViewOptions:
     """Parse the query string. Raises InvalidInputError."""
     return ViewOptions(
-        tab="timeline" if is_portal() else read_query_choice("tab", tuple(TABS)),
+        tab="timeline" if is_portal_request() else read_query_choice("tab", tuple(TAB_LABELS)),
         scale=read_query_choice("scale", _timeline_scales()),
         attempt=_read_int_param("attempt"),
         before=_read_int_param("before"),
@@ -133,7 +139,7 @@ def read_options() -> ViewOptions:
 
 def _timeline_scales() -> tuple[str, str]:
     """Return the time scales that a timeline can have, the default first."""
-    return ("compressed", "linear") if is_portal() else ("linear", "compressed")
+    return ("compressed", "linear") if is_portal_request() else ("linear", "compressed")
 
 
 def _read_int_param(name: str) -> int | None:
@@ -150,36 +156,36 @@ def _read_int_param(name: str) -> int | None:
 @also_in_portal
 def show(delivery_id: str) -> Response:
     """Show one tab of a delivery. The portal has everything on one page."""
-    return _render_page(locate_delivery(delivery_id), read_options())
+    return _render_page(locate_delivery(delivery_id), read_view_options())
 
 
 def _render_page(delivery_id: UUID, view: ViewOptions) -> Response:
     context = read_page_context(delivery_id, view)
-    if is_portal():
-        context |= _read_payload(context["delivery"])
+    if is_portal_request():
+        context |= _read_payload_context(context["delivery"])
     return render_page_or_fragment(f"deliveries/{view.tab}.html", **context)
 
 
-def _read_payload(delivery: Delivery) -> dict[str, Any]:
+def _read_payload_context(delivery: Delivery) -> dict[str, Any]:
     event = get_event(connection(), delivery.event_id)
     context = customer_payload_context(
         event, lambda: ops.payloads.reveal_delivery_payload(ctx, delivery.id).payload
     )
-    if _is_transformed(delivery.id):
+    if _has_transformed_body(delivery.id):
         context["is_transformed"] = True
         with suppress(ConflictError, NotFoundError):
             body = ops.payloads.reveal_transformed_body(ctx, delivery.id)
             if len(body.data) <= MAX_SHOWN_PAYLOAD_BYTES:
-                context |= _body_context(body)
+                context |= _transformed_body_context(body)
     return context
 
 
-def _is_transformed(delivery_id: UUID) -> bool:
+def _has_transformed_body(delivery_id: UUID) -> bool:
     contexts = read_expression_contexts(connection(), [delivery_id])
     return any(each.sealed is not None for each in contexts.values())
 
 
-def _body_context(body: TransformedBody) -> dict[str, Any]:
+def _transformed_body_context(body: TransformedBody) -> dict[str, Any]:
     content = prepare_body_for_display(body.data, BodyEncoding(body.content_type))
     return {"body": content, "body_type": body.content_type}
 
@@ -189,7 +195,7 @@ def _body_context(body: TransformedBody) -> dict[str, Any]:
 @also_in_portal
 def download(delivery_id: str) -> Response:
     """Download the payload in the portal, where viewers may read it. Operators use ``reveal``."""
-    if not is_portal():
+    if not is_portal_request():
         abort(404)
     return _download_payload_or_body(
         locate_delivery(delivery_id), is_body=request.args.get("as") == "body"
@@ -213,13 +219,15 @@ def answer_part(delivery_id: str) -> Response:
     id_ = locate_delivery(delivery_id)
     details = read_detailed_delivery(connection(), id_, limit=TRAIL_ROWS_PER_PAGE)
     delivery = details.delivery
-    context = _read_attempt(details, delivery.attempt_count) if delivery.attempt_count else {}
+    context = (
+        _read_attempt_context(details, delivery.attempt_count) if delivery.attempt_count else {}
+    )
     return render_page_or_fragment(
         "events/_answer.html",
         story=details,
         delivery=delivery,
         actions=_available_actions(details),
-        **context | _read_payload(delivery) | {"causes": _troubleshooting_hints(details)},
+        **context | _read_payload_context(delivery) | {"causes": _troubleshooting_hints(details)},
     )
 
 
@@ -244,19 +252,19 @@ def head_region(delivery_id: str) -> Response:
 @requires_role("viewer")
 def panel(delivery_id: str) -> Response:
     """Show or refresh a delivery beside its list."""
-    tab = read_query_choice("tab", tuple(PANEL_TABS))
+    tab = read_query_choice("tab", tuple(SIDE_PANEL_TAB_LABELS))
     context = read_page_context(
         locate_delivery(delivery_id), ViewOptions(until=_read_int_param("until"))
     )
     last_attempt = context["delivery"].attempt_count
     if tab == "exchange" and last_attempt:
-        context |= _read_attempt(context["story"], last_attempt)
-    context |= {"tab": tab, "panel_tabs": PANEL_TABS}
+        context |= _read_attempt_context(context["story"], last_attempt)
+    context |= {"tab": tab, "panel_tabs": SIDE_PANEL_TAB_LABELS}
     return _render_region("deliveries/_panel.html", "panel", context)
 
 
 def _load_and_render_region(delivery_id: str, template: str, block: str) -> Response:
-    view = replace(read_options(), tab=block) if block in TABS else read_options()
+    view = replace(read_view_options(), tab=block) if block in TAB_LABELS else read_view_options()
     return _render_region(template, block, read_page_context(locate_delivery(delivery_id), view))
 
 
@@ -264,11 +272,11 @@ def _render_region(template: str, block: str, context: dict[str, Any]) -> Respon
     details = context["story"]
     view = context["view"]
     version = (
-        details.delivery.seq, len(details.timeline.fenced), details.explanation, context["obstacle"],
-        context["refusals"], request.query_string, g.actor, context["node"],
+        details.delivery.seq, len(details.timeline.fenced), details.explanation,
+        context["obstacle"], context["refusals"], request.query_string, g.actor, context["node"],
         view.until is not None and _to_epoch_ms(details.about.now) >= view.until,
     )  # fmt: skip
-    return render_refreshing_block(template, block, version=version, **context)
+    return render_block_or_304(template, block, version=version, **context)
 
 
 @blueprint.get("/deliveries/<delivery_id>/timeline.json")
@@ -291,7 +299,9 @@ def as_csv(delivery_id: str) -> Response:
     lines = [
         {**row, "detail": waterfall.format_detail_json(row["detail"])}.values() for row in rows
     ]
-    return csv_download([csv_lines([*rows[:1], *lines])], name=f"delivery-{delivery.id}")
+    return csv_download_response(
+        [format_csv_lines([*rows[:1], *lines])], name=f"delivery-{delivery.id}"
+    )
 
 
 @blueprint.get("/deliveries/<delivery_id>/attempts/<number>")
@@ -301,15 +311,17 @@ def attempt(delivery_id: str, number: str) -> Response:
     """Show one attempt's request, response and timings."""
     attempt_number = read_attempt_number(number)
     id_ = locate_delivery(delivery_id)
-    if is_portal():
-        return _render_page(id_, replace(read_options(), attempt=attempt_number))
+    if is_portal_request():
+        return _render_page(id_, replace(read_view_options(), attempt=attempt_number))
     context = read_page_context(id_, ViewOptions(tab="attempts"))
     return render_page_or_fragment(
-        "deliveries/attempt.html", **_read_attempt(context["story"], attempt_number), **context
+        "deliveries/attempt.html",
+        **_read_attempt_context(context["story"], attempt_number),
+        **context,
     )
 
 
-def _read_attempt(details: DetailedDelivery, attempt_number: int) -> dict[str, Any]:
+def _read_attempt_context(details: DetailedDelivery, attempt_number: int) -> dict[str, Any]:
     conn = connection()
     rows = timelines.read_attempt_rows(conn, details.delivery.id, attempt_number)
     response, why_hidden = read_visible_response(details.delivery.id, attempt_number)
@@ -338,7 +350,7 @@ def read_page_context(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
     node = node_name_to_show()
     refusals = read_refusals_of_row(conn, delivery.id)
     excerpt = None
-    if delivery.last_error and not is_portal():
+    if delivery.last_error and not is_portal_request():
         excerpt = read_response_excerpt(delivery.id, delivery.attempt_count)
     context: dict[str, Any] = {
         "view": view,
@@ -352,11 +364,11 @@ def read_page_context(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
         "is_held": explanation.is_held_by_pause(delivery, about),
         "words": excerpt,
         "actions": _available_actions(details),
-        "causes": _troubleshooting_hints(details) if is_portal() else (),
-        "tabs": TABS,
-        "label": None if is_portal() else _read_event_label(delivery.event_id),
+        "causes": _troubleshooting_hints(details) if is_portal_request() else (),
+        "tabs": TAB_LABELS,
+        "label": None if is_portal_request() else _read_event_identifiers(delivery.event_id),
         "link": url_for(
-            "deliveries.show", delivery_id=delivery.id, _external=True, **view.params()
+            "deliveries.show", delivery_id=delivery.id, _external=True, **view.query_params()
         ),
     }
     match view.tab:
@@ -365,11 +377,13 @@ def read_page_context(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
         case "attempts":
             stages = waterfall.split_into_stages(details.timeline)
             context["sent"] = [
-                waterfall.sending(details.timeline, stage) for stage in stages if stage.was_sent
+                waterfall.build_attempt_row(details.timeline, stage)
+                for stage in stages
+                if stage.was_sent
             ]
         case "payload":
             context["event"] = get_event(conn, delivery.event_id)
-            context["is_transformed"] = _is_transformed(delivery.id)
+            context["is_transformed"] = _has_transformed_body(delivery.id)
             context["by_api"] = replay_api_command(request.url_root.rstrip("/"), delivery.id)
         case _:
             context["lines"] = list(waterfall.trail_lines(details.timeline))
@@ -385,7 +399,7 @@ def _read_timeline_tab(details: DetailedDelivery, view: ViewOptions) -> dict[str
     chart = waterfall.lay_out_waterfall(
         timeline,
         is_compressed=view.scale == "compressed",
-        attempt=None if is_portal() else view.attempt,
+        attempt=None if is_portal_request() else view.attempt,
         is_whole=view.all,
     )
     until = None if chart.room_ms is None else _to_epoch_ms(details.about.now) + chart.room_ms
@@ -397,12 +411,12 @@ def _read_timeline_tab(details: DetailedDelivery, view: ViewOptions) -> dict[str
         "text": explanation.format_trail(timeline.rows, timeline.fenced),
     }
     number = view.attempt or details.delivery.attempt_count
-    if is_portal() and number:
-        context |= _read_attempt(details, number)
+    if is_portal_request() and number:
+        context |= _read_attempt_context(details, number)
     return context
 
 
-def _read_event_label(event_id: UUID) -> ProducerIdentifiers:
+def _read_event_identifiers(event_id: UUID) -> ProducerIdentifiers:
     return read_producer_identifiers(connection(), ctx.keyring, [event_id]).get(
         event_id, ProducerIdentifiers()
     )
@@ -423,7 +437,7 @@ def shell_quote(text: str) -> str:
 def manual_send_commands(
     *,
     url: str,
-    signature: signing.Signature,
+    signature: signing.SignatureFormat,
     message_id: str,
     headers: Sequence[tuple[str, str]],
     body: str | None,
@@ -436,7 +450,7 @@ def manual_send_commands(
     The user fills in the masked parts of ``url`` and ``headers``. If ``body`` is None or too
     large, the commands read it from ``file_name``. ``headers`` must not include the timestamp.
     """
-    is_inline = body is not None and len(body.encode()) <= MAX_INLINE_BODY_BYTES
+    is_inline = body is not None and len(body.encode()) <= MAX_BODY_BYTES_IN_COMMAND
     url_comment = "  # fill in the masked parts" if "***" in url else ""
     body_out = 'printf %s "$BODY"' if is_inline else 'cat "$BODY"'
     body_or_file = (body or "") if is_inline else file_name
@@ -473,14 +487,13 @@ def manual_send_commands(
 
 
 def _signing_commands(
-    signature: signing.Signature, body_out: str
+    signature: signing.SignatureFormat, body_out: str
 ) -> tuple[list[str], dict[str, str]]:
     """Return the commands that sign, and the headers with values for the shell to expand."""
 
     def hmac_command(before: str, encoding: str, algorithm: str = "sha256") -> str:
-        digest = (
-            f'openssl dgst -{algorithm} -mac HMAC -macopt "$KEY" {_DIGEST_OUTPUT_OPTIONS[encoding]}'
-        )
+        output = _OPENSSL_ARGS_BY_ENCODING[encoding]
+        digest = f'openssl dgst -{algorithm} -mac HMAC -macopt "$KEY" {output}'
         return f'$({{ printf %s "{before}"; {body_out}; }} | {digest})'
 
     standard = f"v1,{hmac_command('$ID.$TS.', 'base64')}"
@@ -495,14 +508,16 @@ def _signing_commands(
     if signature.has_key_in_base64:
         if signature.with_standard:
             headers["webhook-signature"] = "$SIGNATURE"
-        return [_BASE64_KEY_COMMAND, f'SIGNATURE="{standard}"'], headers
-    before = re.sub(r'["$]', r"\\\g<0>", signature.before_body("\0")).replace("\0", time)
+        return [_SET_BASE64_HMAC_KEY_SHELL, f'SIGNATURE="{standard}"'], headers
+    before = re.sub(r'["$]', r"\\\g<0>", signature.signed_text_before_body("\0")).replace(
+        "\0", time
+    )
     value = hmac_command(before, signature.encoding, signature.algorithm)
-    prefix = shell_quote(signature.prefix) if signature.is_single else '"t=$TS,v1="'
-    lines = [_TEXT_KEY_COMMAND, f'SIGNATURE={prefix}"{value}"']
+    prefix = shell_quote(signature.prefix) if signature.fits_one_signature_only else '"t=$TS,v1="'
+    lines = [_SET_TEXT_HMAC_KEY_SHELL, f'SIGNATURE={prefix}"{value}"']
     if signature.with_standard:
         lines += [
-            f"case $WEBHOOK_SECRET in whsec_*) {_BASE64_KEY_COMMAND};; esac",
+            f"case $WEBHOOK_SECRET in whsec_*) {_SET_BASE64_HMAC_KEY_SHELL};; esac",
             f'STANDARD="{standard}"',
         ]
         headers["webhook-signature"] = "$STANDARD"
@@ -535,7 +550,7 @@ def confirm(delivery_id: str, name: str) -> Response:
 def act(delivery_id: str, name: str) -> BaseResponse:
     """Replay or discard a delivery."""
     id_ = locate_delivery(delivery_id)
-    if is_portal() and (name != "replay" or get_delivery(connection(), id_).discarded_at):
+    if is_portal_request() and (name != "replay" or get_delivery(connection(), id_).discarded_at):
         return _render_confirmation(id_, name, status=409)
     operation = ops.deliveries.replay if name == "replay" else ops.deliveries.discard
     try:
@@ -543,7 +558,7 @@ def act(delivery_id: str, name: str) -> BaseResponse:
     except InvalidInputError as error:
         return _render_confirmation(id_, name, faults={error.field: str(error)}, status=422)
     except ConflictError:
-        if not is_portal():
+        if not is_portal_request():
             raise
         if explanation.why_not_sendable(read_detailed_delivery(connection(), id_, limit=1).about):
             return _render_confirmation(id_, name, status=409)
@@ -560,7 +575,9 @@ def reveal(delivery_id: str) -> Response:
         if request.form.get("as") in {"file", "body"}:
             return _download_payload_or_body(id_, is_body=request.form["as"] == "body")
         revealed = ops.payloads.reveal_delivery_payload(ctx, id_)
-        body = ops.payloads.reveal_transformed_body(ctx, id_) if _is_transformed(id_) else None
+        body = (
+            ops.payloads.reveal_transformed_body(ctx, id_) if _has_transformed_body(id_) else None
+        )
     except ConflictError as error:
         context = read_page_context(id_, ViewOptions(tab="payload"))
         return render_page_or_fragment(
@@ -570,12 +587,12 @@ def reveal(delivery_id: str) -> Response:
     content_type = revealed.event.content_type
     sent_body = prepare_body_for_display(revealed.payload, BodyEncoding(content_type))
     context["content"] = sent_body
-    file_name = _file_name(f"event-{revealed.event.id}", content_type)
+    file_name = _download_file_name(f"event-{revealed.event.id}", content_type)
     if body is not None:
-        context |= _body_context(body)
+        context |= _transformed_body_context(body)
         sent_body = context["body"]
         content_type = body.content_type
-        file_name = _file_name(f"body-{id_}", content_type)
+        file_name = _download_file_name(f"body-{id_}", content_type)
     command = _manual_send_script(
         context["story"], sent_body, content_type, file_name, revealed.event.tenant
     )
@@ -606,24 +623,24 @@ def _download_payload_or_body(delivery_id: UUID, *, is_body: bool) -> Response:
     if is_body:
         body = ops.payloads.reveal_transformed_body(ctx, delivery_id)
         data = body.data
-        name = _file_name(f"body-{delivery_id}", body.content_type)
+        name = _download_file_name(f"body-{delivery_id}", body.content_type)
     else:
         revealed = ops.payloads.reveal_delivery_payload(ctx, delivery_id)
         event = revealed.event
         data = revealed.payload
-        name = _file_name(f"event-{event.id}", event.content_type)
+        name = _download_file_name(f"event-{event.id}", event.content_type)
     response = make_response(data)
     response.headers["Content-Type"] = "application/octet-stream"
     response.headers["Content-Disposition"] = f'attachment; filename="{name}"'
     return response
 
 
-def _file_name(stem: str, content_type: str) -> str:
+def _download_file_name(stem: str, content_type: str) -> str:
     media_type = content_type.partition(";")[0].strip().lower()
     return f"{stem}.{_EXTENSION_BY_MEDIA_TYPE.get(media_type, 'bin')}"
 
 
-def _available_actions(details: DetailedDelivery) -> list[actions.Action]:
+def _available_actions(details: DetailedDelivery) -> list[actions.ActionButton]:
     possible = actions.actions_for_delivery(
         details.delivery.current_state,
         is_discarded=details.delivery.discarded_at is not None,
@@ -633,7 +650,7 @@ def _available_actions(details: DetailedDelivery) -> list[actions.Action]:
 
 
 def _is_action_offered(name: str) -> bool:
-    return name == "replay" or (name == "discard" and not is_portal())
+    return name == "replay" or (name == "discard" and not is_portal_request())
 
 
 def _render_confirmation(
@@ -646,7 +663,9 @@ def _render_confirmation(
         (candidate for candidate in _available_actions(details) if candidate.name == name), None
     )
     obstacle = (
-        details.explanation.next if is_portal() else explanation.why_not_sendable(details.about)
+        details.explanation.next
+        if is_portal_request()
+        else explanation.why_not_sendable(details.about)
     )
     context: dict[str, Any] = {
         "delivery": details.delivery,

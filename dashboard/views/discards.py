@@ -12,7 +12,7 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost import operations as ops
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.ui import bulk_pages
-from fencepost.dashboard.ui.htmx import render_page_or_fragment, render_refreshing_block
+from fencepost.dashboard.ui.htmx import render_block_or_304, render_page_or_fragment
 from fencepost.models import Discard
 from fencepost.store.sending import bulk
 
@@ -23,7 +23,7 @@ blueprint = Blueprint("discards", __name__)
 @requires_role("operator")
 def draft() -> BaseResponse:
     """Draft a bulk discard and ask for confirmation."""
-    return bulk_pages.draft(ops.bulk.draft_discard)
+    return bulk_pages.create_draft_from_form(ops.bulk.draft_discard)
 
 
 @blueprint.get("/discards/<discard_id>")
@@ -38,7 +38,7 @@ def show(discard_id: str) -> Response:
 def progress(discard_id: str) -> Response:
     """Refresh a bulk discard's progress."""
     discard = bulk_pages.find_bulk_action(Discard, discard_id)
-    return render_refreshing_block(
+    return render_block_or_304(
         "discards/show.html", "progress", version=discard, **_template_context(discard)
     )
 
@@ -47,14 +47,14 @@ def progress(discard_id: str) -> Response:
 @requires_role("operator")
 def start(discard_id: str) -> BaseResponse:
     """Start a drafted discard."""
-    return bulk_pages.start(Discard, discard_id, _start_discard, _render_discard)
+    return bulk_pages.start_draft_from_form(Discard, discard_id, _start_discard, _render_discard)
 
 
 @blueprint.get("/discards/<discard_id>/confirm/cancel")
 @requires_role("operator")
 def confirm_cancel(discard_id: str) -> Response:
     """Ask for confirmation before cancelling a bulk discard."""
-    return bulk_pages.confirm_cancel(Discard, discard_id)
+    return bulk_pages.render_cancel_confirmation(Discard, discard_id)
 
 
 @blueprint.post("/discards/<discard_id>/cancel")
@@ -65,7 +65,7 @@ def cancel(discard_id: str) -> BaseResponse:
 
 
 def _start_discard(discard: Discard, conn: Connection[Any], **options: Any) -> Discard:  # noqa: ANN401
-    started: Discard = bulk.start(conn, Discard, discard.id, **options)
+    started: Discard = bulk.start_action(conn, Discard, discard.id, **options)
     return started
 
 
@@ -86,4 +86,4 @@ def _render_discard(
 
 
 def _template_context(discard: Discard) -> Mapping[str, object]:
-    return {"discard": discard, "scope_in_words": bulk_pages.scope_in_words(discard)}
+    return {"discard": discard, "scope_in_words": bulk_pages.describe_scope(discard)}

@@ -19,26 +19,34 @@ from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.db.models import Event, Subscription, db
 from fencepost.dashboard.ui import filters
 from fencepost.dashboard.ui.dead_groups import (
-    ReplayableByHealth,
+    ReplayableCountsByHealth,
     arrange_groups_by_cause,
     read_displayed_hashes,
 )
 from fencepost.dashboard.ui.filters import (
     active_filter_chips,
     narrow_to_dead_letters,
-    read_filter,
+    read_delivery_filter,
     url_with_absolute_times,
 )
-from fencepost.dashboard.ui.htmx import render_list, render_refreshing_block, shared
-from fencepost.dashboard.ui.lists import as_csv, count_new_rows, read_listing
+from fencepost.dashboard.ui.htmx import (
+    coalesce_identical_requests,
+    render_block_or_304,
+    render_list,
+)
+from fencepost.dashboard.ui.lists import (
+    count_new_rows,
+    export_deliveries_as_csv,
+    read_delivery_list_page,
+)
 from fencepost.dashboard.ui.names import subscription_names
-from fencepost.dashboard.ui.rows import Rows
+from fencepost.dashboard.ui.rows import DeliveryListRows
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.errors import InvalidInputError
 from fencepost.models import MAX_ROWS_COUNTED, Delivery, Discard
 from fencepost.stats.figures import TimeWindow
-from fencepost.store.each_node import latest
+from fencepost.store.each_node import latest_time
 from fencepost.store.lists import read_database_time
 from fencepost.store.statistics.backlog import read_last_dlq_entry_time
 from fencepost.store.statistics.figures import COUNTERS_ONLY, read_figures
@@ -62,43 +70,47 @@ def index() -> Response:
     group = request.args.get("group") or default_group
     if group not in {"signature", "none"}:
         raise InvalidInputError("group", "group is one of signature, none")
-    return _render_flat_list() if group == "none" else _render_groups()
+    return _render_flat_list() if group == "none" else _render_grouped_view()
 
 
 def _render_flat_list() -> Response:
-    listing = read_listing(
+    listing = read_delivery_list_page(
         connection(), "dlq.index", is_dlq=True, preserved_params=_FLAT_LIST_PARAMS
     )
     return render_list(
         "dlq/list.html",
         url=listing.url,
         listing=listing,
-        obstacles=replay_obstacles(listing.rows),
-        drawn=Rows.of(listing.rows, ops.deliveries.nodes_for_list_filter(ctx, listing.scope)),
+        obstacles=reasons_not_replayable(listing.rows),
+        drawn=DeliveryListRows.on_fitting_time_scale(
+            listing.rows, ops.deliveries.nodes_for_list_filter(ctx, listing.scope)
+        ),
         past=None if listing.rows else read_recent_history(),
         params=listing.params,
         kept=_FLAT_LIST_PARAMS,
-        **_shared_context(listing.params),
+        **_common_template_context(listing.params),
         pinned_url=listing.pinned_url,
     )
 
 
-def _render_groups() -> Response:
+def _render_grouped_view() -> Response:
     conn = connection()
     list_filter = _read_list_filter()
     params = list_filter.to_params()
     query: dict[str, Any] = dict(params)
-    context = _groups_context(list_filter)
+    context = _grouped_view_context(list_filter)
     return render_list(
         "dlq/groups.html",
         url=url_for("dlq.index", **query),
         **context,
-        **_shared_context(params),
+        **_common_template_context(params),
         pinned_url=url_with_absolute_times(conn, "dlq.index", list_filter, {}),
     )
 
 
-def _groups_context(list_filter: DeliveryFilter, before: Sequence[str] = ()) -> dict[str, Any]:
+def _grouped_view_context(
+    list_filter: DeliveryFilter, before: Sequence[str] = ()
+) -> dict[str, Any]:
     """Load the dead letter groups. Those already shown, listed in ``before``, keep their order."""
     params = list_filter.to_params()
     grouped, causes = ops.dead_letters.read_groups_and_causes(ctx, list_filter)
@@ -108,7 +120,7 @@ def _groups_context(list_filter: DeliveryFilter, before: Sequence[str] = ()) -> 
     return {
         "causes": causes,
         "healths": {id_: each.health for id_, each in healths.items()},
-        "outlook": ReplayableByHealth.of(grouped, healths),
+        "outlook": ReplayableCountsByHealth.from_groups(grouped, healths),
         "chosen": list_filter,
         "dead": narrow_to_dead_letters(list_filter),
         "retrying": replace(list_filter, state=(State.RETRIED,)),
@@ -126,10 +138,10 @@ def _groups_context(list_filter: DeliveryFilter, before: Sequence[str] = ()) -> 
     }
 
 
-def _shared_context(params: Mapping[str, list[str]]) -> dict[str, Any]:
+def _common_template_context(params: Mapping[str, list[str]]) -> dict[str, Any]:
     """Return the template context that the grouped view and the flat list share."""
     return {
-        "totals": read_totals(),
+        "totals": read_dlq_totals(),
         "running": ops.bulk.list_running_actions(ctx, Discard, _MAX_RUNNING_DISCARDS_SHOWN),
         "form": filters.FilterForm(params),
     }
@@ -139,26 +151,28 @@ def _shared_context(params: Mapping[str, list[str]]) -> dict[str, Any]:
 @requires_role("viewer")
 def export() -> Response:
     """Export the matching dead letters as CSV."""
-    return as_csv(narrow_to_dead_letters(_read_list_filter()), name="dead-letters")
+    return export_deliveries_as_csv(
+        narrow_to_dead_letters(_read_list_filter()), name="dead-letters"
+    )
 
 
 @blueprint.get("/_f/dlq/totals")
 @requires_role("viewer")
-@shared
+@coalesce_identical_requests
 def totals() -> Response:
     """Refresh the totals in the heading."""
-    counts = read_totals()
-    return render_refreshing_block("dlq/_page.html", "totals", version=counts, totals=counts)
+    counts = read_dlq_totals()
+    return render_block_or_304("dlq/_page.html", "totals", version=counts, totals=counts)
 
 
 @blueprint.get("/_f/dlq/groups")
 @requires_role("viewer")
-@shared
+@coalesce_identical_requests
 def groups() -> Response:
     """Refresh the groups without reordering the visible ones."""
     before = read_displayed_hashes()
-    context = _groups_context(_read_list_filter(), before)
-    return render_refreshing_block(
+    context = _grouped_view_context(_read_list_filter(), before)
+    return render_block_or_304(
         "dlq/groups.html",
         "groups",
         version=(context["grouped"], context["causes"], context["healths"], before),
@@ -172,18 +186,16 @@ def new_rows() -> Response:
     """Count the dead letters added since the list was loaded."""
     news = count_new_rows(narrow_to_dead_letters(_read_list_filter()))
     params = {**_read_list_filter().to_params(), **_FLAT_LIST_PARAMS}
-    return render_refreshing_block(
-        "dlq/list.html", "new_rows", version=news, news=news, params=params
-    )
+    return render_block_or_304("dlq/list.html", "new_rows", version=news, news=news, params=params)
 
 
 def _read_list_filter() -> DeliveryFilter:
     """Parse the list filter, except ``state`` and ``discarded``, which the DLQ page sets itself."""
-    return replace(read_filter(), state=(), discarded=None)
+    return replace(read_delivery_filter(), state=(), discarded=None)
 
 
 @dataclass(frozen=True, slots=True)
-class Totals:
+class DlqTotals:
     """The size of the DLQ."""
 
     count: int  # exact up to MAX_ROWS_COUNTED
@@ -200,12 +212,12 @@ class Totals:
         return f"{self.count:,}"
 
 
-def read_totals() -> Totals:
+def read_dlq_totals() -> DlqTotals:
     """Count all dead letters, regardless of the filter."""
     size, as_of = ops.dead_letters.count_dead_letters(ctx)
     recent = narrow_to_dead_letters(DeliveryFilter(since=HOUR))
-    last_hour_count = ops.dead_letters.count(ctx, recent) if size else 0
-    return Totals(size, as_of, last_hour_count)
+    last_hour_count = ops.dead_letters.count_matching(ctx, recent) if size else 0
+    return DlqTotals(size, as_of, last_hour_count)
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,20 +230,20 @@ class RecentHistory:
 
 def read_recent_history() -> RecentHistory:
     """Load the DLQ's recent history from the statistics."""
-    histories = fleet.each(_read_node_history)
+    histories = fleet.run_on_each_node(_read_history_on_node)
     return RecentHistory(
-        latest(each.last_at for each in histories), sum(each.replayed for each in histories)
+        latest_time(each.last_at for each in histories), sum(each.replayed for each in histories)
     )
 
 
-def _read_node_history() -> RecentHistory:
+def _read_history_on_node() -> RecentHistory:
     conn = connection()
     now = read_database_time(conn)
     week = read_figures(conn, TimeWindow(now - WEEK, now), of=COUNTERS_ONLY, tenant=g.actor.tenant)
     return RecentHistory(read_last_dlq_entry_time(conn, tenant=g.actor.tenant), week.replayed)
 
 
-def replay_obstacles(rows: Collection[Delivery]) -> Mapping[UUID, str]:
+def reasons_not_replayable(rows: Collection[Delivery]) -> Mapping[UUID, str]:
     """Return the reason for each delivery that cannot be replayed."""
     removed = _ids_with_timestamp_set(
         Subscription, {row.subscription_id for row in rows}, Subscription.removed_at
@@ -239,7 +251,9 @@ def replay_obstacles(rows: Collection[Delivery]) -> Mapping[UUID, str]:
     events = {row.event_id for row in rows}
     erased = {
         id_
-        for ids in fleet.each(lambda: _ids_with_timestamp_set(Event, events, Event.erased_at))
+        for ids in fleet.run_on_each_node(
+            lambda: _ids_with_timestamp_set(Event, events, Event.erased_at)
+        )
         for id_ in ids
     }
     erasure_reasons = {row.id: "payload erased" for row in rows if row.event_id in erased}

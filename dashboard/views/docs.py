@@ -24,9 +24,13 @@ from fencepost.catalogue.examples import resolve_ref
 from fencepost.dashboard.access import customers
 from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.db.database import connection
-from fencepost.dashboard.runtime import PORTAL_PATH, is_portal, portal_root, runtime
+from fencepost.dashboard.runtime import PORTAL_PATH, is_portal_request, portal_root, runtime
 from fencepost.dashboard.ui.htmx import render_page_or_fragment
-from fencepost.dashboard.ui.picker import described_types, event_groups, picker_form
+from fencepost.dashboard.ui.picker import (
+    build_picker_state,
+    event_type_groups,
+    visible_catalogue_types,
+)
 from fencepost.deliveries import retry
 from fencepost.errors import NotFoundError
 from fencepost.health.notices import MAX_RECIPIENTS, Notice
@@ -41,9 +45,9 @@ T = TypeVar("T")
 _SNIPPET_LANGUAGES: Final = ("Python", "Node", "Go", "PHP", "Ruby", "Java")
 _ROUTE_PARAM_PATTERN: Final = re.compile(r"<(?:\w+:)?(?:\w+_)?(\w+)>")
 # With more event types than this, the docs link to a page per type instead of showing each inline.
-_MAX_INLINE_EVENT_TYPES: Final = 25
+_MAX_TYPES_SHOWN_INLINE: Final = 25
 _MAX_SUBSCHEMAS_VISITED: Final = 400  # limits the work of listing one payload's fields
-_NOTICE_DESCRIPTIONS: Final = {
+_NOTICE_EVENT_DESCRIPTIONS: Final = {
     "failing": "Another of your endpoints has kept failing for ten minutes.",
     "paused": "Another of your endpoints was paused. Its events wait until you resume it.",
 }
@@ -54,19 +58,19 @@ _NOTICE_DESCRIPTIONS: Final = {
 @also_in_portal
 def index() -> Response:
     """Show the documentation, or one ``type``. With ``public_docs`` it needs no login."""
-    if "actor" not in g and not is_portal():
+    if "actor" not in g and not is_portal_request():
         return redirect(request.script_root + PORTAL_PATH + request.full_path.removesuffix("?"))
-    notices = {each.name: each for each in map(_notice_event_type, _NOTICE_DESCRIPTIONS)}
+    notices = {each.name: each for each in map(_notice_event_type, _NOTICE_EVENT_DESCRIPTIONS)}
     context: dict[str, Any] = {"fields": list_payload_fields, "pretty": _pretty_json}
     if name := request.args.get("type"):
         event_type = notices.get(name) or get_event_type(connection(), name)
         if event_type.is_private and "actor" not in g:
             raise NotFoundError(f"There is no event type {name}.")
         return render_page_or_fragment("docs/type.html", event_type=event_type, **context)
-    groups = event_groups()
+    groups = event_type_groups()
     signatures, presets, header_templates = _delivery_settings_in_use()
     names = [each.name for group in groups for each in group.types]
-    inline = get_event_types(connection(), names) if len(names) <= _MAX_INLINE_EVENT_TYPES else ()
+    inline = get_event_types(connection(), names) if len(names) <= _MAX_TYPES_SHOWN_INLINE else ()
     return render_page_or_fragment(
         "docs/index.html",
         groups=groups,
@@ -79,14 +83,16 @@ def index() -> Response:
         template_parts=templates.list_used_placeholders(header_templates),
         conventions=runtime().settings.conventions,
         presets=presets,
-        api_url=_api_url(),
+        api_url=_api_base_url(),
         routes=_list_customer_routes(),
         settings=runtime().settings,
         **context,
     )
 
 
-def _delivery_settings_in_use() -> tuple[list[signing.Signature], set[str | None], Sequence[str]]:
+def _delivery_settings_in_use() -> tuple[
+    list[signing.SignatureFormat], set[str | None], Sequence[str]
+]:
     """Return the signature formats, retry presets and header templates to document for the user.
 
     They cover what the customer uses or can choose. The most used signature format is first.
@@ -100,7 +106,8 @@ def _delivery_settings_in_use() -> tuple[list[signing.Signature], set[str | None
     )
     scheme_fields = [{"signature_scheme": scheme} for scheme in schemes]
     signatures = [
-        signing.read_signature(conventions.fill_signature_defaults(each)) for each in scheme_fields
+        signing.signature_from_fields(conventions.fill_signature_defaults(each))
+        for each in scheme_fields
     ]
     presets: set[str | None] = {conventions.retry_preset}
     if "actor" in g and g.actor.tenant:
@@ -141,8 +148,8 @@ def _notice_event_type(kind: str) -> EventType:
         name="billing",
         url="https://example.com/webhooks",
     )
-    payload = example.for_customer(runtime().settings.conventions)
-    return EventType(str(payload["type"]), _NOTICE_DESCRIPTIONS[kind], example=payload)
+    payload = example.payload_for_customer(runtime().settings.conventions)
+    return EventType(str(payload["type"]), _NOTICE_EVENT_DESCRIPTIONS[kind], example=payload)
 
 
 def _pretty_json(document: object) -> str:
@@ -153,9 +160,9 @@ def _pretty_json(document: object) -> str:
 def _register_template_globals(state: BlueprintSetupState) -> None:
     jinja = state.app.jinja_env
     jinja.globals.update(
-        event_groups=event_groups,
-        described_types=described_types,
-        picker_form=picker_form,
+        event_groups=event_type_groups,
+        described_types=visible_catalogue_types,
+        picker_form=build_picker_state,
         snippets=_verification_snippets,
         as_standard=signing.to_standard_secret,
         public_keys_url=_public_keys_url,
@@ -164,11 +171,11 @@ def _register_template_globals(state: BlueprintSetupState) -> None:
 
 
 @lru_cache(maxsize=64)
-def _verification_snippets(signature: signing.Signature) -> Mapping[str, str]:
+def _verification_snippets(signature: signing.SignatureFormat) -> Mapping[str, str]:
     """Return code that verifies a signature, by language. Some schemes have none."""
     if not signature.header:  # the signature is sent only through header templates
         return {}
-    if signature.is_single:
+    if signature.fits_one_signature_only:
         return {
             name: render_template(f"verify/{name.lower()}.txt", how=signature)
             for name in _SNIPPET_LANGUAGES
@@ -184,13 +191,13 @@ def _verification_snippets(signature: signing.Signature) -> Mapping[str, str]:
     }
 
 
-def _api_url() -> str:
+def _api_base_url() -> str:
     root = request.host_url.rstrip("/") + portal_root().removesuffix(PORTAL_PATH)
     return (runtime().settings.public_url or root).rstrip("/")
 
 
 def _public_keys_url(subscription_id: object) -> str:
-    return f"{_api_url()}/api/v1/subscriptions/{subscription_id}/public-keys"
+    return f"{_api_base_url()}/api/v1/subscriptions/{subscription_id}/public-keys"
 
 
 # A JSON Schema as a table of fields
@@ -205,7 +212,7 @@ class PayloadField:
     schema: dict[str, Any]
 
     @property
-    def kind(self) -> str:
+    def json_type_text(self) -> str:
         """The field's JSON types in words: ``string or null``."""
         variants = [
             self.schema,
@@ -221,7 +228,7 @@ class PayloadField:
         return " or ".join(dict.fromkeys(str(kind) for kind in kinds if kind))
 
     @property
-    def choices(self) -> list[Any]:
+    def allowed_values(self) -> list[Any]:
         """The field's allowed values, if the schema lists them."""
         if "const" in self.schema:
             return [self.schema["const"]]

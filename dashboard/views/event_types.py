@@ -12,7 +12,11 @@ from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
 from fencepost.catalogue import importing
-from fencepost.catalogue.entries import MAX_MISMATCHES_COUNTED, EventType, example_mismatch_warning
+from fencepost.catalogue.entries import (
+    MAX_SCHEMA_MISMATCHES_COUNTED,
+    EventType,
+    example_mismatch_warning,
+)
 from fencepost.catalogue.importing.parsing import parse_json_or_yaml
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
@@ -20,14 +24,14 @@ from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.ui.errors import error_page, http_status_for_error
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
-from fencepost.dashboard.ui.stale_forms import hidden_field_hashes, refuse_stale
+from fencepost.dashboard.ui.stale_forms import refuse_stale_form, saved_value_hashes
 from fencepost.errors import ConflictError, InvalidInputError
 from fencepost.store.configuration import event_types
 
 blueprint = Blueprint("event_types", __name__)
 
 _ROWS_PER_PAGE: Final = 100
-_MAX_UPLOAD_READ_BYTES: Final = importing.MAX_BYTES + 4_000_000
+_MAX_UPLOAD_READ_BYTES: Final = importing.MAX_IMPORT_FILE_BYTES + 4_000_000
 """Read a little more than an import accepts: a browser may show no error for an aborted upload."""
 
 
@@ -49,7 +53,7 @@ def index() -> Response:
     search_text = request.args.get("find", "").strip()
     entries = [
         each
-        for each in ops.statistics.run_merged_query(ctx, event_types.list_entries)
+        for each in ops.statistics.run_merged_query(ctx, event_types.list_catalogue_entries)
         if search_text.casefold() in f"{each.name} {each.group} {each.description}".casefold()
     ]
     entries.sort(key=lambda each: each.described)
@@ -62,7 +66,7 @@ def index() -> Response:
         page=page,
         pages=pages,
         wanted=search_text,
-        maximum=MAX_MISMATCHES_COUNTED,
+        maximum=MAX_SCHEMA_MISMATCHES_COUNTED,
     )
 
 
@@ -70,7 +74,7 @@ def index() -> Response:
 @requires_role("viewer")
 def show(event_type: str) -> Response:
     """Show one event type, with the latest events that did not match its schema."""
-    entry = event_types.get_entry(
+    entry = event_types.get_catalogue_entry(
         connection(), event_type, ops.statistics.make_node_query_runner(ctx)
     )
     return render_page_or_fragment(
@@ -78,7 +82,7 @@ def show(event_type: str) -> Response:
         entry=entry,
         texts=_form_values(entry),
         problem=example_mismatch_warning(entry.example, entry.schema),
-        maximum=MAX_MISMATCHES_COUNTED,
+        maximum=MAX_SCHEMA_MISMATCHES_COUNTED,
     )
 
 
@@ -97,7 +101,7 @@ def edit(event_type: str) -> Response:
     """Show the form that edits an event type."""
     form = _form_values(event_types.get_event_type(connection(), event_type))
     return render_page_or_fragment(
-        "event_types/form.html", form=form, existing=event_type, was=hidden_field_hashes(form)
+        "event_types/form.html", form=form, existing=event_type, was=saved_value_hashes(form)
     )
 
 
@@ -107,7 +111,7 @@ def add() -> BaseResponse:
     """Add an event type to the catalogue."""
     name = request.form.get("name", "").strip()
     try:
-        with ctx.acting("event_type.add", name) as (conn, actor):
+        with ctx.audited_action("event_type.add", name) as (conn, actor):
             event_types.add_event_type(conn, {"name": name, **_read_form()}, actor=actor)
     except (InvalidInputError, ConflictError) as error:
         return _render_form_with_error(error, None)
@@ -119,8 +123,8 @@ def add() -> BaseResponse:
 def change(event_type: str) -> BaseResponse:
     """Save the changes to an event type."""
     try:
-        with ctx.acting("event_type.update", event_type) as (conn, actor):
-            refuse_stale(_form_values(event_types.get_event_type(conn, event_type)))
+        with ctx.audited_action("event_type.update", event_type) as (conn, actor):
+            refuse_stale_form(_form_values(event_types.get_event_type(conn, event_type)))
             event_types.update_event_type(conn, event_type, _read_form(), actor=actor)
     except InvalidInputError as error:
         return _render_form_with_error(error, event_type)
@@ -140,7 +144,7 @@ def confirm(event_type: str) -> Response:
 @requires_role("admin")
 def remove(event_type: str) -> BaseResponse:
     """Remove a type from the catalogue."""
-    with ctx.acting("event_type.remove", event_type) as (conn, actor):
+    with ctx.audited_action("event_type.remove", event_type) as (conn, actor):
         event_types.remove_event_type(conn, event_type, actor=actor)
     return redirect_after_post(url_for(".index"))
 
@@ -157,15 +161,15 @@ def choose_file() -> Response:
 def import_file() -> Response:
     """Import event types from a file, or in a dry run show what would change."""
     file = request.files.get("file")
-    data = file.read(importing.MAX_BYTES + 1) if file else b""
+    data = file.read(importing.MAX_IMPORT_FILE_BYTES + 1) if file else b""
     db.session.close()  # do not hold a database connection while the file is parsed
     try:
-        contents = importing.read_file(
+        contents = importing.read_event_types(
             data,
             validation=request.form.get("validation") or None,
             name_from=request.form.get("name_from", "").strip(),
         )
-        with ctx.acting("event_type.import") as (conn, actor):
+        with ctx.audited_action("event_type.import") as (conn, actor):
             result = event_types.import_event_types(
                 conn, contents, actor=actor, dry_run="dry_run" in request.form
             )

@@ -16,21 +16,21 @@ from fencepost.dashboard.auth import also_in_portal, portal_only, requires_role
 from fencepost.dashboard.charts import strips
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
-from fencepost.dashboard.runtime import is_portal, runtime
-from fencepost.dashboard.ui.event_list import load_list_context, why_unsent
+from fencepost.dashboard.runtime import is_portal_request, runtime
+from fencepost.dashboard.ui.event_list import explain_no_delivery, load_list_template_context
 from fencepost.dashboard.ui.event_log import (
+    LOG_PREVIEW_ROWS,
     ROWS_PER_PAGE,
-    SHORT_LOG_ROWS,
-    lines_of_events,
-    load_log_context,
+    load_log_template_context,
+    log_lines_for_events,
 )
 from fencepost.dashboard.ui.exchange import BodyEncoding, prepare_body_for_display
 from fencepost.dashboard.ui.first_steps import offers_practice_receiver
 from fencepost.dashboard.ui.htmx import (
     redirect_after_post,
+    render_block_or_304,
     render_list,
     render_page_or_fragment,
-    render_refreshing_block,
 )
 from fencepost.dashboard.ui.names import (
     locate_event,
@@ -51,14 +51,14 @@ from fencepost.models import source_name_from_node
 from fencepost.store.history import deliveries, events
 from fencepost.store.history.event_log import explain_unsent, load_event_details
 from fencepost.store.history.timelines import read_timelines
-from fencepost.store.sending.bodies import list_filtered_subscriptions
+from fencepost.store.sending.bodies import list_filter_rejections
 from fencepost.store.sending.refused_rows import read_refusals_of_row
 
 blueprint = Blueprint("events", __name__)
 
 MAX_DELIVERIES_SHOWN: Final = 50  # on an event's page; the delivery list shows them all
 _SAMPLE_PAYLOAD: Final = '{"id": 1}'
-_REDRAW_SECONDS: Final = 2  # how often the timeline of an unfinished delivery is redrawn
+_TIMELINE_REDRAW_SECONDS: Final = 2  # how often the timeline of an unfinished delivery is redrawn
 
 
 @blueprint.get("/events")
@@ -66,9 +66,9 @@ _REDRAW_SECONDS: Final = 2  # how often the timeline of an unfinished delivery i
 @also_in_portal
 def index() -> Response:
     """List events, including those without deliveries. The portal shows a line per delivery."""
-    if is_portal():
-        return render_page_or_fragment("events/log.html", **load_log_context())
-    return render_list("events/list.html", **load_list_context())
+    if is_portal_request():
+        return render_page_or_fragment("events/log.html", **load_log_template_context())
+    return render_list("events/list.html", **load_list_template_context())
 
 
 @blueprint.get("/events/new")
@@ -87,7 +87,7 @@ def publish() -> BaseResponse:
     # Browsers submit line breaks as CRLF.
     values["payload"] = request.form.get("payload", "").replace("\r\n", "\n")
     try:
-        id_ = ops.publishing.publish_by_hand(
+        id_ = ops.publishing.publish_manually(
             ctx, values["event_type"], values["payload"].encode(), values["tenant"] or None
         )
     except InvalidInputError as error:
@@ -114,10 +114,10 @@ def _render_publish_form(
 @portal_only
 def log_region() -> Response:
     """Refresh the lines of the portal's event log."""
-    row_count = SHORT_LOG_ROWS if "short" in request.args else ROWS_PER_PAGE
-    context = load_log_context(row_count)
+    row_count = LOG_PREVIEW_ROWS if "short" in request.args else ROWS_PER_PAGE
+    context = load_log_template_context(row_count)
     version = (context["lines"], context["names"], context["has_news"], request.query_string)
-    return render_refreshing_block("events/_lines.html", "lines", version=version, **context)
+    return render_block_or_304("events/_lines.html", "lines", version=version, **context)
 
 
 @blueprint.get("/events/<event_id>")
@@ -126,11 +126,11 @@ def log_region() -> Response:
 def show(event_id: str) -> Response:
     """Show an event. Only the portal shows its payload right away."""
     id_ = locate_event(event_id)
-    if not is_portal():
+    if not is_portal_request():
         return _render_event_page(id_)
     event = events.get_event(connection(), id_)
     (details,) = load_event_details(connection(), ctx.keyring, [event])
-    lines = lines_of_events([details])
+    lines = log_lines_for_events([details])
     names = subscription_names({line.subscription_id for line in lines if line.subscription_id})
     return render_page_or_fragment(
         "events/own.html", refs=details.refs, lines=lines, names=names, **_payload_context(id_)
@@ -192,17 +192,19 @@ def _render_event_page(event_id: UUID, **extra_context: Any) -> Response:  # noq
 def show_deliveries(event_id: str) -> Response:
     """Refresh the event's deliveries."""
     context = _read_event_context(locate_event(event_id))
-    time_bucket = g.now.timestamp() // _REDRAW_SECONDS if context["strips"].is_open else None
+    time_bucket = (
+        g.now.timestamp() // _TIMELINE_REDRAW_SECONDS if context["strips"].is_open else None
+    )
     displayed_data = [context[name] for name in ("rows", "left_out", "scale", "refusals")]
     version = (context["event"].is_fanned_out, displayed_data, time_bucket)
-    return render_refreshing_block("events/show.html", "deliveries", version=version, **context)
+    return render_block_or_304("events/show.html", "deliveries", version=version, **context)
 
 
 def _read_event_context(event_id: UUID) -> dict[str, Any]:
     conn = connection()
     scale = read_query_choice("scale", ("linear", "compressed"))
     event = events.get_event(conn, event_id)
-    rows = deliveries.list_of_event(
+    rows = deliveries.list_event_deliveries(
         conn, event.id, limit=MAX_DELIVERIES_SHOWN + 1, failures_first=True
     )
     shown_rows = rows[:MAX_DELIVERIES_SHOWN]
@@ -211,9 +213,9 @@ def _read_event_context(event_id: UUID) -> dict[str, Any]:
         "event": event,
         "trace": event.traceparent and trace_id(event.traceparent),
         "refusals": read_refusals_of_row(conn, event.id),
-        "left_out": list_filtered_subscriptions(conn, event.id, limit=MAX_DELIVERIES_SHOWN + 1),
+        "left_out": list_filter_rejections(conn, event.id, limit=MAX_DELIVERIES_SHOWN + 1),
         "routing": routing,
-        "why_unsent": routing and why_unsent(event, routing),
+        "why_unsent": routing and explain_no_delivery(event, routing),
         "max_shown": MAX_DELIVERIES_SHOWN,
         "rows": shown_rows,
         "is_cut": len(rows) > len(shown_rows),

@@ -11,18 +11,18 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.runtime import is_portal, runtime
+from fencepost.dashboard.runtime import is_portal_request, runtime
 from fencepost.dashboard.ui import incidents
 from fencepost.dashboard.ui.htmx import (
+    coalesce_identical_requests,
     redirect_after_post,
+    render_block_or_304,
     render_list,
     render_page_or_fragment,
-    render_refreshing_block,
-    shared,
 )
 from fencepost.dashboard.ui.layout import rows_per_page
-from fencepost.dashboard.ui.names import read_id, subscription_names
-from fencepost.health.story import headline
+from fencepost.dashboard.ui.names import parse_path_id, subscription_names
+from fencepost.health.story import incident_headline
 
 blueprint = Blueprint("incidents", __name__)
 
@@ -32,20 +32,20 @@ blueprint = Blueprint("incidents", __name__)
 @also_in_portal
 def index() -> Response:
     """List incidents, newest first."""
-    names = ("sub", "unsettled") if is_portal() else ("tenant", "sub", "unsettled")
+    names = ("sub", "unsettled") if is_portal_request() else ("tenant", "sub", "unsettled")
     filter_params: dict[str, Any] = {
         name: request.args[name] for name in names if request.args.get(name)
     }
     scope, fingerprint = incidents.read_incident_filter(MultiDict(filter_params))
-    cursors = runtime().pagination_cursors()
+    cursors = runtime().cursor_codec()
     after = request.args.get("after") or None
     page = ops.incidents.list_page(
         ctx,
         scope,
         limit=rows_per_page(),
-        after=cursors.read(after, scope=fingerprint, field="after"),
+        after=cursors.decode(after, scope=fingerprint, field="after"),
     )
-    next_cursor = cursors.write(page.next, scope=fingerprint)
+    next_cursor = cursors.encode(page.next, scope=fingerprint)
     return render_list(
         "incidents/list.html",
         url=url_for(".index", **filter_params, after=after),
@@ -78,12 +78,12 @@ def show(incident_id: str) -> Response:
 @blueprint.get("/_f/incidents/<incident_id>")
 @requires_role("viewer")
 @also_in_portal
-@shared
+@coalesce_identical_requests
 def region(incident_id: str) -> Response:
     """Refresh an incident's page."""
     context = _read_page_context(incident_id)
     version = (context, str(g.actor.role))
-    return render_refreshing_block("incidents/show.html", "incident", version=version, **context)
+    return render_block_or_304("incidents/show.html", "incident", version=version, **context)
 
 
 @blueprint.post("/incidents/<incident_id>/send-missing")
@@ -91,18 +91,18 @@ def region(incident_id: str) -> Response:
 @also_in_portal
 def send_missing(incident_id: str) -> BaseResponse:
     """Send the incident's missing events, and redirect to its page, which shows the progress."""
-    id_ = read_id(incident_id, "incident")
+    id_ = parse_path_id(incident_id, "incident")
     ops.incidents.send_missing_events(ctx, id_)
     return redirect_after_post(url_for(".show", incident_id=id_))
 
 
 def _read_page_context(incident_id: str) -> dict[str, Any]:
-    report = ops.incidents.read_incident_report(ctx, read_id(incident_id, "incident"))
+    report = ops.incidents.read_incident_report(ctx, parse_path_id(incident_id, "incident"))
     return {
         "story": report,
         "subscription": report.subscription,
-        "headline": headline(report, for_customer=g.actor.tenant is not None),
+        "headline": incident_headline(report, for_customer=g.actor.tenant is not None),
         "counts": incidents.delivery_counts_by_outcome(report),
-        "step": incidents.next_step(report),
+        "step": incidents.suggest_next_step(report),
         "lines": incidents.timeline_lines(report),
     }

@@ -14,7 +14,7 @@ from uuid import UUID
 
 from flask import Blueprint, Response, current_app, g, request
 
-from fencepost.dashboard.auth import also_in_portal, requires_role, session_or_token_key
+from fencepost.dashboard.auth import also_in_portal, requires_role, session_or_token_hash
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.models import Delivery, Replay, db
 from fencepost.dashboard.live import OpenStream, StreamHub
@@ -27,12 +27,12 @@ blueprint = Blueprint("live", __name__)
 _UUID_PATTERN: Final = "[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}"
 _TOPIC_PATTERN: Final = re.compile(f"overview|dlq|(delivery|replay):{_UUID_PATTERN}")
 _LAST_EVENT_ID_PATTERN: Final = re.compile("[0-9]{1,18}")
-_MAX_TOPICS: Final = 16
+_MAX_TOPICS_PER_STREAM: Final = 16
 _HEARTBEAT_SECONDS: Final = 3.0  # heartbeats need no query; live.js gives up after missing three
 _STREAM_LIFETIME_SECONDS: Final = 13 * 60
 _LIFETIME_JITTER_SECONDS: Final = 4 * 60
-_POLL_SECONDS: Final = 1.0
-_ACK_TIMEOUT_MS: Final = 15_000
+_DISCONNECT_CHECK_SECONDS: Final = 1.0
+_TCP_ACK_TIMEOUT_MS: Final = 15_000
 
 
 @blueprint.get("/live")
@@ -41,15 +41,18 @@ _ACK_TIMEOUT_MS: Final = 15_000
 def stream() -> Response:
     """Open a stream for the topics in ``t``, unless this process is at its stream limit."""
     topics = frozenset(filter(None, request.args.get("t", "").split(",")))
-    if not all(_TOPIC_PATTERN.fullmatch(topic) for topic in topics) or len(topics) > _MAX_TOPICS:
+    if (
+        not all(_TOPIC_PATTERN.fullmatch(topic) for topic in topics)
+        or len(topics) > _MAX_TOPICS_PER_STREAM
+    ):
         raise InvalidInputError("t", "Invalid or too many topics.")
     if g.actor.tenant is not None:
         topics = frozenset(filter(_may_see_topic, topics))
     hub = runtime().hub
     client = client_socket()
     last_event_id = None if g.actor.tenant else _read_last_event_id()
-    viewer = hub.join(
-        topics, mark=last_event_id, session=session_or_token_key(), tenant=g.actor.tenant
+    viewer = hub.open_stream(
+        topics, mark=last_event_id, session=session_or_token_hash(), tenant=g.actor.tenant
     )
     if viewer is None:
         if client is not None:
@@ -62,7 +65,7 @@ def stream() -> Response:
         _stream_sse_events(hub, viewer, build, client), mimetype="text/event-stream"
     )
     # Leave the hub on close, not in the generator: its "finally" is skipped if it never starts.
-    response.call_on_close(lambda: hub.leave(viewer))
+    response.call_on_close(lambda: hub.close_stream(viewer))
     response.headers["X-Accel-Buffering"] = "no"
     return response
 
@@ -71,7 +74,9 @@ def _may_see_topic(topic: str) -> bool:
     """Return whether the caller may see a topic's row. The hub itself reads all tenants' rows."""
     kind, _, id_ = topic.partition(":")
     model = Delivery if kind == "delivery" else Replay
-    return not id_ or any(fleet.each(lambda: db.session.get(model, UUID(id_)) is not None))
+    return not id_ or any(
+        fleet.run_on_each_node(lambda: db.session.get(model, UUID(id_)) is not None)
+    )
 
 
 def _read_last_event_id() -> int | None:
@@ -89,7 +94,7 @@ def _stream_sse_events(
     Heartbeats are events so that scripts see them. A disconnect frees the thread within a second.
     """
     if client is not None:
-        _set_ack_timeout(client)
+        _set_tcp_ack_timeout(client)
     ends_at = (
         time.monotonic() + _STREAM_LIFETIME_SECONDS + secrets.randbelow(_LIFETIME_JITTER_SECONDS)
     )
@@ -98,7 +103,9 @@ def _stream_sse_events(
     yield "retry: 2000\n\n"
     while time.monotonic() < ends_at:
         seconds_to_heartbeat = max(0.0, next_heartbeat_at - time.monotonic())
-        update = hub.wait(viewer, seconds=min(seconds_to_heartbeat, _POLL_SECONDS))
+        update = hub.wait_for_signals(
+            viewer, seconds=min(seconds_to_heartbeat, _DISCONNECT_CHECK_SECONDS)
+        )
         # Send a tenant no SSE event id, since it reveals the database's total transaction count.
         event_id = None if viewer.tenant else update.mark
         for name, data in update.signals.items():
@@ -106,7 +113,7 @@ def _stream_sse_events(
         if update.is_over:
             break
         if time.monotonic() >= next_heartbeat_at:
-            now = hub.now()
+            now = hub.estimate_database_time()
             beat = {"now": now.isoformat() if now else None, "build": build}
             yield _format_sse_event("hb", beat, event_id)
             next_heartbeat_at = time.monotonic() + _HEARTBEAT_SECONDS
@@ -123,10 +130,10 @@ def _format_sse_event(name: str, data: Mapping[str, Any], event_id: int | None) 
     return f"event: {name}\n{id_line}data: {json.dumps(data, separators=(',', ':'))}\n\n"
 
 
-def _set_ack_timeout(client: socket.socket) -> None:
+def _set_tcp_ack_timeout(client: socket.socket) -> None:
     """Drop the connection if the client stops acknowledging heartbeats."""
     if hasattr(socket, "TCP_USER_TIMEOUT") and client.family != socket.AF_UNIX:
-        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _ACK_TIMEOUT_MS)
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _TCP_ACK_TIMEOUT_MS)
 
 
 def _disable_keep_alive(client: socket.socket) -> None:

@@ -11,8 +11,12 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost import operations as ops
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.ui.htmx import is_htmx, redirect_after_post, render_page_or_fragment
-from fencepost.dashboard.ui.names import read_id
+from fencepost.dashboard.ui.htmx import (
+    is_htmx_fragment_request,
+    redirect_after_post,
+    render_page_or_fragment,
+)
+from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.errors import InvalidInputError
 from fencepost.health.messages import NOT_SENT_YET_MESSAGE
 
@@ -46,11 +50,11 @@ def send_test() -> BaseResponse:
 @requires_role("admin")
 def show_test(mail_id: str) -> Response:
     """Show a test email's status. The page polls until a worker has tried to send it."""
-    message = ops.mail.read_test_mail_status(ctx, read_id(mail_id, "test message"))
+    message = ops.mail.read_test_mail_status(ctx, parse_path_id(mail_id, "test message"))
     state: str = message.state
     if state == "waiting" and g.now - message.created_at > _TEST_MAIL_LATE_AFTER:
         state = "late"
-    if is_htmx() and request.args.get("shown") == state:
+    if is_htmx_fragment_request() and request.args.get("shown") == state:
         # The status is unchanged, so send nothing: screen readers would repeat replaced text.
         return Response(status=204)
     return _render_page(

@@ -13,8 +13,12 @@ from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.db.pools import current_node
-from fencepost.dashboard.ui.htmx import render_page_or_fragment, render_refreshing_block, shared
-from fencepost.store.fleet.moves import list_moves
+from fencepost.dashboard.ui.htmx import (
+    coalesce_identical_requests,
+    render_block_or_304,
+    render_page_or_fragment,
+)
+from fencepost.store.fleet.moves import list_unfinished_moves
 
 blueprint = Blueprint("nodes", __name__)
 
@@ -28,11 +32,11 @@ def index() -> Response:
 
 @blueprint.get("/_f/nodes")
 @requires_role("viewer")
-@shared
+@coalesce_identical_requests
 def table() -> Response:
     """Refresh the list of nodes."""
     context = _read_page_context()
-    return render_refreshing_block("nodes/index.html", "table", version=context, **context)
+    return render_block_or_304("nodes/index.html", "table", version=context, **context)
 
 
 @blueprint.get("/_f/away")
@@ -41,7 +45,7 @@ def table() -> Response:
 def banner() -> Response:
     """Refresh the banner of unreachable nodes. ``partial`` means the page lacks a node's data."""
     away = fleet.unreachable_node_names()
-    response = render_refreshing_block(
+    response = render_block_or_304(
         "layout.html", "away", version=away, is_partial="partial" in request.args
     )
     if "shown" in request.args and not away:
@@ -55,5 +59,5 @@ def _read_page_context() -> Mapping[str, Any]:
     return {
         "rows": rows,
         "advice": ops.nodes.ADVICE_BY_PROBLEM,
-        "moves": list_moves(connection()) if has_owner else (),
+        "moves": list_unfinished_moves(connection()) if has_owner else (),
     }

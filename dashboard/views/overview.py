@@ -17,7 +17,7 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, public, requires_role
 from fencepost.dashboard.charts.comparison import ComparisonPeriod
-from fencepost.dashboard.charts.panels import CHART_CONTEXT, Charts
+from fencepost.dashboard.charts.panels import CHART_TEMPLATE_CONTEXT, Charts
 from fencepost.dashboard.charts.retries import RetryBreakdown, read_retry_breakdown
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
@@ -26,15 +26,15 @@ from fencepost.dashboard.db.models import Delivery, Subscription, Tenant, count_
 from fencepost.dashboard.ui import names
 from fencepost.dashboard.ui.errors import home_path
 from fencepost.dashboard.ui.htmx import (
+    coalesce_identical_requests,
+    render_block_or_304,
     render_list,
     render_page_or_fragment,
-    render_refreshing_block,
-    shared,
 )
 from fencepost.dashboard.ui.layout import Navigation
 from fencepost.dashboard.ui.names import subscription_names
 from fencepost.dashboard.ui.periods import Period, read_period
-from fencepost.dashboard.views.subscriptions import Table, read_table
+from fencepost.dashboard.views.subscriptions import SubscriptionTable, read_subscription_table
 from fencepost.deliveries.explanation import FENCED_OUT_LABEL
 from fencepost.deliveries.reasons import ResponsibleParty
 from fencepost.deliveries.states import UNFINISHED
@@ -42,34 +42,34 @@ from fencepost.health.alerts import Alert, AlertKind
 from fencepost.health.diagnosis import Diagnosis, UnhealthySubscriptions
 from fencepost.health.incidents import Health, Incident
 from fencepost.models import DeliveriesMissingKey, Worker
-from fencepost.stats.figures import END_TO_END_KIND, MEASURES_IN_SEGMENT, Figures, TimeWindow
+from fencepost.stats.figures import DURATION_KINDS_IN_SEGMENT, END_TO_END_KIND, Figures, TimeWindow
 from fencepost.store.health.alerts import read_open_alerts
 from fencepost.store.health.diagnoses import survey_subscription_health
 from fencepost.store.health.incidents import IncidentFilter
-from fencepost.store.sending.refused_rows import RefusedGroup, read_refused_groups
+from fencepost.store.sending.refused_rows import RefusedRowGroup, read_refused_groups
 from fencepost.store.sending.settlements import read_missing_keys
 from fencepost.store.statistics.backlog import (
     Backlog,
     FencedWriteCount,
     count_fenced_writes,
-    list_tenants_of,
     read_backlog,
+    tenants_of_subscriptions,
 )
-from fencepost.store.statistics.figures import COUNTERS_ONLY, read_change_checksum, read_figures
-from fencepost.store.statistics.trends import list_overdue, read_oldest_outbox_event
+from fencepost.store.statistics.figures import COUNTERS_ONLY, read_figures, read_rollup_checksum
+from fencepost.store.statistics.trends import list_overdue_deliveries, read_oldest_outbox_event
 
 blueprint = Blueprint("overview", __name__)
 
 _MAX_SUBSCRIPTION_ROWS: Final = 10
-_MAX_OVERDUE_ROWS: Final = 50
+_MAX_OVERDUE_DELIVERY_ROWS: Final = 50
 _MINUTE: Final = timedelta(minutes=1)  # charts advance at this interval
 # Tables refresh at this interval, because deliveries become due without any write.
 _TABLE_REFRESH_INTERVAL: Final = timedelta(seconds=10)
 _RECENT_SUCCESS_WINDOW: Final = timedelta(minutes=5)  # a success this recent shows "Delivering"
-_LONG_WAIT_THRESHOLD: Final = timedelta(minutes=1)
+_LONG_QUEUE_WAIT: Final = timedelta(minutes=1)
 _MAX_NAMED_SUBSCRIPTIONS: Final = 3  # the overview names at most this many unhealthy subscriptions
 _MAX_LISTED_TENANTS: Final = 10
-_HIDE_WORKER_AFTER: Final = timedelta(hours=1)  # workers silent for longer are hidden
+_HIDE_SILENT_WORKER_AFTER: Final = timedelta(hours=1)  # workers silent for longer are hidden
 
 
 @blueprint.get("/")
@@ -86,11 +86,11 @@ def index() -> Response:
     """Show the overview."""
     period = read_period()
     charts = Charts(period)
-    tiles = _tiles_context(period, charts.figures)
+    tiles = _metric_tiles_context(period, charts.period_totals)
     return render_list(
         "overview/index.html",
-        url=url_for(".index", **period.params()),
-        **_shared_context(period),
+        url=url_for(".index", **period.query_params()),
+        **_common_template_context(period),
         **tiles,
         charts=charts,
         **_tables_context(period, tiles["overview"]),
@@ -103,12 +103,16 @@ def waiting() -> Response:
     """List the deliveries that have been due the longest, except those that are held."""
     period = read_period()
     is_live = bool(names.read_query_choice("live", ("", "1")))
-    reads = ops.statistics.QueryBatch(ctx, period.whose)
+    reads = ops.statistics.QueryBatch(ctx, period.effective_tenant)
     sub = period.sub
-    tenant = period.whose
+    tenant = period.effective_tenant
     outbox = None if sub or tenant else reads.add(read_oldest_outbox_event)
     rows = reads.add(
-        list_overdue, sub, tenant=tenant, is_live=is_live, limit=_MAX_OVERDUE_ROWS + 1
+        list_overdue_deliveries,
+        sub,
+        tenant=tenant,
+        is_live=is_live,
+        limit=_MAX_OVERDUE_DELIVERY_ROWS + 1,
     )()
     subscription_ids = {row.subscription_id for row in rows}
     if sub:
@@ -117,8 +121,8 @@ def waiting() -> Response:
         "overview/waiting.html",
         period=period,
         is_live=is_live,
-        rows=rows[:_MAX_OVERDUE_ROWS],
-        is_cut=len(rows) > _MAX_OVERDUE_ROWS,
+        rows=rows[:_MAX_OVERDUE_DELIVERY_ROWS],
+        is_cut=len(rows) > _MAX_OVERDUE_DELIVERY_ROWS,
         names=subscription_names(subscription_ids),
         outbox=outbox and outbox(),
     )
@@ -126,80 +130,88 @@ def waiting() -> Response:
 
 @blueprint.get("/_f/overview/tiles")
 @requires_role("viewer")
-@shared
+@coalesce_identical_requests
 def tiles() -> Response:
     """Refresh the status line, the key metrics and the list of problems."""
     period = read_period()
-    context = _tiles_context(period)
-    version = (context["overview"].version, str(g.actor.role))
-    return render_refreshing_block(
-        "overview/index.html", "tiles", version=version, **_shared_context(period), **context
+    context = _metric_tiles_context(period)
+    version = (context["overview"].content_version, str(g.actor.role))
+    return render_block_or_304(
+        "overview/index.html",
+        "tiles",
+        version=version,
+        **_common_template_context(period),
+        **context,
     )
 
 
 @blueprint.get("/_f/overview/charts")
 @requires_role("viewer")
-@shared
+@coalesce_identical_requests
 def charts() -> Response:
     """Refresh the charts and the percentiles."""
     period = read_period()
-    context = _shared_context(period)
-    checksum = ops.statistics.QueryBatch(ctx, period.whose).add(
-        read_change_checksum, period.drawn, period.sub, tenant=period.whose
+    context = _common_template_context(period)
+    checksum = ops.statistics.QueryBatch(ctx, period.effective_tenant).add(
+        read_rollup_checksum, period.chart_window, period.sub, tenant=period.effective_tenant
     )()
     charts = Charts(period)
     version = (
-        period.params(),
+        period.query_params(),
         checksum,
-        _time_bucket(_MINUTE),
+        _current_time_bucket(_MINUTE),
         context["is_empty"],
-        charts.incident_ids,
+        charts.incident_ids_and_states,
     )
-    return render_refreshing_block(
+    return render_block_or_304(
         "overview/index.html", "charts", version=version, charts=charts, **context
     )
 
 
 @blueprint.get("/_f/overview/tables")
 @requires_role("viewer")
-@shared
+@coalesce_identical_requests
 def tables() -> Response:
     """Refresh the tables of workers and subscriptions."""
     period = read_period()
     context = _tables_context(period)
     rows = [(worker.worker_id, worker.leases, health) for worker, health in context["workers"].rows]
     checksum = ops.statistics.run_merged_query(
-        ctx, read_change_checksum, period.window, period.sub, tenant=period.whose
+        ctx, read_rollup_checksum, period.window, period.sub, tenant=period.effective_tenant
     )
-    version = (period.params(), checksum, rows, _time_bucket(_TABLE_REFRESH_INTERVAL))
-    return render_refreshing_block(
-        "overview/index.html", "tables", version=version, **_shared_context(period), **context
+    version = (period.query_params(), checksum, rows, _current_time_bucket(_TABLE_REFRESH_INTERVAL))
+    return render_block_or_304(
+        "overview/index.html",
+        "tables",
+        version=version,
+        **_common_template_context(period),
+        **context,
     )
 
 
 @blueprint.get("/_f/nav")
 @requires_role("viewer")
-@shared
+@coalesce_identical_requests
 def nav_count() -> Response:
     """Refresh the DLQ count in the navigation bar."""
     nav = Navigation()
-    return render_refreshing_block("layout.html", "nav_count", version=nav.dead, nav=nav)
+    return render_block_or_304("layout.html", "nav_count", version=nav.dead_letter_count, nav=nav)
 
 
-def _shared_context(period: Period) -> dict[str, Any]:
+def _common_template_context(period: Period) -> dict[str, Any]:
     def overview_url(**overrides: str) -> str:
-        return url_for(".index", **period.params(**overrides))
+        return url_for(".index", **period.query_params(**overrides))
 
     return {
         "period": period,
         "link": overview_url,
         "is_empty": has_no_deliveries(),
-        **CHART_CONTEXT,
+        **CHART_TEMPLATE_CONTEXT,
     }
 
 
-def _tiles_context(period: Period, figures: Figures | None = None) -> dict[str, Any]:
-    query = names.select_subscription_ids(period.whose)
+def _metric_tiles_context(period: Period, figures: Figures | None = None) -> dict[str, Any]:
+    query = names.select_subscription_ids(period.effective_tenant)
     return {
         "overview": read_overview(period, g.now, figures),
         "newest": db.session.scalar(query.order_by(Subscription.id.desc()).limit(1)),
@@ -216,16 +228,16 @@ def _tables_context(period: Period, overview: Overview | None = None) -> dict[st
     def unhealthy_subscriptions() -> UnhealthySubscriptions:
         if overview is not None:
             return overview.survey
-        return ops.health.find_unhealthy(ctx, period.whose, period.sub)
+        return ops.health.find_unhealthy(ctx, period.effective_tenant, period.sub)
 
     @cache
     def retry_breakdown() -> RetryBreakdown:
         figures = overview.figures if overview else None
-        return read_retry_breakdown(period, unhealthy_subscriptions().ranked(), figures)
+        return read_retry_breakdown(period, unhealthy_subscriptions().ids_worst_first(), figures)
 
-    def subscription_table() -> Table:
+    def subscription_table() -> SubscriptionTable:
         retrying = [row.id for row, _ in retry_breakdown().rows]
-        return read_table(
+        return read_subscription_table(
             period, limit=_MAX_SUBSCRIPTION_ROWS, survey=unhealthy_subscriptions(), then=retrying
         )
 
@@ -236,7 +248,7 @@ def _tables_context(period: Period, overview: Overview | None = None) -> dict[st
     }
 
 
-def _time_bucket(length: timedelta) -> int:
+def _current_time_bucket(length: timedelta) -> int:
     """Return a counter that increases once per ``length``."""
     return int(cast("datetime", g.now).timestamp() // length.total_seconds())
 
@@ -245,7 +257,7 @@ def _time_bucket(length: timedelta) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Workers:
+class WorkerSummary:
     """The workers that should be running, each with its health."""
 
     rows: Sequence[tuple[Worker, str]]
@@ -253,22 +265,22 @@ class Workers:
     unserved: Sequence[str] = ()  # the nodes of a fleet that have no running worker
 
     @property
-    def working(self) -> int:
+    def running_count(self) -> int:
         """The number of workers that are alive or late."""
         return sum(health in {"alive", "late"} for _, health in self.rows)
 
     @property
     def healthy_count(self) -> int:
         """The number of alive or late workers that report no trouble."""
-        return self.working - sum(map(len, self.troubled.values()))
+        return self.running_count - sum(map(len, self.troubled_by_reason.values()))
 
     @property
-    def alive(self) -> int:
+    def alive_count(self) -> int:
         """The number of workers whose heartbeat is on time."""
         return sum(health == "alive" for _, health in self.rows)
 
     @property
-    def troubled(self) -> Mapping[str, Sequence[Worker]]:
+    def troubled_by_reason(self) -> Mapping[str, Sequence[Worker]]:
         """Running workers that cannot deliver, grouped by reason."""
         by_reason: defaultdict[str, list[Worker]] = defaultdict(list)
         for worker, health in self.rows:
@@ -277,7 +289,7 @@ class Workers:
         return by_reason
 
     @property
-    def overdue(self) -> Sequence[tuple[Worker, str]]:
+    def late_or_silent(self) -> Sequence[tuple[Worker, str]]:
         """The workers that are late or silent."""
         return [row for row in self.rows if row[1] != "alive"]
 
@@ -299,7 +311,7 @@ class SubscriptionCounts:
     attention: Sequence[tuple[UUID, Diagnosis]] = ()  # the few least healthy subscriptions
 
     @property
-    def failing(self) -> int:
+    def failing_count(self) -> int:
         """The number of failing subscriptions."""
         return len(self.ids_failing) + self.estimated
 
@@ -315,10 +327,10 @@ class Overview:
     before: Figures  # the statistics of the comparison period; empty if none is chosen
     recent: int  # deliveries that succeeded within _RECENT_SUCCESS_WINDOW
     fenced: FencedWriteCount
-    workers: Workers
+    workers: WorkerSummary
     census: SubscriptionCounts
     keyless: Sequence[DeliveriesMissingKey]
-    refused: Sequence[RefusedGroup]
+    refused: Sequence[RefusedRowGroup]
     alerts: Sequence[AlertSummary]
     # Unsettled incidents that ``census.attention`` omits, with their subscription's name.
     unsettled: Sequence[tuple[str, Incident]] = ()
@@ -327,27 +339,27 @@ class Overview:
     survey: UnhealthySubscriptions = field(default_factory=UnhealthySubscriptions)
 
     @property
-    def per_minute(self) -> float:
+    def delivered_per_minute(self) -> float:
         """Successful deliveries per minute."""
-        return self.figures.delivered / self.period.minutes_since_creation(self.census.since)
+        return self.figures.delivered / self.period.length_in_minutes(self.census.since)
 
     @property
-    def comparison(self) -> ComparisonPeriod:
+    def comparison_period(self) -> ComparisonPeriod:
         """The earlier period that the metrics are compared with."""
         return ComparisonPeriod(self.period)
 
     @property
-    def delivered_change(self) -> float | None:
+    def delivery_rate_change(self) -> float | None:
         """The change in successful deliveries per minute, in percent."""
         if not (self.before.delivered and self._can_compare_periods):
             return None
-        window = self.comparison.window
+        window = self.comparison_period.window
         since = max(window.since, self.census.since or window.since)
         before = self.before.delivered / max(1.0, (window.until - since) / _MINUTE)
-        return 100 * (self.per_minute / before - 1)
+        return 100 * (self.delivered_per_minute / before - 1)
 
     @property
-    def first_try_change(self) -> float | None:
+    def first_try_rate_change(self) -> float | None:
         """The change in the first-attempt success rate, in percentage points."""
         now = self.figures.first_try_rate
         before = self.before.first_try_rate
@@ -358,59 +370,68 @@ class Overview:
     @property
     def _can_compare_periods(self) -> bool:
         """Whether there were subscriptions for at least half of the earlier period."""
-        window = self.comparison.window
+        window = self.comparison_period.window
         since = self.census.since
         return since is None or since - window.since <= window.until - since
 
     @property
-    def verdict(self) -> str:
+    def status_line(self) -> str:
         """The status line: a short statement of whether deliveries are being sent."""
         if not (self.workers.healthy_count or self.is_bound or self.is_partial):
             return "Not delivering"
-        if self.exception:
+        if self.failing_subscriptions_text:
             return "Delivering to everyone except"
-        if self.census.failing and self.census.failing + self.census.paused >= self.census.total:
+        if (
+            self.census.failing_count
+            and self.census.failing_count + self.census.paused >= self.census.total
+        ):
             return "Deliveries are failing"
         if self.recent or self.standing.in_flight:
-            return "Some deliveries are failing" if self.census.failing else "Delivering"
-        return self._why_idle
+            return "Some deliveries are failing" if self.census.failing_count else "Delivering"
+        return self._idle_status_line
 
     @property
-    def _why_idle(self) -> str:
+    def _idle_status_line(self) -> str:
         if self.keyless:
             return "Deliveries are waiting for a key, and none succeeded in the last 5 minutes"
         oldest = self.standing.oldest_due_at
-        if oldest is not None and self.now - oldest > _LONG_WAIT_THRESHOLD:
+        if oldest is not None and self.now - oldest > _LONG_QUEUE_WAIT:
             return "Deliveries are waiting, and none succeeded in the last 5 minutes"
-        if self.census.failing:
+        if self.census.failing_count:
             return "Nothing was delivered in the last 5 minutes"
-        is_filtered = self.period.whose or self.period.sub
+        is_filtered = self.period.effective_tenant or self.period.sub
         if is_filtered and self.census.paused and self.census.paused >= self.census.total:
             return "Deliveries are held"
         return "Some figures are missing" if self.is_partial else "Nothing to deliver right now"
 
     @property
-    def exception(self) -> str:
+    def failing_subscriptions_text(self) -> str:
         """The name or number of the failing subscriptions if all the others work, or else ""."""
         counts = self.census
         is_working = self.recent and (self.workers.healthy_count or self.is_bound)
         is_count_exact = not (
             self.period.sub or self.is_partial or counts.estimated or counts.paused
         )
-        if not (is_working and is_count_exact and 0 < counts.failing < counts.total):
+        if not (is_working and is_count_exact and 0 < counts.failing_count < counts.total):
             return ""
-        if counts.failing > 1:
-            return f"{counts.failing:,} subscriptions"
+        if counts.failing_count > 1:
+            return f"{counts.failing_count:,} subscriptions"
         return next(iter(counts.worst.values()))
 
     @property
-    def whose(self) -> ResponsibleParty | None:
+    def party_at_fault(self) -> ResponsibleParty | None:
         """Which side is at fault for the failures, if that is clear without comparing causes."""
         failing = [each for _, each in self.census.attention if each.health is Health.FAILING]
         parties = {problem.reason.whose for each in failing for problem in each.problems[:1]}
-        if self.is_bound or self.census.failing >= _MAX_NAMED_SUBSCRIPTIONS or len(parties) != 1:
+        if (
+            self.is_bound
+            or self.census.failing_count >= _MAX_NAMED_SUBSCRIPTIONS
+            or len(parties) != 1
+        ):
             return None
-        is_sender_healthy = self.exception and not (self.workers.overdue or self.workers.troubled)
+        is_sender_healthy = self.failing_subscriptions_text and not (
+            self.workers.late_or_silent or self.workers.troubled_by_reason
+        )
         return (
             next(iter(parties))
             if is_sender_healthy or parties == {ResponsibleParty.SENDER}
@@ -418,21 +439,22 @@ class Overview:
         )
 
     @property
-    def version(self) -> object:
+    def content_version(self) -> object:
         """A value that changes with the tiles' content, but not with every heartbeat."""
         return (
-            self.period.params(), self.standing, self.figures, self.before, self.recent,
-            self.fenced, self.census, self.workers.working, self.keyless,
-            sorted(self.workers.troubled), self.workers.unserved, self.alerts, self.refused,
+            self.period.query_params(), self.standing, self.figures, self.before, self.recent,
+            self.fenced, self.census, self.workers.running_count, self.keyless,
+            sorted(self.workers.troubled_by_reason), self.workers.unserved,
+            self.alerts, self.refused,
             [(name, each.id, each.stage) for name, each in self.unsettled],
-            [(worker.worker_id, health) for worker, health in self.workers.rows], self.verdict,
+            [(worker.worker_id, health) for worker, health in self.workers.rows], self.status_line,
         )  # fmt: skip
 
 
 def read_overview(period: Period, now: datetime, figures: Figures | None = None) -> Overview:
     """Load the overview's tiles. Pass the period's ``figures`` if they are already loaded."""
     sub = period.sub
-    tenant = period.whose
+    tenant = period.effective_tenant
     is_bound = g.actor.tenant is not None
     reads = ops.statistics.QueryBatch(ctx, tenant)
     all_node_reads = ops.statistics.QueryBatch(ctx) if tenant else reads
@@ -448,7 +470,7 @@ def read_overview(period: Period, now: datetime, figures: Figures | None = None)
             read_figures,
             earlier_window,
             sub,
-            of=MEASURES_IN_SEGMENT[END_TO_END_KIND],
+            of=DURATION_KINDS_IN_SEGMENT[END_TO_END_KIND],
             tenant=tenant,
         )
     recent = reads.add(
@@ -463,7 +485,11 @@ def read_overview(period: Period, now: datetime, figures: Figures | None = None)
     survey = reads.add(survey_subscription_health, tenant=tenant, sub=sub)
     if figures is None:
         figures = reads.add(
-            read_figures, period.window, sub, of=MEASURES_IN_SEGMENT[END_TO_END_KIND], tenant=tenant
+            read_figures,
+            period.window,
+            sub,
+            of=DURATION_KINDS_IN_SEGMENT[END_TO_END_KIND],
+            tenant=tenant,
         )()
     unhealthy = ops.health.drop_paused_and_removed(ctx, survey())
     counts = count_subscriptions(tenant, unhealthy, sub)
@@ -484,7 +510,7 @@ def read_overview(period: Period, now: datetime, figures: Figures | None = None)
         ),
         unsettled=_read_stalled_incidents(period, unhealthy),
         is_bound=is_bound,
-        is_partial=bool(fleet.away()),
+        is_partial=bool(fleet.list_missing_nodes()),
         survey=unhealthy,
     )
 
@@ -493,16 +519,17 @@ def _read_stalled_incidents(
     period: Period, unhealthy: UnhealthySubscriptions
 ) -> Sequence[tuple[str, Incident]]:
     """Return the newest incidents that are paused, or have recovered but still miss events."""
-    scope = IncidentFilter(sub=period.sub, tenant=period.whose, only="stalled")
+    scope = IncidentFilter(sub=period.sub, tenant=period.effective_tenant, only="stalled")
     stalled = ops.incidents.list_page(ctx, scope, limit=2 * _MAX_NAMED_SUBSCRIPTIONS).rows
     shown_ids = {
-        unhealthy.found[id_].incident_id for id_ in unhealthy.worst(_MAX_NAMED_SUBSCRIPTIONS)
+        unhealthy.found[id_].incident_id for id_ in unhealthy.worst_ids(_MAX_NAMED_SUBSCRIPTIONS)
     }
     unlisted = [incident for incident in stalled if incident.id not in shown_ids][
         :_MAX_NAMED_SUBSCRIPTIONS
     ]
     name_by_id = subscription_names(
-        {incident.subscription_id for incident in unlisted}, with_tenants=not period.whose
+        {incident.subscription_id for incident in unlisted},
+        with_tenants=not period.effective_tenant,
     )
     return [
         (name_by_id[incident.subscription_id], incident)
@@ -518,18 +545,22 @@ def has_no_deliveries() -> bool:
         return False
     if not fleet.fleet():
         return True
-    return not (any(fleet.each(lambda: db.session.scalar(newest))) or fleet.away())
+    return not (
+        any(fleet.run_on_each_node(lambda: db.session.scalar(newest))) or fleet.list_missing_nodes()
+    )
 
 
-def read_workers(now: datetime) -> Workers:
+def read_workers(now: datetime) -> WorkerSummary:
     """Load the workers that should be running. A bound user sees none."""
     if g.actor.tenant is not None:
-        return Workers((), None)
+        return WorkerSummary((), None)
     report = ops.workers.read_workers(ctx, now, with_fenced=False)
     rows = [(each.row, each.health) for each in report.rows]
     beats = [row.beat_at for row, _ in rows if row.beat_at is not None]
     unserved = [name for name in report.unserved if name]
-    return Workers(list(_expected_workers(rows, now)), max(beats, default=None), unserved)
+    return WorkerSummary(
+        list(_workers_expected_to_run(rows, now)), max(beats, default=None), unserved
+    )
 
 
 def count_subscriptions(
@@ -552,36 +583,38 @@ def count_subscriptions(
             Tenant.id.in_(ids_query.with_only_columns(Subscription.tenant))
         )
     failing = unhealthy.ids_with_health(Health.FAILING)
-    ranked = unhealthy.ranked()
+    ranked = unhealthy.ids_worst_first()
     worst = {id_: unhealthy.found[id_] for id_ in failing[:_MAX_NAMED_SUBSCRIPTIONS]}
     # Use a UNION, because each condition has an index, but an OR of both could use none.
     paused_query = ids_query.where(
         Subscription.state == "paused", Subscription.off_at.is_(None)
     ).union(ids_query.where(Subscription.tenant.in_(paused_tenants)))
-    worst_names = {id_: each.name if tenant else each.full_name for id_, each in worst.items()}
+    worst_names = {
+        id_: each.name if tenant else each.subscription_full_name for id_, each in worst.items()
+    }
     return SubscriptionCounts(
         total=count_rows(ids_query),
         paused=count_rows(paused_query),
         since=db.session.scalar(created_at_query)
         if tenant or sub
-        else names.first_subscription_time(),
+        else names.oldest_subscription_time(),
         ids_failing=failing,
         worst=worst_names,
-        affected=list_tenants_of(connection(), failing) if tenant is None else (),
+        affected=tenants_of_subscriptions(connection(), failing) if tenant is None else (),
         paused_tenants=db.session.scalars(
             paused_tenants.order_by(Tenant.id).limit(_MAX_LISTED_TENANTS + 1)
         ).all(),
         estimated=unhealthy.estimates[Health.FAILING],
-        degraded=unhealthy.count()[Health.DEGRADED],
+        degraded=unhealthy.counts_by_health_and_reason()[Health.DEGRADED],
         attention=[(id_, unhealthy.found[id_]) for id_ in ranked[:_MAX_NAMED_SUBSCRIPTIONS]],
     )
 
 
-def _expected_workers(
+def _workers_expected_to_run(
     rows: Sequence[tuple[Worker, str]], now: datetime
 ) -> Iterator[tuple[Worker, str]]:
     for row, health in rows:
-        is_gone = row.beat_at is None or now - row.beat_at > _HIDE_WORKER_AFTER
+        is_gone = row.beat_at is None or now - row.beat_at > _HIDE_SILENT_WORKER_AFTER
         if health != "stopped" and (row.leases or not is_gone):
             yield row, health
 
@@ -625,7 +658,7 @@ class AlertSummary:
     link: AlertLink
 
 
-_ALL_TRAFFIC_ALERT_KINDS: Final = frozenset(
+_GLOBAL_TRAFFIC_ALERT_KINDS: Final = frozenset(
     {
         AlertKind.DLQ_GROWING,
         AlertKind.RETRIES_HIGH,
@@ -637,11 +670,11 @@ _ALL_TRAFFIC_ALERT_KINDS: Final = frozenset(
 
 def _should_show_alert(alert: Alert, period: Period, counts: SubscriptionCounts) -> bool:
     """Return whether to show an alert: not if it is filtered out or its subscription is listed."""
-    if alert.kind in _ALL_TRAFFIC_ALERT_KINDS:
-        return not (period.sub or period.whose)
+    if alert.kind in _GLOBAL_TRAFFIC_ALERT_KINDS:
+        return not (period.sub or period.effective_tenant)
     if alert.kind is not AlertKind.SUBSCRIPTION_FAILING:
         return True
-    matches_filter = period.sub in {None, alert.subscription_id} and period.whose in {
+    matches_filter = period.sub in {None, alert.subscription_id} and period.effective_tenant in {
         None,
         alert.tenant,
     }

@@ -15,7 +15,7 @@ from fencepost.dashboard.auth import portal_only, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
-from fencepost.dashboard.ui.names import read_id
+from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.errors import InvalidInputError, NotFoundError
 from fencepost.models import ApiToken
 from fencepost.store.access import accounts
@@ -23,7 +23,7 @@ from fencepost.store.access.duplicate_tokens import refuse_duplicate_token
 
 blueprint = Blueprint("own_tokens", __name__, url_prefix="/tokens")
 
-MAX_TOKENS: Final = 20
+MAX_TOKENS_PER_TENANT: Final = 20
 _LIFETIME_CHOICES: Final = {
     "30": "in 30 days",
     "90": "in 90 days",
@@ -51,7 +51,7 @@ def create() -> Response:
         return _render_token_list({"days": "Choose when it expires."})
     lifetime = timedelta(days=int(days)) if days.isdecimal() else None
     try:
-        with ctx.acting("token.create") as (conn, actor):
+        with ctx.audited_action("token.create") as (conn, actor):
             _check_token_limit(conn)
             token, secret = accounts.create_token(
                 conn, name, role=CUSTOMER_ROLE, life=lifetime, tenant=g.actor.tenant, actor=actor
@@ -67,8 +67,8 @@ def create() -> Response:
 @portal_only
 def revoke(token_id: str) -> BaseResponse:
     """Revoke one of the customer's tokens immediately."""
-    id_ = read_id(token_id, "token")
-    with ctx.acting("token.revoke", id_) as (conn, actor):
+    id_ = parse_path_id(token_id, "token")
+    with ctx.audited_action("token.revoke", id_) as (conn, actor):
         if all(token.id != id_ for token in _valid_tokens(conn)):
             raise NotFoundError(f"There is no token {id_} to revoke.")
         accounts.revoke_token(conn, id_, actor=actor)
@@ -76,8 +76,10 @@ def revoke(token_id: str) -> BaseResponse:
 
 
 def _check_token_limit(conn: Connection[Any]) -> None:
-    if len(_valid_tokens(conn)) >= MAX_TOKENS:
-        raise InvalidInputError("name", f"You can have {MAX_TOKENS} tokens. Revoke one first.")
+    if len(_valid_tokens(conn)) >= MAX_TOKENS_PER_TENANT:
+        raise InvalidInputError(
+            "name", f"You can have {MAX_TOKENS_PER_TENANT} tokens. Revoke one first."
+        )
 
 
 def _valid_tokens(conn: Connection[Any]) -> list[ApiToken]:

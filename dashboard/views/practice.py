@@ -11,7 +11,11 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import runtime
-from fencepost.dashboard.ui.htmx import is_htmx, redirect_after_post, render_page_or_fragment
+from fencepost.dashboard.ui.htmx import (
+    is_htmx_fragment_request,
+    redirect_after_post,
+    render_page_or_fragment,
+)
 from fencepost.errors import InvalidInputError
 from fencepost.local import practice
 
@@ -46,7 +50,7 @@ def set_status() -> BaseResponse:
     if status is None:
         raise InvalidInputError("status", f"status is one of {', '.join(statuses)}")
     practice.set_response_status(port, status)
-    if is_htmx():
+    if is_htmx_fragment_request():
         return render_page_or_fragment("practice/_switch.html")
     return _redirect_to_publish_form()
 

@@ -45,7 +45,7 @@ from fencepost.store.statistics.figures import (
 
 blueprint = Blueprint("health", __name__)
 
-RECENT_METRICS_WINDOW: Final = timedelta(minutes=5)  # the time that latency percentiles cover
+LATENCY_METRICS_WINDOW: Final = timedelta(minutes=5)  # the time that latency percentiles cover
 # The label is not called "node", because Kubernetes setups already put that on every target.
 NODE_LABEL_NAME: Final = "fleet_node"
 
@@ -129,33 +129,37 @@ class MetricsCollector(Collector):
 
     def collect(self) -> Iterable[Metric]:
         """Yield all metrics. This takes tens of milliseconds of database time."""
-        scrapes = fleet.each(_read_node_metrics)
-        *others, age = map(_merge_samples, zip(*(each.metrics for each in scrapes), strict=True))
+        scrapes = fleet.run_on_each_node(_read_node_metrics)
+        *others, age = map(
+            _merge_node_samples, zip(*(each.metrics for each in scrapes), strict=True)
+        )
         yield from (*others, _certificate_expiry_gauge(), age)
-        yield from _health_gauges(
+        yield from _subscription_health_gauges(
             ops.health.drop_paused_and_removed(
-                ctx, diagnoses.merge_surveys([each.survey for each in scrapes])
+                ctx, diagnoses.merge_health_surveys([each.survey for each in scrapes])
             )
         )
-        yield _latency_percentiles(Figures.added_up(each.lately for each in scrapes))
-        yield _gauge("live_streams", "Open streams of this process.", runtime().hub.viewers)
+        yield _latency_percentile_gauge(Figures.sum_of(each.lately for each in scrapes))
+        yield _make_gauge(
+            "live_streams", "Open streams of this process.", runtime().hub.stream_count
+        )
         if fleet.fleet():
             yield from _node_gauges(scrapes)
 
 
 @dataclass(frozen=True, slots=True)
-class _NodeMetrics:
+class _NodeScrape:
     """The metrics and status that one node reports in a scrape."""
 
     node: Node | None
     metrics: Sequence[Metric]
     lately: Figures
-    status: nodes.Status | None
+    status: nodes.NodeStatus | None
     slots: dict[str, nodes.ReplicationSlot]
     survey: rules.UnhealthySubscriptions
 
 
-def _read_node_metrics() -> _NodeMetrics:
+def _read_node_metrics() -> _NodeScrape:
     """Read the current node's metrics, labelled by node so that no counter drops in an outage."""
     conn = connection()
     node = current_node()
@@ -166,25 +170,25 @@ def _read_node_metrics() -> _NodeMetrics:
     ]
     node_metrics += _backlog_and_worker_gauges()
     node_metrics += _source_gauges()
-    recent_figures = read_figures(conn, TimeWindow(g.now - RECENT_METRICS_WINDOW, g.now))
+    recent_figures = read_figures(conn, TimeWindow(g.now - LATENCY_METRICS_WINDOW, g.now))
     survey = diagnoses.survey_subscription_health(conn)
     if node is None:
-        return _NodeMetrics(None, node_metrics, recent_figures, None, {}, survey)
+        return _NodeScrape(None, node_metrics, recent_figures, None, {}, survey)
     for metric in node_metrics:
         metric.samples = [
             each._replace(labels=each.labels | {NODE_LABEL_NAME: node.name})
             for each in metric.samples
         ]
     slots = nodes.read_replication_slots(conn, fleet.fleet()) if node.is_owner else {}
-    return _NodeMetrics(node, node_metrics, recent_figures, nodes.read_status(conn), slots, survey)
+    return _NodeScrape(node, node_metrics, recent_figures, nodes.read_status(conn), slots, survey)
 
 
-def _merge_samples(families: Sequence[Metric]) -> Metric:
+def _merge_node_samples(families: Sequence[Metric]) -> Metric:
     families[0].samples = [sample for metric in families for sample in metric.samples]
     return families[0]
 
 
-def _node_gauges(scrapes: Sequence[_NodeMetrics]) -> Iterator[Metric]:
+def _node_gauges(scrapes: Sequence[_NodeScrape]) -> Iterator[Metric]:
     statuses = {each.node.name: each.status for each in scrapes if each.node and each.status}
     slots = {name: slot for each in scrapes for name, slot in each.slots.items()}
     values: dict[str, dict[str, float | None]] = {
@@ -219,7 +223,7 @@ def _source_gauges() -> Iterator[Metric]:
     yield from families.values()
 
 
-def _gauge(name: str, description: str, value: float) -> GaugeMetricFamily:
+def _make_gauge(name: str, description: str, value: float) -> GaugeMetricFamily:
     # Clamp to zero, because an age is negative if the database clock was set back.
     return GaugeMetricFamily(f"fencepost_{name}", description, value=max(0.0, value))
 
@@ -230,48 +234,52 @@ def _backlog_and_worker_gauges() -> Iterator[Metric]:
     counts = backlog.count_or_estimate_backlog(conn)
     states = GaugeMetricFamily(
         "fencepost_deliveries",
-        f"Deliveries by phase, estimated above {backlog.MAX_EXACT_COUNT:,}.",
+        f"Deliveries by phase, estimated above {backlog.MAX_EXACT_BACKLOG_SIZE:,}.",
         labels=["doing"],
     )
-    for phase in backlog.DELIVERY_PHASES:
+    for phase in backlog.BACKLOG_COUNT_FIELDS:
         states.add_metric([phase], getattr(counts, phase))
     yield states
-    yield _gauge(
+    yield _make_gauge(
         "dead_letters", "Deliveries in the DLQ that are not discarded.", _count_dead_letters()
     )
     waited = timedelta() if counts.oldest_due_at is None else now - counts.oldest_due_at
-    yield _gauge(
+    yield _make_gauge(
         "oldest_due_seconds", "How long the oldest due delivery has waited.",
         waited.total_seconds(),
     )  # fmt: skip
-    yield _gauge(
+    yield _make_gauge(
         "outbox_oldest_seconds", "How long the oldest event has waited for fan-out.",
         checks.oldest_outbox_event_age(conn) or 0.0,
     )  # fmt: skip
-    yield _gauge(
+    yield _make_gauge(
         "deliveries_without_key", "Deliveries waiting for a key that no worker has.",
         sum(each.count for each in read_missing_keys(conn)),
     )  # fmt: skip
     timeout_seconds = WORKER_HEARTBEAT_TIMEOUT.total_seconds()
-    alive = [each for each in checks.read_workers(conn) if each.silent_seconds < timeout_seconds]
-    yield _gauge("workers", "Workers with a recent heartbeat.", len(alive))
-    yield _gauge(
+    alive = [
+        each
+        for each in checks.read_worker_heartbeats(conn)
+        if each.silent_seconds < timeout_seconds
+    ]
+    yield _make_gauge("workers", "Workers with a recent heartbeat.", len(alive))
+    yield _make_gauge(
         "clock_skew_seconds", "The largest difference between a worker's clock and the database's.",
         max((abs(each.clock_ahead or 0) for each in alive), default=0),
     )  # fmt: skip
-    yield _gauge(
+    yield _make_gauge(
         "oldest_transaction_seconds",
         "Age of the oldest open transaction, which keeps dead rows from being vacuumed.",
         checks.oldest_transaction_age(conn),
     )
     age = now - read_rolled_up_until(conn)
-    yield _gauge("figures_behind_seconds", "Age of the totals.", age.total_seconds())
+    yield _make_gauge("figures_behind_seconds", "Age of the totals.", age.total_seconds())
 
 
-def _health_gauges(survey: rules.UnhealthySubscriptions) -> Iterator[Metric]:
+def _subscription_health_gauges(survey: rules.UnhealthySubscriptions) -> Iterator[Metric]:
     """Count subscriptions by health across all nodes, since one can have deliveries on several."""
     totals = diagnoses.count_subscriptions(connection())
-    counts = survey.count()
+    counts = survey.counts_by_health_and_reason()
     healths = {health: counts.pop(health, 0) for health in incidents.Health}
     healths[incidents.Health.PAUSED] = totals.paused + totals.tenant_paused
     healths[incidents.Health.HEALTHY] = max(0, totals.total - sum(healths.values()))
@@ -306,7 +314,7 @@ def _certificate_expiry_gauge() -> Metric:
 def _count_dead_letters() -> int:
     """Count dead letters. For a large DLQ, use a worker's recent count if there is one."""
     count, as_of = backlog.count_dead_letters(connection())
-    if as_of is None and count > backlog.MAX_DLQ_COUNTED_LIVE:
+    if as_of is None and count > backlog.MAX_UNCACHED_DLQ_COUNT:
         query = select(func.count()).where(
             delivery_state_in(State.DLQ), Delivery.discarded_at.is_(None)
         )
@@ -314,14 +322,14 @@ def _count_dead_letters() -> int:
     return count
 
 
-def _latency_percentiles(recent_figures: Figures) -> Metric:
+def _latency_percentile_gauge(recent_figures: Figures) -> Metric:
     """Return percentiles across all nodes, which PromQL could not derive from per-node values."""
     family = GaugeMetricFamily(
         "fencepost_segment_seconds",
         "How long deliveries spent in each segment, over the last five minutes.",
         labels=["segment", "quantile"],
     )
-    for percentiles in recent_figures.percentiles():
+    for percentiles in recent_figures.segment_percentiles():
         for quantile, ms in (
             ("0.5", percentiles.p50_ms),
             ("0.95", percentiles.p95_ms),

@@ -19,10 +19,10 @@ from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.db.models import Delivery, db
-from fencepost.dashboard.runtime import is_portal, runtime
+from fencepost.dashboard.runtime import is_portal_request, runtime
 from fencepost.dashboard.ui import bulk_pages, names, window
-from fencepost.dashboard.ui.filters import read_filter
-from fencepost.dashboard.ui.htmx import render_page_or_fragment, render_refreshing_block
+from fencepost.dashboard.ui.filters import read_delivery_filter
+from fencepost.dashboard.ui.htmx import render_block_or_304, render_page_or_fragment
 from fencepost.dashboard.ui.layout import Navigation
 from fencepost.dashboard.ui.names import subscription_names
 from fencepost.dashboard.ui.presentation import format_time_estimate
@@ -38,8 +38,8 @@ from fencepost.store.sending import bulk
 blueprint = Blueprint("replays", __name__)
 
 _MAX_SUBSCRIPTIONS_SHOWN: Final = 8
-_CURSOR_SCOPE: Final = "replays"
-_PORTAL_SKIP_REASONS: Final = {
+_PAGINATION_CURSOR_SCOPE: Final = "replays"
+_PORTAL_SKIP_REASON_LABELS: Final = {
     "discarded": "cancelled",
     "held": "being sent now",
     "waiting": "not attempted yet",
@@ -54,21 +54,23 @@ _PORTAL_SKIP_REASONS: Final = {
 @requires_role("viewer")
 def index() -> Response:
     """List replays, newest first."""
-    cursors = runtime().pagination_cursors()
+    cursors = runtime().cursor_codec()
     page = ops.bulk.list_started_actions(
         ctx,
         Replay,
-        after=cursors.read(request.args.get("after") or None, scope=_CURSOR_SCOPE, field="after"),
-        before=cursors.read(
-            request.args.get("before") or None, scope=_CURSOR_SCOPE, field="before"
+        after=cursors.decode(
+            request.args.get("after") or None, scope=_PAGINATION_CURSOR_SCOPE, field="after"
+        ),
+        before=cursors.decode(
+            request.args.get("before") or None, scope=_PAGINATION_CURSOR_SCOPE, field="before"
         ),
     )
     return render_page_or_fragment(
         "replays/list.html",
         rows=page.rows,
-        words={row.id: bulk_pages.scope_in_words(row) for row in page.rows},
-        next=cursors.write(page.next, scope=_CURSOR_SCOPE),
-        prev=cursors.write(page.prev, scope=_CURSOR_SCOPE),
+        words={row.id: bulk_pages.describe_scope(row) for row in page.rows},
+        next=cursors.encode(page.next, scope=_PAGINATION_CURSOR_SCOPE),
+        prev=cursors.encode(page.prev, scope=_PAGINATION_CURSOR_SCOPE),
     )
 
 
@@ -76,7 +78,7 @@ def index() -> Response:
 @requires_role("operator")
 def draft() -> BaseResponse:
     """Draft a bulk replay and ask for confirmation."""
-    return bulk_pages.draft(ops.bulk.draft_replay)
+    return bulk_pages.create_draft_from_form(ops.bulk.draft_replay)
 
 
 @blueprint.route("/replays/new", methods=["GET", "POST"])
@@ -84,7 +86,7 @@ def draft() -> BaseResponse:
 @requires_role("operator")
 def new() -> BaseResponse:
     """Ask for a period, then draft a replay of everything that failed in it."""
-    list_filter = read_filter(
+    list_filter = read_delivery_filter(
         MultiDict({key: request.values.getlist(key) for key in ("sub", "tenant")})
     )
     scope = DeliveryFilter(sub=list_filter.sub[:1], tenant=list_filter.tenant)
@@ -105,7 +107,7 @@ def new() -> BaseResponse:
 @requires_role("operator")
 def backfill(subscription_id: str) -> BaseResponse:
     """Ask for a period, then draft a backfill of the events that a subscription missed in it."""
-    sub = get_subscription(connection(), names.read_id(subscription_id, "subscription"))
+    sub = get_subscription(connection(), names.parse_path_id(subscription_id, "subscription"))
     now = read_database_time(connection())
     return _handle_draft_period_form(
         lambda since, until: ops.bulk.draft_backfill(
@@ -124,7 +126,7 @@ def _handle_draft_period_form(
     if request.method != "POST":
         return render_page_or_fragment("replays/new.html", scope=scope, **context)
     try:
-        since, until = _read_period(scope)
+        since, until = _read_submitted_period(scope)
     except InvalidInputError as error:
         faults = {error.field: str(error)}
         return render_page_or_fragment(
@@ -133,7 +135,7 @@ def _handle_draft_period_form(
     return bulk_pages.redirect_to_draft(make_draft(since, until))
 
 
-def _read_period(scope: DeliveryFilter) -> tuple[datetime, datetime | None]:
+def _read_submitted_period(scope: DeliveryFilter) -> tuple[datetime, datetime | None]:
     """Read the From and To controls, or the plain fields that an expired draft's form submits."""
     form = request.form
     if "shown" in form:
@@ -147,7 +149,9 @@ def _read_period(scope: DeliveryFilter) -> tuple[datetime, datetime | None]:
         since = bulk.parse_past_time(connection(), "from", first)
     except InvalidInputError:
         raise InvalidInputError("from", "From must be a date and time in the past.") from None
-    until = DeliveryFilter(until=parse_time_bound("to", last or None)).pinned(g.now).until
+    until = (
+        DeliveryFilter(until=parse_time_bound("to", last or None)).with_absolute_times(g.now).until
+    )
     if not isinstance(until, datetime) or until > g.now:
         return since, None
     window.check_start_before_end(since, until)
@@ -171,7 +175,7 @@ def progress(replay_id: str) -> Response:
     failures = _first_failed_deliveries(replay)
     version = (replay, [(each.id, each.current_state, each.last_status) for each in failures])
     context = _template_context(replay, failures)
-    return render_refreshing_block("replays/show.html", "progress", version=version, **context)
+    return render_block_or_304("replays/show.html", "progress", version=version, **context)
 
 
 @blueprint.get("/_f/replays/running")
@@ -180,24 +184,22 @@ def progress(replay_id: str) -> Response:
 def running() -> Response:
     """Refresh the banner of running replays."""
     nav = Navigation()
-    version = [(row.id, row.state, row.requeued, row.skipped) for row in nav.running]
-    return render_refreshing_block(
-        "layout.html", "running", version=version, nav=nav, refreshed=True
-    )
+    version = [(row.id, row.state, row.requeued, row.skipped) for row in nav.running_replays]
+    return render_block_or_304("layout.html", "running", version=version, nav=nav, refreshed=True)
 
 
 @blueprint.get("/_f/replays/<replay_id>/estimate")
 @requires_role("operator")
 def estimate_of(replay_id: str) -> Response:
     """Estimate how long a drafted replay would take at the rate that the user is typing."""
-    parts = ops.bulk.measure_replay_parts(ctx, bulk_pages.find_bulk_action(Replay, replay_id))
+    parts = ops.bulk.summarize_replay_parts(ctx, bulk_pages.find_bulk_action(Replay, replay_id))
     try:
         text = estimate_requeue_time(
             parts.largest, bulk.check_replay_rate(_parse_rate(request.args.get("rate", "")))
         )
     except InvalidInputError:
         text = ""
-    return render_refreshing_block("replays/_terms.html", "estimate", version=text, estimate=text)
+    return render_block_or_304("replays/_terms.html", "estimate", version=text, estimate=text)
 
 
 @blueprint.post("/replays/<replay_id>/start")
@@ -205,7 +207,7 @@ def estimate_of(replay_id: str) -> Response:
 @requires_role("operator")
 def start(replay_id: str) -> BaseResponse:
     """Start a drafted replay."""
-    return bulk_pages.start(Replay, replay_id, _start_replay, _render_replay)
+    return bulk_pages.start_draft_from_form(Replay, replay_id, _start_replay, _render_replay)
 
 
 @blueprint.get("/replays/<replay_id>/confirm/cancel")
@@ -213,13 +215,13 @@ def start(replay_id: str) -> BaseResponse:
 @requires_role("operator")
 def confirm_cancel(replay_id: str) -> Response:
     """Ask for confirmation before cancelling a bulk replay."""
-    return bulk_pages.confirm_cancel(Replay, replay_id)
+    return bulk_pages.render_cancel_confirmation(Replay, replay_id)
 
 
 @blueprint.post("/replays/<replay_id>/<any(pause, resume, cancel):verb>")
 @also_in_portal
 @requires_role("operator")
-def move(replay_id: str, verb: bulk.Move) -> BaseResponse:
+def move(replay_id: str, verb: bulk.ActionCommand) -> BaseResponse:
     """Pause, resume or cancel a replay."""
     return bulk_pages.pause_resume_or_cancel(Replay, replay_id, verb)
 
@@ -231,7 +233,7 @@ def redraft(replay_id: str) -> BaseResponse:
     """Draft a stopped replay's remaining deliveries, or redo a draft without delivered ones."""
     replay = ops.bulk.draft_rest_of_replay(
         ctx,
-        names.read_id(replay_id, "replay"),
+        names.parse_path_id(replay_id, "replay"),
         without_delivered=request.form.get("without") == "delivered",
         may_leave_out=True,
     )
@@ -264,7 +266,7 @@ def _render_replay(
             status=status,
             **_template_context(replay, _first_failed_deliveries(replay)),
         )
-    parts = ops.bulk.measure_replay_parts(ctx, replay)
+    parts = ops.bulk.summarize_replay_parts(ctx, replay)
     shown_parts = ops.bulk.list_replay_parts(ctx, replay, limit=_MAX_SUBSCRIPTIONS_SHOWN)
     names = subscription_names({part.subscription_id for part in shown_parts}, with_tenants=True)
     healths = ops.health.read_subscription_health(ctx, list(names))
@@ -279,7 +281,7 @@ def _render_replay(
         replay,
         faults=faults,
         status=status,
-        effect=_describe_effect(replay),
+        effect=_describe_replay_effect(replay),
         reasons=_describe_skip_reasons(replay.not_eligible),
         parts=shown_parts,
         part_names=names,
@@ -290,10 +292,10 @@ def _render_replay(
     )
 
 
-def _describe_effect(replay: Replay) -> str:
+def _describe_replay_effect(replay: Replay) -> str:
     if bulk.MISSED_SINCE_KEY in replay.filter:
         return "They are sent oldest first, with their original payloads."
-    if is_portal() or bulk.FAILED_SINCE_KEY in replay.filter:
+    if is_portal_request() or bulk.FAILED_SINCE_KEY in replay.filter:
         return "Each keeps its webhook-id. Those waiting for a retry are attempted now."
     return (
         "Each gets a fresh set of attempts and keeps its webhook-id: a receiver that already"
@@ -302,10 +304,10 @@ def _describe_effect(replay: Replay) -> str:
 
 
 def _describe_skip_reasons(not_eligible: Mapping[str, int]) -> str:
-    if not is_portal():
+    if not is_portal_request():
         return explanation.summarize_skip_reasons(not_eligible)
     return ", ".join(
-        f"{count:,} {_PORTAL_SKIP_REASONS[why]}" for why, count in not_eligible.items()
+        f"{count:,} {_PORTAL_SKIP_REASON_LABELS[why]}" for why, count in not_eligible.items()
     )
 
 
@@ -313,9 +315,9 @@ def _template_context(replay: Replay, failures: Sequence[Delivery]) -> Mapping[s
     return {
         "replay": replay,
         "is_backfill": bulk.MISSED_SINCE_KEY in replay.filter,
-        "scope_in_words": bulk_pages.scope_in_words(replay),
+        "scope_in_words": bulk_pages.describe_scope(replay),
         "failures": failures,
-        "left": _time_left(replay),
+        "left": _estimate_time_left(replay),
     }
 
 
@@ -351,12 +353,12 @@ def estimate_requeue_time(largest_count: int, rate: float | None) -> str:
     return format_time_estimate(largest_count / rate)
 
 
-def _time_left(replay: Replay) -> str | None:
+def _estimate_time_left(replay: Replay) -> str | None:
     """Estimate the remaining requeueing time, if possible."""
     if replay.state not in ("RUNNING", "PAUSED") or not replay.remaining:
         return None
     if replay.rate_per_second is not None:
-        longest = ops.bulk.measure_replay_parts(ctx, replay).longest
+        longest = ops.bulk.summarize_replay_parts(ctx, replay).longest
         return format_time_estimate(longest / replay.rate_per_second)
     done = replay.requeued + replay.skipped
     if replay.state == "PAUSED" or replay.started_at is None or not done:

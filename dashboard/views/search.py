@@ -15,22 +15,22 @@ from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.ui.htmx import render_page_or_fragment
-from fencepost.dashboard.ui.names import read_id
+from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import InvalidInputError
-from fencepost.publish import time_of
+from fencepost.publish import uuid7_timestamp
 from fencepost.store.history.deliveries import (
     MAX_NAMES_SEARCHED,
     MAX_SEARCH_HITS,
     SearchHit,
     merge_search_results,
-    search,
+    search_with_substrings,
 )
 
 blueprint = Blueprint("search", __name__)
 
 _MAX_QUERY_LENGTH: Final = 2_000
-_URL_BUILDER_BY_KIND: Final[Mapping[str, Callable[[SearchHit], str]]] = {
+_URL_BUILDER_BY_HIT_KIND: Final[Mapping[str, Callable[[SearchHit], str]]] = {
     "delivery": lambda it: url_for("deliveries.show", delivery_id=it.id),
     "event": lambda it: url_for("events.show", event_id=it.id),
     "replay": lambda it: url_for("replays.show", replay_id=it.id),
@@ -45,26 +45,30 @@ _URL_BUILDER_BY_KIND: Final[Mapping[str, Callable[[SearchHit], str]]] = {
 def index() -> BaseResponse:
     """List the results. If a complete search has exactly one result, redirect to it."""
     text = request.args.get("q", "").strip()[:_MAX_QUERY_LENGTH]
-    start = read_id(request.args["start"], "event") if request.args.get("start") else None
+    start = parse_path_id(request.args["start"], "event") if request.args.get("start") else None
     keyring = runtime().keyring
     is_bound = bool(g.actor.tenant)
     results = merge_search_results(
-        fleet.each(
-            lambda: search(connection(), text, keyring=keyring, is_bound=is_bound, start=start)
+        fleet.run_on_each_node(
+            lambda: search_with_substrings(
+                connection(), text, keyring=keyring, is_bound=is_bound, start=start
+            )
         )
     )
     hits = results.hits
-    may_be_on_away_node = fleet.away() and not any(hit.id in text for hit in results.exact)
+    may_be_on_away_node = fleet.list_missing_nodes() and not any(
+        hit.id in text for hit in results.exact
+    )
     is_partial = start or results.next_event or results.has_more_names or may_be_on_away_node
     if len(hits) == 1 and not (results.types or is_partial):
-        return redirect(_URL_BUILDER_BY_KIND[hits[0].kind](hits[0]), 303)
+        return redirect(_URL_BUILDER_BY_HIT_KIND[hits[0].kind](hits[0]), 303)
     return render_page_or_fragment(
         "search/index.html",
         text=text,
-        hits=[(each, _URL_BUILDER_BY_KIND[each.kind](each)) for each in hits],
+        hits=[(each, _URL_BUILDER_BY_HIT_KIND[each.kind](each)) for each in hits],
         results=results,
         is_continued=start is not None,
-        searched_to=results.next_event and time_of(results.next_event),
+        searched_to=results.next_event and uuid7_timestamp(results.next_event),
         maximum=MAX_SEARCH_HITS,
         names_searched=MAX_NAMES_SEARCHED,
         types=None if hits else _as_event_type_pattern(text),

@@ -27,12 +27,18 @@ from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection, transaction
 from fencepost.dashboard.db.pools import current_node
-from fencepost.dashboard.runtime import cookie_options, is_framed, is_portal, portal_root, runtime
+from fencepost.dashboard.runtime import (
+    cookie_options,
+    is_in_iframe,
+    is_portal_request,
+    portal_root,
+    runtime,
+)
 from fencepost.dashboard.security import csrf_failure_response
 from fencepost.dashboard.ui import layout
 from fencepost.dashboard.ui.errors import error_page, portal_logged_out_page, safe_redirect_path
 from fencepost.deliveries.retry import escape_and_truncate
-from fencepost.errors import NodeAwayError
+from fencepost.errors import NodeUnreachableError
 from fencepost.models import User
 from fencepost.settings import Settings
 from fencepost.store.access import accounts, logins
@@ -61,7 +67,7 @@ def login() -> BaseResponse:
     """Show the login form, or redirect a user who is logged in. The portal has no form."""
     if auth.actor_from_session() is not None:
         return redirect(_url_after_login(auth.session_cookie()), 303)
-    return portal_logged_out_page("out") if is_portal() else _render_login_form()
+    return portal_logged_out_page("out") if is_portal_request() else _render_login_form()
 
 
 @blueprint.post("/login")
@@ -76,7 +82,7 @@ def log_in() -> BaseResponse:
         name,
         password,
         client=auth.client_address_and_agent(),
-        device=auth.known_device(),
+        device=auth.read_known_device(),
     )
     if result.wait_seconds:
         response = _render_login_form(
@@ -92,7 +98,7 @@ def log_in() -> BaseResponse:
 @blueprint.errorhandler(CSRFError)
 def renew_form(error: CSRFError) -> BaseResponse:
     """Handle a login form whose CSRF token is stale after a login or logout in another tab."""
-    if request.endpoint != "session.log_in" or is_portal():
+    if request.endpoint != "session.log_in" or is_portal_request():
         return csrf_failure_response(error)
     actor = auth.actor_from_session()
     typed_name = request.form.get("name", "")
@@ -151,13 +157,13 @@ def link(token: str) -> BaseResponse:
 
     In a frame, a script confirms automatically.
     """
-    if not is_portal():
+    if not is_portal_request():
         return make_response(render_template("session/link.html"))
     if not logins.is_portal_link_usable(connection(), token):
         return _unusable_link_response(token)
     response = portal_logged_out_page("ready")
-    if is_framed():
-        auth.set_test_cookie(response)
+    if is_in_iframe():
+        auth.set_probe_cookie(response)
     return response
 
 
@@ -167,10 +173,10 @@ def link(token: str) -> BaseResponse:
 def use_link(token: str) -> BaseResponse:
     """Log in by a one-time link."""
     fleet.use_owner_node()
-    if is_portal():
-        return _enter_portal(token)
+    if is_portal_request():
+        return _log_in_to_portal(token)
     with transaction() as conn:
-        result = logins.use_login_link(conn, token, client=auth.client_address_and_agent())
+        result = logins.redeem_login_link(conn, token, client=auth.client_address_and_agent())
     if result.user is None or result.session is None:
         fault = (
             "This link was used already, has expired, or was replaced by a newer one."
@@ -188,20 +194,20 @@ def logout() -> BaseResponse:
     response = make_response(redirect(url_for("session.login"), 303))
     try:
         fleet.use_owner_node()
-        with fleet.on(current_node()):
+        with fleet.on_node(current_node()):
             auth.end_session()
-    except NodeAwayError as error:
+    except NodeUnreachableError as error:
         response = error_page(
             503, f"{_LOGOUT_FAILED_MESSAGE} {error}", for_customers=_LOGOUT_FAILED_MESSAGE
         )
     else:
-        ctx.put_in_force()
+        ctx.propagate_edits()
     auth.delete_session_cookies(response)
     return response
 
 
 def _url_after_login(session: str | None = None) -> str:
-    if is_portal() and session:
+    if is_portal_request() and session:
         return tabs.with_login_prefix(
             safe_redirect_path(request.args.get("next"), portal_root()), session
         )
@@ -255,7 +261,7 @@ def _redeem_sso_code(
             settings, url_for(".finish_sso", _external=True), attempt, code
         )
     except oidc.InvalidTokenError as error:
-        _log_refusal("single sign-on", "-", str(error))
+        _audit_refused_sso_login("single sign-on", "-", str(error))
         return _render_sso_failure(str(error), next_url, 403)
     except oidc.ProviderError as error:
         return _render_sso_failure(str(error), next_url)
@@ -284,7 +290,7 @@ def _log_in_sso_identity(identity: Identity, next_url: str) -> Response:
     reason = "is disabled" if user and user.disabled_at else "has no role"
     actor = f"user {name}" if user else "single sign-on"
     target = str(user.id) if user else "-"
-    _log_refusal(
+    _audit_refused_sso_login(
         actor,
         target,
         f"{name} {reason}",
@@ -299,7 +305,7 @@ def _log_in_sso_identity(identity: Identity, next_url: str) -> Response:
     return _render_login_form(status=403, sso_fault=fault, next_url=next_url)
 
 
-def _log_refusal(actor: str, target: str, reason: str, **details: object) -> None:
+def _audit_refused_sso_login(actor: str, target: str, reason: str, **details: object) -> None:
     params = {"by": "sso", "denied": reason, **details}
     with transaction() as conn:
         log_action(
@@ -313,9 +319,9 @@ def _render_sso_failure(reason: str, next_url: str, status: int = 503) -> Respon
     return _render_login_form(status=status, sso_fault=fault, next_url=next_url)
 
 
-def _enter_portal(token: str) -> BaseResponse:
+def _log_in_to_portal(token: str) -> BaseResponse:
     with transaction() as conn:
-        result = logins.use_portal_link(conn, token)
+        result = logins.redeem_portal_link(conn, token)
     if result.session is None:
         return _unusable_link_response(token)
     url = _url_after_login(result.session)
@@ -323,7 +329,7 @@ def _enter_portal(token: str) -> BaseResponse:
     # A script that logs in gets JSON instead of the redirect, because it navigates by itself.
     if request.accept_mimetypes.best == "application/json":
         root = tabs.login_root_path(result.session)
-        form_token = tabs.form_token_of(result.session)
+        form_token = tabs.csrf_token_of_session(result.session)
         response = jsonify(url=url, root=root, token=form_token, tenant=result.tenant)
     auth.begin_session(response, result.session, result.tenant, result.role)
     if result.return_url:

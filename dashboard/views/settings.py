@@ -15,8 +15,8 @@ from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection, transaction
 from fencepost.dashboard.ui import layout
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
-from fencepost.dashboard.ui.names import read_id
-from fencepost.dashboard.ui.revealing import list_keys, list_kms_errors
+from fencepost.dashboard.ui.names import parse_path_id
+from fencepost.dashboard.ui.revealing import list_encryption_keys, list_kms_errors
 from fencepost.errors import InvalidInputError
 from fencepost.store.access import accounts, logins
 from fencepost.store.access.logins import list_sessions
@@ -35,7 +35,7 @@ def render_settings_page(*, faults: Mapping[str, str] | None = None, status: int
     """Render the settings page with any form errors."""
     sessions = []
     if g.actor.kind == "user":
-        sessions = list_sessions(connection(), g.actor.id, current=auth.session_key())
+        sessions = list_sessions(connection(), g.actor.id, current=auth.session_token_hash())
     return render_page_or_fragment(
         "settings/index.html",
         status=status,
@@ -43,7 +43,7 @@ def render_settings_page(*, faults: Mapping[str, str] | None = None, status: int
         sessions=sessions,
         needs_password=not any(one.is_current and one.by_link for one in sessions),
         faults=faults or {},
-        keys=list_keys(),
+        keys=list_encryption_keys(),
         troubles=list_kms_errors(),
     )
 
@@ -76,7 +76,7 @@ def change_password() -> BaseResponse:
     """
     fleet.use_owner_node()
     with transaction() as conn:
-        sessions = logins.list_sessions(conn, g.actor.id, current=auth.session_key())
+        sessions = logins.list_sessions(conn, g.actor.id, current=auth.session_token_hash())
     if not any(one.is_current and one.by_link for one in sessions):
         fault = _check_current_password(request.form.get("current", ""))
         if fault is not None:
@@ -101,11 +101,11 @@ def end_sessions() -> BaseResponse:
     fleet.use_owner_node()
     with transaction() as conn:
         if session_id_text := request.form.get("session_id"):
-            session_id = read_id(session_id_text, "session")
+            session_id = parse_path_id(session_id_text, "session")
             logins.end_session(conn, g.actor.id, session_id, actor=str(g.actor))
         else:
-            logins.end_sessions(conn, g.actor.id, actor=str(g.actor), but=auth.session_key())
-    ctx.put_in_force()
+            logins.end_sessions(conn, g.actor.id, actor=str(g.actor), but=auth.session_token_hash())
+    ctx.propagate_edits()
     return redirect_after_post(url_for("settings.index", saved=1))
 
 
@@ -117,7 +117,7 @@ def _check_current_password(password: str) -> str | None:
         name,
         password,
         client=auth.client_address_and_agent(),
-        device=auth.known_device(),
+        device=auth.read_known_device(),
     )
     if result.wait_seconds:
         return f"Too many attempts. Wait {result.wait_seconds} s, then try again."

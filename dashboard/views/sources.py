@@ -12,15 +12,15 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui.htmx import (
+    coalesce_identical_requests,
     redirect_after_post,
+    render_block_or_304,
     render_page_or_fragment,
-    render_refreshing_block,
-    shared,
 )
-from fencepost.dashboard.ui.names import read_id
+from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.errors import InvalidInputError
 from fencepost.store.lists import read_database_time
-from fencepost.store.relay.refusals import RowSelection
+from fencepost.store.relay.refusals import RefusedRowSelection
 
 blueprint = Blueprint("sources", __name__)
 
@@ -36,11 +36,11 @@ def index() -> Response:
 
 @blueprint.get("/_f/sources")
 @requires_role("viewer")
-@shared
+@coalesce_identical_requests
 def table() -> Response:
     """Refresh the list of sources."""
     sources = ops.sources.list_all(ctx)
-    return render_refreshing_block("sources/list.html", "table", version=sources, sources=sources)
+    return render_block_or_304("sources/list.html", "table", version=sources, sources=sources)
 
 
 @blueprint.get("/sources/<name>")
@@ -52,12 +52,12 @@ def show(name: str) -> Response:
 
 @blueprint.get("/_f/sources/<name>")
 @requires_role("viewer")
-@shared
+@coalesce_identical_requests
 def region(name: str) -> Response:
     """Refresh a source's page."""
     context = _read_page_context(name)
     version = (context, str(g.actor.role))
-    return render_refreshing_block("sources/show.html", "source", version=version, **context)
+    return render_block_or_304("sources/show.html", "source", version=version, **context)
 
 
 def _read_page_context(name: str) -> dict[str, Any]:
@@ -84,7 +84,7 @@ def confirm_discard(name: str) -> Response:
     return render_page_or_fragment(
         "sources/discard.html",
         source=source,
-        row_id=row and read_id(row, "refused row"),
+        row_id=row and parse_path_id(row, "refused row"),
         until=read_database_time(ctx.conn).isoformat(),
     )
 
@@ -94,16 +94,16 @@ def confirm_discard(name: str) -> Response:
 def decide(name: str, verb: Literal["retry", "discard"]) -> BaseResponse:
     """Retry or discard one of a source's refused rows, or all of them."""
     row = request.form.get("row")
-    selection = RowSelection(
-        ids=[read_id(row, "refused row")] if row else None, until=_read_until_field()
+    selection = RefusedRowSelection(
+        ids=[parse_path_id(row, "refused row")] if row else None, until=_read_until_time()
     )
-    if verb == "discard" and selection == RowSelection():
+    if verb == "discard" and selection == RefusedRowSelection():
         raise InvalidInputError("until", "Confirm the discard on the source's page.")
     ops.sources.retry_or_discard_rows(ctx, name, verb, selection)
     return redirect_after_post(url_for(".show", name=name))
 
 
-def _read_until_field() -> datetime | None:
+def _read_until_time() -> datetime | None:
     text = request.form.get("until")
     try:
         return datetime.fromisoformat(text) if text else None

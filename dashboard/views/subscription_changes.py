@@ -16,26 +16,26 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
-from fencepost.dashboard.runtime import is_portal, runtime
+from fencepost.dashboard.runtime import is_portal_request, runtime
 from fencepost.dashboard.ui import actions, picker, stale_forms
 from fencepost.dashboard.ui import subscription_form as form
 from fencepost.dashboard.ui.exchange import prepare_body_for_display
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
-from fencepost.dashboard.ui.names import read_id
+from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.dashboard.views.subscriptions import blueprint
-from fencepost.deliveries.retry import PRESETS
+from fencepost.deliveries.retry import RETRY_PRESETS
 from fencepost.errors import InvalidInputError
 from fencepost.models import Event, Subscription
 from fencepost.store.configuration import subscriptions
 from fencepost.store.history.event_log import EventFilter
-from fencepost.store.sending.bodies import ExpressionTrial
+from fencepost.store.sending.bodies import ExpressionTrialResult
 from fencepost.store.statistics import backlog
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.options import SubscriptionOptions
 
 _SECRET_OVERLAP_CHOICES: Final = {"0": "now", "3600": "in an hour", "86400": "in a day"}
-_MAX_EVENTS_SAMPLED: Final = 25
-_DEFAULT_OVERLAP_SECONDS: Final = f"{signing.DEFAULT_ROTATION_OVERLAP.total_seconds():.0f}"
+_SAMPLE_EVENT_SEARCH_LIMIT: Final = 25
+_DEFAULT_SECRET_OVERLAP_SECONDS: Final = f"{signing.DEFAULT_ROTATION_OVERLAP.total_seconds():.0f}"
 
 
 @blueprint.get("/subscriptions/<subscription_id>/confirm/<name>")
@@ -43,7 +43,7 @@ _DEFAULT_OVERLAP_SECONDS: Final = f"{signing.DEFAULT_ROTATION_OVERLAP.total_seco
 @also_in_portal
 def confirm(subscription_id: str, name: str) -> Response:
     """Ask for confirmation of an action on a subscription."""
-    return _render_confirmation(read_id(subscription_id, "subscription"), name)
+    return _render_confirmation(parse_path_id(subscription_id, "subscription"), name)
 
 
 @blueprint.post("/subscriptions/<subscription_id>/<any(pause, resume):name>")
@@ -51,15 +51,17 @@ def confirm(subscription_id: str, name: str) -> Response:
 @also_in_portal
 def act(subscription_id: str, name: str) -> BaseResponse:
     """Pause a subscription or turn it off, or resume it."""
-    id_ = read_id(subscription_id, "subscription")
+    id_ = parse_path_id(subscription_id, "subscription")
     is_off = bool(request.form.get("off"))
     try:
         if name == "resume":
             discard = request.form.get("waiting") == "discard"
             ops.pauses.resume_subscription(ctx, id_, discard=discard)
         else:
-            stop = subscriptions.turn_off if is_off else subscriptions.pause_subscription
-            with ctx.acting("subscription.pause", id_) as (conn, actor):
+            stop = (
+                subscriptions.turn_off_subscription if is_off else subscriptions.pause_subscription
+            )
+            with ctx.audited_action("subscription.pause", id_) as (conn, actor):
                 stop(conn, id_, reason=request.form.get("reason", "").strip() or None, actor=actor)
     except InvalidInputError as error:
         action_name = "turn-off" if is_off else name
@@ -72,7 +74,7 @@ def act(subscription_id: str, name: str) -> BaseResponse:
 @also_in_portal
 def send_test(subscription_id: str) -> BaseResponse:
     """Send a test event, and redirect to its result."""
-    id_ = read_id(subscription_id, "subscription")
+    id_ = parse_path_id(subscription_id, "subscription")
     try:
         event_id = ops.subscriptions.send_test_event(
             ctx, id_, request.form.get("event_type") or None
@@ -87,8 +89,8 @@ def send_test(subscription_id: str) -> BaseResponse:
 @also_in_portal
 def reveal(subscription_id: str) -> Response:
     """Show the signing secret, after recording the access in the audit log."""
-    id_ = read_id(subscription_id, "subscription")
-    with ctx.acting("subscription.reveal_secret", id_) as (conn, actor):
+    id_ = parse_path_id(subscription_id, "subscription")
+    with ctx.audited_action("subscription.reveal_secret", id_) as (conn, actor):
         subscription, secret = subscriptions.reveal_secret(
             conn, runtime().endpoint_keyring, id_, actor=actor
         )
@@ -105,8 +107,8 @@ def reveal(subscription_id: str) -> Response:
 @also_in_portal
 def rotate(subscription_id: str) -> Response:
     """Create a new signing secret and show it."""
-    id_ = read_id(subscription_id, "subscription")
-    seconds = request.form.get("overlap_seconds", _DEFAULT_OVERLAP_SECONDS)
+    id_ = parse_path_id(subscription_id, "subscription")
+    seconds = request.form.get("overlap_seconds", _DEFAULT_SECRET_OVERLAP_SECONDS)
     if seconds not in _SECRET_OVERLAP_CHOICES:
         fault = InvalidInputError("overlap_seconds", "Choose when the old secret stops.")
         return _render_confirmation(id_, "rotate-secret", fault=fault)
@@ -131,8 +133,8 @@ def rotate(subscription_id: str) -> Response:
 @also_in_portal
 def administer(subscription_id: str, name: str) -> BaseResponse:
     """Revoke a subscription's old secrets, or remove the subscription."""
-    id_ = read_id(subscription_id, "subscription")
-    with ctx.acting(f"subscription.{name.replace('-', '_')}", id_) as (conn, actor):
+    id_ = parse_path_id(subscription_id, "subscription")
+    with ctx.audited_action(f"subscription.{name.replace('-', '_')}", id_) as (conn, actor):
         if name == "remove":
             subscriptions.remove_subscription(conn, id_, actor=actor)
         else:
@@ -146,7 +148,7 @@ def _render_confirmation(
     action = next((each for each in actions.SUBSCRIPTION_ACTIONS if each.name == name), None)
     if action is None:
         abort(404)
-    if not g.actor.role.may(action.role):
+    if not g.actor.role.is_at_least(action.role):
         raise Forbidden(f"This needs the role {action.role}.")
     subscription = subscriptions.get_subscription(connection(), id_)
     current_backlog = ops.statistics.run_merged_query(
@@ -161,12 +163,12 @@ def _render_confirmation(
         "subscriptions/confirm.html",
         status=422 if fault else 200,
         subscription=subscription,
-        action=actions.reword_for_subscription(subscription, action),
+        action=actions.reword_action_for_subscription(subscription, action),
         standing=current_backlog,
         waiting=waiting,
         faults={fault.field: str(fault)} if fault else {},
         overlaps=_SECRET_OVERLAP_CHOICES,
-        usual_overlap=_DEFAULT_OVERLAP_SECONDS,
+        usual_overlap=_DEFAULT_SECRET_OVERLAP_SECONDS,
         reason=request.form.get("reason", ""),
     )
 
@@ -191,9 +193,9 @@ def add() -> Response:
         return _preview_on_past_events(None)
     try:
         subscription, secret = ops.subscriptions.add(
-            ctx, form.read_changed_fields(), review=_confirm_unknown_types
+            ctx, form.read_changed_fields(), review=_confirm_unknown_event_types
         )
-    except ops.subscriptions.DuplicateError as error:
+    except ops.subscriptions.DuplicateSubscriptionError as error:
         return _render_form(fault=InvalidInputError("url", str(error)))
     except InvalidInputError as error:
         return _render_form(fault=error)
@@ -212,7 +214,7 @@ def add() -> Response:
 def edit(subscription_id: str) -> Response:
     """Show the edit form."""
     subscription = subscriptions.get_subscription(
-        connection(), read_id(subscription_id, "subscription")
+        connection(), parse_path_id(subscription_id, "subscription")
     )
     return _render_form(subscription)
 
@@ -222,19 +224,19 @@ def edit(subscription_id: str) -> Response:
 @also_in_portal
 def change(subscription_id: str) -> BaseResponse:
     """Save the fields that the user changed, or only preview the filter and transformation."""
-    id_ = read_id(subscription_id, "subscription")
+    id_ = parse_path_id(subscription_id, "subscription")
     if "try" in request.form:
         return _preview_on_past_events(subscriptions.get_subscription(connection(), id_))
     try:
         fields = form.read_changed_fields(subscriptions.get_subscription(connection(), id_))
-        ops.subscriptions.update(ctx, id_, fields, review=_confirm_unknown_types)
+        ops.subscriptions.update(ctx, id_, fields, review=_confirm_unknown_event_types)
     except InvalidInputError as error:
         return _render_form(subscriptions.get_subscription(connection(), id_), fault=error)
-    tab = None if is_portal() else "settings"
+    tab = None if is_portal_request() else "settings"
     return redirect_after_post(url_for(".show", subscription_id=id_, tab=tab))
 
 
-def _confirm_unknown_types(options: SubscriptionOptions, old: Subscription | None) -> None:
+def _confirm_unknown_event_types(options: SubscriptionOptions, old: Subscription | None) -> None:
     picker.confirm_unknown_patterns(options.event_types, saved=old.event_types if old else ())
 
 
@@ -242,14 +244,14 @@ def _preview_on_past_events(current: Subscription | None) -> Response:
     """Show the form again with its filter and transformation tried on past events, unsaved."""
     submitted = form.read_submitted_text()
     fields = {
-        "event_types": picker.read_patterns().split(),
+        "event_types": picker.read_submitted_patterns().split(),
         "tenant": (current and current.tenant) or submitted.get("tenant") or None,
         "filter": submitted.get("filter"),
         "transform_content_type": submitted.get("transform_content_type", "").strip(),
     }
     try:
         trials = ops.subscriptions.try_expressions(
-            ctx, fields | {"transform": form.choose_transform(submitted)}
+            ctx, fields | {"transform": form.read_chosen_transform(submitted)}
         )
     except InvalidInputError as error:
         return _render_form(current, fault=error)
@@ -260,7 +262,7 @@ def _render_form(
     current: Subscription | None = None,
     *,
     fault: InvalidInputError | None = None,
-    trials: Sequence[ExpressionTrial] | None = None,
+    trials: Sequence[ExpressionTrialResult] | None = None,
 ) -> Response:
     """Render the form with what was just submitted, or else with the saved values."""
     saved = form.saved_form_values(current) if current else {}
@@ -272,9 +274,9 @@ def _render_form(
         values = form.default_form_values() | {"tenant": request.args.get("tenant", "")}
     hashes = ""
     if current:
-        hashes = stale_forms.hidden_field_hashes(form.values_for_stale_check(current, saved))
+        hashes = stale_forms.saved_value_hashes(form.values_for_stale_check(current, saved))
     schemes: Sequence[str] = signing.SCHEMES
-    if is_portal():
+    if is_portal_request():
         schemes = ops.subscriptions.customer_signature_schemes(ctx, current)
     return render_page_or_fragment(
         "subscriptions/form.html",
@@ -283,12 +285,12 @@ def _render_form(
         given=values,
         was=hashes,
         inputs=form.list_input_names(),
-        options_of=form.list_options,
+        options_of=form.list_options_in_group,
         fixed_tenant=g.actor.tenant or (current and current.tenant),
-        faults=form.error_by_input(fault) if fault else {},
+        faults=form.error_message_by_input(fault) if fault else {},
         schemes=schemes,
-        usual_scheme=ctx.settings.conventions.scheme,
-        presets=list(PRESETS),
+        usual_scheme=ctx.settings.conventions.default_signature_scheme,
+        presets=list(RETRY_PRESETS),
         usual_deadline=runtime().settings.deadline_seconds,
         trials=trials,
         sample=_find_sample_event(values.get("event_types", "").split()),
@@ -298,10 +300,10 @@ def _render_form(
 
 def _find_sample_event(patterns: Sequence[str]) -> Event | None:
     """Return a customer's newest event of these types, to write a filter against."""
-    if not is_portal():
+    if not is_portal_request():
         return None
     all_patterns = [*request.form.getlist("picked"), *patterns] or ["*"]
-    for entry in ops.event_log.list_page(ctx, EventFilter(), limit=_MAX_EVENTS_SAMPLED).rows:
+    for entry in ops.event_log.list_page(ctx, EventFilter(), limit=_SAMPLE_EVENT_SEARCH_LIMIT).rows:
         event = entry.event
         is_real = event.only_subscription_id is None and not event.erased_at
         if is_real and any(fnmatchcase(event.event_type, pattern) for pattern in all_patterns):

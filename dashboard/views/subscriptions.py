@@ -15,27 +15,27 @@ from sqlalchemy import ColumnElement, Select, select
 from fencepost import models
 from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, requires_role
-from fencepost.dashboard.charts.panels import CHART_CONTEXT, Charts
+from fencepost.dashboard.charts.panels import CHART_TEMPLATE_CONTEXT, Charts
 from fencepost.dashboard.charts.success import read_success_charts
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.db.models import Subscription as SubscriptionRow
 from fencepost.dashboard.db.models import Tenant, count_rows, db, equals_any_id
-from fencepost.dashboard.runtime import is_portal, runtime
+from fencepost.dashboard.runtime import is_portal_request, runtime
 from fencepost.dashboard.ui import actions, picker
-from fencepost.dashboard.ui.event_log import SHORT_LOG_ROWS, load_log_context
+from fencepost.dashboard.ui.event_log import LOG_PREVIEW_ROWS, load_log_template_context
 from fencepost.dashboard.ui.exchange import prepare_body_for_display, response_body_encoding
 from fencepost.dashboard.ui.htmx import (
-    is_htmx,
+    coalesce_identical_requests,
+    is_htmx_fragment_request,
+    render_block_or_304,
     render_list,
     render_page_or_fragment,
-    render_refreshing_block,
-    shared,
 )
 from fencepost.dashboard.ui.names import (
     locate_event,
-    read_id,
+    parse_path_id,
     read_query_choice,
     select_subscription_ids,
 )
@@ -48,17 +48,17 @@ from fencepost.dashboard.ui.revealing import (
     read_visible_response,
     unmasked_url,
 )
-from fencepost.dashboard.ui.rows import Rows
+from fencepost.dashboard.ui.rows import DeliveryListRows
 from fencepost.deliveries import customer_wording, filters
 from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter, Page
-from fencepost.deliveries.retry import PRESETS, RetryPolicy
+from fencepost.deliveries.retry import RETRY_PRESETS, RetryPolicy
 from fencepost.deliveries.states import Fact, State
 from fencepost.errors import NotFoundError
 from fencepost.events import EVERY_TENANT, type_of_test_event
 from fencepost.health.diagnosis import Diagnosis, UnhealthySubscriptions
 from fencepost.health.incidents import Health
 from fencepost.models import MAX_ROWS_COUNTED, Delivery, Subscription
-from fencepost.stats.figures import END_TO_END_KIND, MEASURES_IN_SEGMENT, Figures, Percentiles
+from fencepost.stats.figures import DURATION_KINDS_IN_SEGMENT, END_TO_END_KIND, Figures, Percentiles
 from fencepost.store.configuration import subscriptions
 from fencepost.store.configuration.subscriptions import has_old_secrets
 from fencepost.store.configuration.tenants import get_tenant
@@ -70,16 +70,16 @@ from fencepost.store.sending.workers import read_slowdowns
 from fencepost.store.statistics import backlog
 from fencepost.store.statistics.figures import (
     COUNTERS_ONLY,
-    read_change_checksum,
+    read_rollup_checksum,
     read_subscription_figures,
 )
 from fencepost.store.statistics.trends import read_backlog_trend
 
 blueprint = Blueprint("subscriptions", __name__)
 
-_CURSOR_SCOPE: Final = "subscriptions"
-_SHOW_TEMPLATE: Final = "subscriptions/show.html"
-TABS: Final = ("activity", "deliveries", "settings")
+_PAGINATION_CURSOR_SCOPE: Final = "subscriptions"
+_DETAIL_PAGE_TEMPLATE: Final = "subscriptions/show.html"
+DETAIL_PAGE_TABS: Final = ("activity", "deliveries", "settings")
 _MAX_TABLE_ROWS: Final = 100  # subscriptions listed in the sort orders that are not paged
 SORT_ORDERS: Final = ("failing", "waiting", "name", "retry_rate", "p95", "dlq")
 STATE_FILTER_CHOICES: Final = ("failing", "recovering", "degraded", "paused")
@@ -89,9 +89,9 @@ NEWEST_FIRST_SORT: Final = "newest"  # the only order that supports pagination
 _MAX_SORTED_SUBSCRIPTIONS: Final = 1_000
 _MAX_RECENT_DELIVERIES: Final = 20
 _MAX_RECENT_INCIDENTS: Final = 5
-_ATTEMPTS_SHOWN: Final = 12
+_MAX_SCHEDULE_ATTEMPTS_SHOWN: Final = 12
 _LATE_DELIVERY_AGE: Final = timedelta(seconds=5)
-_TEST_LATE_AFTER: Final = timedelta(minutes=1)
+_TEST_EVENT_LATE_AFTER: Final = timedelta(minutes=1)
 
 
 @blueprint.get("/subscriptions")
@@ -99,8 +99,10 @@ _TEST_LATE_AFTER: Final = timedelta(minutes=1)
 @also_in_portal
 def index() -> Response:
     """List the top subscriptions by a metric, or page through all of them by age."""
-    if is_portal():
-        context = _portal_list_context() | load_log_context(SHORT_LOG_ROWS, is_paged=False)
+    if is_portal_request():
+        context = _portal_list_context() | load_log_template_context(
+            LOG_PREVIEW_ROWS, is_paged=False
+        )
     else:
         context = _list_context()
     return render_list("subscriptions/list.html", url=context["here"], **context)
@@ -109,12 +111,12 @@ def index() -> Response:
 @blueprint.get("/_f/subscriptions")
 @requires_role("viewer")
 @also_in_portal
-@shared
+@coalesce_identical_requests
 def list_region() -> Response:
     """Refresh the table of subscriptions."""
-    context = _portal_list_context() if is_portal() else _list_context()
+    context = _portal_list_context() if is_portal_request() else _list_context()
     version = (context["table"], context["here"], str(g.actor.role))
-    return render_refreshing_block("subscriptions/list.html", "rows", version=version, **context)
+    return render_block_or_304("subscriptions/list.html", "rows", version=version, **context)
 
 
 @blueprint.get("/subscriptions/<subscription_id>")
@@ -122,45 +124,52 @@ def list_region() -> Response:
 @also_in_portal
 def show(subscription_id: str) -> Response:
     """Show one subscription."""
-    page_context = _shared_context(subscription_id)
+    page_context = _detail_page_context(subscription_id)
     id_ = page_context["id"]
     period = page_context["period"]
     context = (
-        page_context | read_status_context(id_) | read_tab_lists(id_, period, page_context["tab"])
+        page_context | read_status_context(id_) | read_tab_context(id_, period, page_context["tab"])
     )
-    return render_list(_SHOW_TEMPLATE, url=page_context["link"](), charts=Charts(period), **context)
+    return render_list(
+        _DETAIL_PAGE_TEMPLATE, url=page_context["link"](), charts=Charts(period), **context
+    )
 
 
 @blueprint.get("/_f/subscriptions/<subscription_id>/state")
 @requires_role("viewer")
 @also_in_portal
-@shared
+@coalesce_identical_requests
 def state_region(subscription_id: str) -> Response:
     """Refresh a subscription's settings, status and backlog."""
-    page_context = _shared_context(subscription_id)
+    page_context = _detail_page_context(subscription_id)
     context = read_status_context(page_context["id"])
     version = (context, page_context["params"], str(g.actor.role))
-    return render_refreshing_block(
-        _SHOW_TEMPLATE, "state", version=version, **page_context | context
+    return render_block_or_304(
+        _DETAIL_PAGE_TEMPLATE, "state", version=version, **page_context | context
     )
 
 
 @blueprint.get("/_f/subscriptions/<subscription_id>/charts")
 @requires_role("viewer")
-@shared
+@coalesce_identical_requests
 def charts_region(subscription_id: str) -> Response:
     """Refresh the charts."""
-    page_context = _shared_context(subscription_id)
+    page_context = _detail_page_context(subscription_id)
     id_ = page_context["id"]
     period = page_context["period"]
     subscription = subscriptions.get_subscription(connection(), id_, with_removed=True)
-    checksum = ops.statistics.QueryBatch(ctx, period.whose).add(
-        read_change_checksum, period.drawn, id_, tenant=period.whose
+    checksum = ops.statistics.QueryBatch(ctx, period.effective_tenant).add(
+        read_rollup_checksum, period.chart_window, id_, tenant=period.effective_tenant
     )()
     charts = Charts(period)
-    version = (checksum, format_time_to_minute(g.now), period.params(), charts.incident_ids)
-    return render_refreshing_block(
-        _SHOW_TEMPLATE,
+    version = (
+        checksum,
+        format_time_to_minute(g.now),
+        period.query_params(),
+        charts.incident_ids_and_states,
+    )
+    return render_block_or_304(
+        _DETAIL_PAGE_TEMPLATE,
         "charts",
         version=version,
         subscription=subscription,
@@ -172,11 +181,11 @@ def charts_region(subscription_id: str) -> Response:
 @blueprint.get("/_f/subscriptions/<subscription_id>/lists")
 @requires_role("viewer")
 @also_in_portal
-@shared
+@coalesce_identical_requests
 def lists_region(subscription_id: str) -> Response:
     """Refresh the responses, dead letters and newest deliveries."""
-    page_context = _shared_context(subscription_id)
-    context = read_tab_lists(page_context["id"], page_context["period"], page_context["tab"])
+    page_context = _detail_page_context(subscription_id)
+    context = read_tab_context(page_context["id"], page_context["period"], page_context["tab"])
     newest = [(row.id, row.seq) for row in context.get("rows", ())]
     stages = [(each.id, each.stage, each.cause) for each in context.get("incidents", ())]
     version = (
@@ -186,28 +195,32 @@ def lists_region(subscription_id: str) -> Response:
         stages,
         page_context["params"],
     )
-    return render_refreshing_block(
-        _SHOW_TEMPLATE, "lists", version=version, **page_context | context
+    return render_block_or_304(
+        _DETAIL_PAGE_TEMPLATE, "lists", version=version, **page_context | context
     )
 
 
-def _shared_context(subscription_id: str) -> dict[str, Any]:
+def _detail_page_context(subscription_id: str) -> dict[str, Any]:
     """Return the context that all regions of a subscription's page share."""
-    id_ = read_id(subscription_id, "subscription")
+    id_ = parse_path_id(subscription_id, "subscription")
     period = read_period(id_)
-    tab = None if is_portal() else read_query_choice("tab", TABS)  # the portal has no tabs
+    tab = (
+        None if is_portal_request() else read_query_choice("tab", DETAIL_PAGE_TABS)
+    )  # the portal has no tabs
 
     def query_params(**overrides: str | None) -> dict[str, Any]:
-        all_params = period.params(**{"sub": None, "tab": tab, **overrides})
+        all_params = period.query_params(**{"sub": None, "tab": tab, **overrides})
         return {
-            name: value for name, value in all_params.items() if (name, value) != ("tab", TABS[0])
+            name: value
+            for name, value in all_params.items()
+            if (name, value) != ("tab", DETAIL_PAGE_TABS[0])
         }
 
     def detail_page_url(**overrides: str | None) -> str:
         return url_for(".show", subscription_id=id_, **query_params(**overrides))
 
-    context = {"id": id_, "period": period, "tab": tab, "tabs": TABS}
-    return context | {"params": query_params(), "link": detail_page_url, **CHART_CONTEXT}
+    context = {"id": id_, "period": period, "tab": tab, "tabs": DETAIL_PAGE_TABS}
+    return context | {"params": query_params(), "link": detail_page_url, **CHART_TEMPLATE_CONTEXT}
 
 
 def _list_context() -> dict[str, Any]:
@@ -215,7 +228,7 @@ def _list_context() -> dict[str, Any]:
     period = read_period(allow_every=True)
     sort = read_query_choice("sort", (*SORT_ORDERS, NEWEST_FIRST_SORT))
     state = read_query_choice("state", ("", *STATE_FILTER_CHOICES)) or None
-    name = filters.text("q", request.args.get("q", "").strip() or None)
+    name = filters.parse_search_text("q", request.args.get("q", "").strip() or None)
     # The "newest" order cannot filter by name or state, so fall back to sorting by name.
     if sort == NEWEST_FIRST_SORT and (name or state):
         sort = "name"
@@ -227,25 +240,27 @@ def _list_context() -> dict[str, Any]:
             "state": state,
             "sort": None if sort == "failing" else sort,
         }
-        return url_for(".index", **period.params(**params | overrides))
+        return url_for(".index", **period.query_params(**params | overrides))
 
     context: dict[str, Any] = {
         "period": period, "link": list_url, "sort": sort, "state": state, "here": list_url(),
-        "q": name, "prev": None, "next": None, **CHART_CONTEXT,
+        "q": name, "prev": None, "next": None, **CHART_TEMPLATE_CONTEXT,
     }  # fmt: skip
     if sort != NEWEST_FIRST_SORT:
-        table = read_table(period, sort=sort, state=state, name=name, limit=_MAX_TABLE_ROWS)
+        table = read_subscription_table(
+            period, sort=sort, state=state, name=name, limit=_MAX_TABLE_ROWS
+        )
         return context | {"table": table}
-    page, links = _read_page(period.tenant, list_url)
-    rows = _read_rows([row.id for row in page.rows], period, None)
-    return context | links | {"table": Table(rows, len(page.rows), NEWEST_FIRST_SORT)}
+    page, links = _read_subscription_page(period.tenant, list_url)
+    rows = _read_table_rows([row.id for row in page.rows], period, None)
+    return context | links | {"table": SubscriptionTable(rows, len(page.rows), NEWEST_FIRST_SORT)}
 
 
 def _portal_list_context() -> dict[str, Any]:
     """Load the template context for the portal's list of endpoints."""
-    page, links = _read_page(g.actor.tenant, partial(url_for, ".index"))
+    page, links = _read_subscription_page(g.actor.tenant, partial(url_for, ".index"))
     ids = [row.id for row in page.rows]
-    statuses = _add_unreplicated_status(
+    statuses = _add_health_of_unreplicated(
         ops.statistics.run_merged_query(ctx, backlog.read_subscription_health, ids), ids
     )
     healths = ops.health.read_subscription_health(ctx, ids)
@@ -265,7 +280,7 @@ def _portal_list_context() -> dict[str, Any]:
     }
 
 
-def _add_unreplicated_status(
+def _add_health_of_unreplicated(
     healths: Mapping[UUID, backlog.SubscriptionHealth], ids: Sequence[UUID]
 ) -> Mapping[UUID, backlog.SubscriptionHealth]:
     """Add the status of subscriptions that have not yet been replicated to their tenant's node."""
@@ -275,23 +290,27 @@ def _add_unreplicated_status(
     return {**healths, **backlog.read_subscription_health(connection(), missing)}
 
 
-def _read_page(
+def _read_subscription_page(
     tenant: str | None, link: Callable[..., str]
 ) -> tuple[Page[Subscription], dict[str, Any]]:
     """Return the requested page, newest first, and the links to it and its neighbours."""
-    cursors = runtime().pagination_cursors()
+    cursors = runtime().cursor_codec()
     after = request.args.get("after") or None
     before = request.args.get("before") or None
     page = subscriptions.list_subscriptions(
         connection(),
-        after=cursors.read(after, scope=_CURSOR_SCOPE, field="after"),
-        before=cursors.read(before, scope=_CURSOR_SCOPE, field="before"),
+        after=cursors.decode(after, scope=_PAGINATION_CURSOR_SCOPE, field="after"),
+        before=cursors.decode(before, scope=_PAGINATION_CURSOR_SCOPE, field="before"),
         tenant=tenant,
     )
     return page, {
         "here": link(after=after, before=before),
-        "next": link(after=cursors.write(page.next, scope=_CURSOR_SCOPE)) if page.next else None,
-        "prev": link(before=cursors.write(page.prev, scope=_CURSOR_SCOPE)) if page.prev else None,
+        "next": link(after=cursors.encode(page.next, scope=_PAGINATION_CURSOR_SCOPE))
+        if page.next
+        else None,
+        "prev": link(before=cursors.encode(page.prev, scope=_PAGINATION_CURSOR_SCOPE))
+        if page.prev
+        else None,
     }
 
 
@@ -299,7 +318,7 @@ def _read_page(
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class SubscriptionTableRow:
     """A subscription and its statistics."""
 
     id: UUID
@@ -320,20 +339,20 @@ class Row:
 
 
 @dataclass(frozen=True, slots=True)
-class Table:
+class SubscriptionTable:
     """The rows to show, out of ``total`` matching subscriptions (capped or estimated)."""
 
-    rows: Sequence[Row]
+    rows: Sequence[SubscriptionTableRow]
     total: int
     sort: str
 
     @property
-    def is_cut(self) -> bool:
+    def is_truncated(self) -> bool:
         """Whether some subscriptions are not shown."""
         return len(self.rows) < self.total
 
 
-def read_table(
+def read_subscription_table(
     period: Period,
     *,
     sort: str = "failing",
@@ -342,14 +361,14 @@ def read_table(
     limit: int,
     survey: UnhealthySubscriptions | None = None,
     then: Sequence[UUID] = (),
-) -> Table:
+) -> SubscriptionTable:
     """Load the table of subscriptions.
 
     Pass ``survey`` if it is already loaded. The ids in ``then`` rank after the unhealthy ones.
     """
     if survey is None:
-        survey = ops.health.find_unhealthy(ctx, period.whose, period.sub)
-    worst = list(dict.fromkeys([*survey.ranked(), *then]))
+        survey = ops.health.find_unhealthy(ctx, period.effective_tenant, period.sub)
+    worst = list(dict.fromkeys([*survey.ids_worst_first(), *then]))
     unexamined = 0
     if state and state != Health.PAUSED:
         worst = survey.ids_with_health(Health(state))
@@ -372,13 +391,13 @@ def read_table(
             query, _MAX_SORTED_SUBSCRIPTIONS, worst[:_MAX_TABLE_ROWS]
         )
     ids = _sort_ids_by_metric(candidate_ids, sort, worst, period)[:limit]
-    return Table(_read_rows(ids, period, survey), total + unexamined, sort)
+    return SubscriptionTable(_read_table_rows(ids, period, survey), total + unexamined, sort)
 
 
 def _select_matching_ids(
     period: Period, state: str | None, name: str | None, ids_in_state: Sequence[UUID]
 ) -> Select[Any]:
-    query = select_subscription_ids(period.whose)
+    query = select_subscription_ids(period.effective_tenant)
     if name:
         query = query.where(SubscriptionRow.name.icontains(name, autoescape=True))
     if period.sub is not None:
@@ -423,7 +442,7 @@ def _sort_ids_by_metric(
                 period.window,
                 ids,
                 of=COUNTERS_ONLY,
-                tenant=period.whose,
+                tenant=period.effective_tenant,
             )
             scores = {id_: each.retry_rate for id_, each in figures.items()}
         case "p95":
@@ -432,10 +451,12 @@ def _sort_ids_by_metric(
                 read_subscription_figures,
                 period.window,
                 ids,
-                of=MEASURES_IN_SEGMENT[END_TO_END_KIND],
-                tenant=period.whose,
+                of=DURATION_KINDS_IN_SEGMENT[END_TO_END_KIND],
+                tenant=period.effective_tenant,
             )
-            totals = {id_: each.percentiles_of(END_TO_END_KIND) for id_, each in figures.items()}
+            totals = {
+                id_: each.percentiles_of_segment(END_TO_END_KIND) for id_, each in figures.items()
+            }
             scores = {id_: total.p95_ms for id_, total in totals.items() if total}
         case "dlq":
             backlogs = ops.statistics.run_merged_query(
@@ -452,17 +473,17 @@ def _sort_ids_by_metric(
     return sorted(ids, key=sort_key)
 
 
-def _read_rows(
+def _read_table_rows(
     ids: Sequence[UUID], period: Period, survey: UnhealthySubscriptions | None
-) -> Sequence[Row]:
+) -> Sequence[SubscriptionTableRow]:
     reads = ops.statistics.QueryBatch(ctx)
     pending_reads = (
         reads.add(
             read_subscription_figures,
             period.window,
             ids,
-            of=MEASURES_IN_SEGMENT[END_TO_END_KIND],
-            tenant=period.whose,
+            of=DURATION_KINDS_IN_SEGMENT[END_TO_END_KIND],
+            tenant=period.effective_tenant,
         ),
         reads.add(backlog.read_subscription_backlogs, ids, tenant=g.actor.tenant),
         reads.add(backlog.read_last_failures, ids),
@@ -494,14 +515,14 @@ def _read_rows(
         ctx, undiagnosed_ids, may_wait=not survey or bool(survey.estimates)
     )
     return [
-        Row(
+        SubscriptionTableRow(
             *row_by_id[subscription_id][:6],
             is_failing=subscription_id in healths
             and healths[subscription_id].health is Health.FAILING,
             figures=figures[subscription_id],
             per_minute=figures[subscription_id].delivered
-            / period.minutes_since_creation(row_by_id[subscription_id].created_at),
-            total=figures[subscription_id].percentiles_of(END_TO_END_KIND),
+            / period.length_in_minutes(row_by_id[subscription_id].created_at),
+            total=figures[subscription_id].percentiles_of_segment(END_TO_END_KIND),
             standing=backlogs[subscription_id],
             failure=failures.get(subscription_id),
             streak=streaks[subscription_id],
@@ -528,16 +549,16 @@ def read_status_context(id_: UUID) -> dict[str, Any]:
     slowdowns = reads.add(read_slowdowns, [id_])
     failures = reads.add(backlog.read_last_failures, [id_])
     current_backlog = reads.add(
-        backlog.read_backlog, id_, tenant=g.actor.tenant, counts_dead=not is_portal()
+        backlog.read_backlog, id_, tenant=g.actor.tenant, counts_dead=not is_portal_request()
     )()
-    health = _add_unreplicated_status(healths(), [id_])[id_]
+    health = _add_health_of_unreplicated(healths(), [id_])[id_]
     slowdown = slowdowns().get(id_)
     diagnosis = ops.health.read_subscription_health(ctx, [id_]).get(id_)
     is_limited = _is_held_up_by_limits(subscription, owner, current_backlog.oldest_due_at)
     backlog_in_words = ""
     if slowdown or is_limited:
         trend = ops.statistics.run_merged_query(ctx, read_backlog_trend, id_, tenant=g.actor.tenant)
-        backlog_in_words = trend.describe_backlog
+        backlog_in_words = trend.backlog_sentence
     has_key_pair = subscription.signature_scheme == "ed25519"
     return {
         "subscription": subscription,
@@ -549,7 +570,8 @@ def read_status_context(id_: UUID) -> dict[str, Any]:
         "backlog_in_words": backlog_in_words,
         "whole_url": unmasked_url(id_),
         "paused_by": _who_paused(health) if subscription.state == "paused" else None,
-        "knows_pauser": not fleet.fleet() or fleet.fleet().owner.name not in fleet.away(),
+        "knows_pauser": not fleet.fleet()
+        or fleet.fleet().owner.name not in fleet.list_missing_nodes(),
         "away": ops.tenants.find_unreachable_tenants(ctx, [tenant]).get(tenant),
         "diagnosis": diagnosis,
         "is_failing": diagnosis is not None and diagnosis.health is Health.FAILING,
@@ -560,7 +582,7 @@ def read_status_context(id_: UUID) -> dict[str, Any]:
         "public_keys": subscriptions.list_public_keys(conn, id_) if has_key_pair else [],
         "strip": compute_retry_schedule(subscription),
         "unknown_types": picker.unknown_pattern_warnings(subscription.event_types),
-        "success": read_success_charts([id_])[id_] if is_portal() else None,
+        "success": read_success_charts([id_])[id_] if is_portal_request() else None,
         "overlap_end": subscriptions.read_old_secrets_expiry(conn, id_),
         "actions": actions.actions_for_subscription(
             subscription, g.actor.role, has_old_secrets=has_old_secrets(conn, id_)
@@ -580,11 +602,11 @@ def _is_held_up_by_limits(
     )
     return (
         has_limits
-        and ops.statistics.QueryBatch(ctx, subscription.tenant).add(backlog.has_workers)()
+        and ops.statistics.QueryBatch(ctx, subscription.tenant).add(backlog.has_running_workers)()
     )
 
 
-def _read_recent_wait_reason(subscription: Subscription) -> WaitReason | None:
+def _read_recent_wait_reason(subscription: Subscription) -> DeliveryWaitReason | None:
     """Return why a recent delivery is waiting for an OAuth2 token or an expression, if one is."""
     if not (subscription.oauth2 or subscription.filter or subscription.transform):
         return None
@@ -594,7 +616,7 @@ def _read_recent_wait_reason(subscription: Subscription) -> WaitReason | None:
     )
 
 
-def read_tab_lists(id_: UUID, period: Period, tab: str | None) -> dict[str, Any]:
+def read_tab_context(id_: UUID, period: Period, tab: str | None) -> dict[str, Any]:
     """Load what a tab lists: the responses and dead letters, or the newest deliveries."""
     list_filter = DeliveryFilter(sub=(id_,))
     context: dict[str, Any] = {
@@ -607,38 +629,38 @@ def read_tab_lists(id_: UUID, period: Period, tab: str | None) -> dict[str, Any]
         context["incidents"] = recent.rows
     if tab != "activity":
         rows = ops.deliveries.list_page(ctx, list_filter, limit=_MAX_RECENT_DELIVERIES).rows
-        return context | {"rows": rows, "drawn": Rows.of(rows)}
+        return context | {"rows": rows, "drawn": DeliveryListRows.on_fitting_time_scale(rows)}
     samples = ops.statistics.make_node_query_runner(ctx)(
         lambda node: backlog.count_by_http_status(node, id_, period.window)
     )
     sizes = [sum(each.count for each in sample) for sample in samples]
     return context | {
-        "answers": backlog.StatusCount.merged(samples),
-        "newest": sum(sizes) if backlog.STATUS_SAMPLE_SIZE in sizes else None,
+        "answers": backlog.HttpStatusCount.merge_from_nodes(samples),
+        "newest": sum(sizes) if backlog.HTTP_STATUS_SAMPLE_SIZE in sizes else None,
         "groups": ops.dead_letters.read_groups(ctx, list_filter),
     }
 
 
 @dataclass(frozen=True, slots=True)
-class WaitReason:
+class DeliveryWaitReason:
     """Why a delivery waits without having failed."""
 
     delivery_id: UUID
-    reason: str  # a key of ``customer_wording.FIXABLE_WAIT_TEXTS``
+    reason: str  # a key of ``customer_wording.FIXABLE_RELEASE_TEXTS``
     message: str | None
 
 
-def _find_wait_reason(rows: Sequence[Delivery]) -> WaitReason | None:
+def _find_wait_reason(rows: Sequence[Delivery]) -> DeliveryWaitReason | None:
     """Return why the first retrying delivery waits, if for an OAuth2 token or an expression."""
     waiting = next((row for row in rows if row.current_state is State.RETRIED), None)
     if waiting is None:
         return None
-    with fleet.on(ctx.locate(lambda conn: deliveries.get_delivery(conn, waiting.id))):
+    with fleet.on_node(ctx.find_node_where(lambda conn: deliveries.get_delivery(conn, waiting.id))):
         details = read_detailed_delivery(connection(), waiting.id, limit=2)
     for row in details.timeline.rows[-2:]:
         reason = str((row.detail or {}).get("reason"))
-        if row.state == Fact.RELEASED and reason in customer_wording.FIXABLE_WAIT_TEXTS:
-            return WaitReason(waiting.id, reason, row.error_message)
+        if row.state == Fact.RELEASED and reason in customer_wording.FIXABLE_RELEASE_TEXTS:
+            return DeliveryWaitReason(waiting.id, reason, row.error_message)
     return None
 
 
@@ -680,20 +702,20 @@ def compute_retry_schedule(subscription: Subscription) -> RetrySchedule:
         cap=timedelta(seconds=subscription.backoff_cap_seconds),
         preset=subscription.retry_preset,
     )
-    horizon = PRESETS[policy.preset].horizon if policy.preset else None
+    horizon = RETRY_PRESETS[policy.preset].horizon if policy.preset else None
     attempts = [ScheduledAttempt(1, None, timedelta(0))]
     at = timedelta(0)
     for number in range(2, policy.max_attempts + 1):
-        step = policy.step(number - 1)
-        at += step * policy.jitter[1]
+        step = policy.delay_before_jitter(number - 1)
+        at += step * policy.jitter_range[1]
         attempts.append(ScheduledAttempt(number, step, at))
     ends_after = at if horizon is None else min(at, horizon)
     return RetrySchedule(
-        attempts[:_ATTEMPTS_SHOWN],
-        max(0, len(attempts) - _ATTEMPTS_SHOWN),
+        attempts[:_MAX_SCHEDULE_ATTEMPTS_SHOWN],
+        max(0, len(attempts) - _MAX_SCHEDULE_ATTEMPTS_SHOWN),
         ends_after,
         horizon,
-        policy.jitter,
+        policy.jitter_range,
     )
 
 
@@ -705,11 +727,13 @@ def compute_retry_schedule(subscription: Subscription) -> RetrySchedule:
 @also_in_portal
 def test_result(subscription_id: str, event_id: str) -> Response:
     """Show the response to a test event. The page polls until there is one."""
-    sub = subscriptions.get_subscription(connection(), read_id(subscription_id, "subscription"))
+    sub = subscriptions.get_subscription(
+        connection(), parse_path_id(subscription_id, "subscription")
+    )
     id_ = locate_event(event_id)
     conn = connection()
     event = get_event(conn, id_)
-    rows = deliveries.list_of_event(conn, event.id)
+    rows = deliveries.list_event_deliveries(conn, event.id)
     delivery = next((row for row in rows if row.subscription_id == sub.id), None)
     if delivery is None and event.only_subscription_id != sub.id:
         raise NotFoundError("This endpoint has no such test.")
@@ -724,8 +748,8 @@ def test_result(subscription_id: str, event_id: str) -> Response:
     else:
         release = _find_wait_reason([delivery]) if delivery else None
         wait_reason = release.reason if release else ""
-        delay = _test_delay_reason(sub, event.created_at, wait_reason)
-        if is_htmx() and request.args.get("shown") == delay:
+        delay = _why_test_event_waits(sub, event.created_at, wait_reason)
+        if is_htmx_fragment_request() and request.args.get("shown") == delay:
             # The status is unchanged, so send nothing: screen readers would repeat replaced text.
             return Response(status=204)
         context |= {"outcome": "held" if delay else "pending", "delay": delay}
@@ -744,14 +768,14 @@ def _read_test_outcome(delivery: Delivery) -> dict[str, Any]:
     }
 
 
-def _test_delay_reason(sub: Subscription, published_at: datetime, wait_reason: str) -> str:
+def _why_test_event_waits(sub: Subscription, published_at: datetime, wait_reason: str) -> str:
     """Return why a test is delayed, or an empty string if its response is expected any moment."""
     if backlog.read_subscription_health(connection(), [sub.id])[sub.id].tenant_paused_at:
         return "tenant"
     if sub.state == "paused":
         return "paused"
-    if not backlog.has_workers(connection()):
+    if not backlog.has_running_workers(connection()):
         return "stopped"
     if wait_reason:
         return wait_reason
-    return "late" if g.now - published_at > _TEST_LATE_AFTER else ""
+    return "late" if g.now - published_at > _TEST_EVENT_LATE_AFTER else ""

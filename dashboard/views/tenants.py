@@ -15,7 +15,7 @@ from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
 from fencepost.dashboard.auth import requires_role
-from fencepost.dashboard.charts.panels import CHART_CONTEXT
+from fencepost.dashboard.charts.panels import CHART_TEMPLATE_CONTEXT
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection
@@ -26,29 +26,29 @@ from fencepost.dashboard.ui.dead_groups import arrange_groups_by_cause, read_dis
 from fencepost.dashboard.ui.filters import narrow_to_dead_letters
 from fencepost.dashboard.ui.htmx import (
     redirect_after_post,
+    render_block_or_304,
     render_list,
     render_page_or_fragment,
-    render_refreshing_block,
 )
 from fencepost.dashboard.ui.layout import rows_per_page
 from fencepost.dashboard.ui.names import read_query_choice, select_subscription_ids
 from fencepost.dashboard.ui.periods import read_period
-from fencepost.dashboard.ui.stale_forms import hidden_field_hashes, refuse_stale
+from fencepost.dashboard.ui.stale_forms import refuse_stale_form, saved_value_hashes
 from fencepost.dashboard.ui.subscription_form import to_api_value
-from fencepost.dashboard.views.subscriptions import read_table
+from fencepost.dashboard.views.subscriptions import read_subscription_table
 from fencepost.deliveries import filters
 from fencepost.deliveries.dead_letters import DeadGroups
 from fencepost.deliveries.filters import DeliveryFilter, Page
-from fencepost.errors import InvalidInputError, NodeAwayError, NotFoundError
+from fencepost.errors import InvalidInputError, NodeUnreachableError, NotFoundError
 from fencepost.models import MAX_ROWS_COUNTED, Tenant
 from fencepost.store.access import accounts
 from fencepost.store.configuration import tenants
-from fencepost.store.fleet.moves import list_moves
+from fencepost.store.fleet.moves import list_unfinished_moves
 from fencepost.store.statistics import backlog
 
 blueprint = Blueprint("tenants", __name__)
 
-_CURSOR_SCOPE: Final = "tenants"
+_PAGINATION_CURSOR_SCOPE: Final = "tenants"
 _MAX_TABLE_ROWS: Final = 20
 _LIMIT_FIELD_LABELS: Final = {
     "rate_limit_per_second": "Requests per second",
@@ -60,9 +60,11 @@ _LIMIT_FIELD_LABELS: Final = {
 @requires_role("viewer")
 def index() -> Response:
     """Page through tenants by id, or list those that match a search or have the most waiting."""
-    cursors = runtime().pagination_cursors()
+    cursors = runtime().cursor_codec()
     limit = rows_per_page()
-    search_text = filters.text("tenant", request.args.get("tenant", "").strip() or None)
+    search_text = filters.parse_search_text(
+        "tenant", request.args.get("tenant", "").strip() or None
+    )
     sort = read_query_choice("sort", ("name", "waiting"))
     waiting = _count_due_deliveries()
     page: Page[Tenant]
@@ -76,11 +78,11 @@ def index() -> Response:
         page = tenants.list_tenants(
             connection(),
             limit=limit,
-            after=cursors.read(
-                request.args.get("after") or None, scope=_CURSOR_SCOPE, field="after"
+            after=cursors.decode(
+                request.args.get("after") or None, scope=_PAGINATION_CURSOR_SCOPE, field="after"
             ),
-            before=cursors.read(
-                request.args.get("before") or None, scope=_CURSOR_SCOPE, field="before"
+            before=cursors.decode(
+                request.args.get("before") or None, scope=_PAGINATION_CURSOR_SCOPE, field="before"
             ),
         )
     owners = _tenant_by_subscription(Subscription.tenant.in_([row.id for row in page.rows]))
@@ -98,16 +100,16 @@ def index() -> Response:
         is_cut=is_truncated,
         waiting=waiting,
         streaks=streaks,
-        healths=ops.health.of_tenants(ctx, page.rows),
-        away=fleet.away(),
-        next=cursors.write(page.next, scope=_CURSOR_SCOPE),
-        prev=cursors.write(page.prev, scope=_CURSOR_SCOPE),
+        healths=ops.health.read_tenant_health(ctx, page.rows),
+        away=fleet.list_missing_nodes(),
+        next=cursors.encode(page.next, scope=_PAGINATION_CURSOR_SCOPE),
+        prev=cursors.encode(page.prev, scope=_PAGINATION_CURSOR_SCOPE),
     )
 
 
 def _search_tenants(part: str | None, first: Sequence[str], limit: int) -> Sequence[Tenant]:
     """Return the tenants whose id contains ``part``, with an exact match first."""
-    matches = tenants.find_tenants(connection(), part or "", first=first, limit=limit)
+    matches = tenants.search_tenants_by_id(connection(), part or "", first=first, limit=limit)
     with suppress(NotFoundError, InvalidInputError):
         exact = ops.tenants.read(ctx, part or "")
         return [exact, *(each for each in matches if each.id != exact.id)]
@@ -141,7 +143,7 @@ def _tenant_by_subscription(condition: ColumnElement[bool]) -> dict[UUID, str]:
 def show(tenant: str) -> Response:
     """Show one tenant."""
     return render_page_or_fragment(
-        "tenants/show.html", **_read_page_context(tenant), **CHART_CONTEXT
+        "tenants/show.html", **_read_page_context(tenant), **CHART_TEMPLATE_CONTEXT
     )
 
 
@@ -151,8 +153,8 @@ def region(tenant: str) -> Response:
     """Refresh a tenant's page. It contains forms, so it is rendered separately for each user."""
     context = _read_page_context(tenant)
     version = ({**context, "period": None}, str(g.actor.role))
-    return render_refreshing_block(
-        "tenants/show.html", "state", version=version, **context, **CHART_CONTEXT
+    return render_block_or_304(
+        "tenants/show.html", "state", version=version, **context, **CHART_TEMPLATE_CONTEXT
     )
 
 
@@ -165,15 +167,15 @@ def _read_page_context(id_: str) -> dict[str, Any]:
     dlq_filter = narrow_to_dead_letters(DeliveryFilter(tenant=(id_,)))
     try:
         grouped = ops.dead_letters.read_groups(ctx, dlq_filter, maximum=_MAX_TABLE_ROWS)
-    except NodeAwayError:
+    except NodeUnreachableError:
         grouped = DeadGroups(())
-    table = read_table(period, limit=_MAX_TABLE_ROWS)
+    table = read_subscription_table(period, limit=_MAX_TABLE_ROWS)
     return {
         "tenant": tenant,
         "period": period,
         # The page shows only two fields of the activity: its last success and ``failing_since``.
         "activity": reads.add(tenants.read_activity, tenant, current_backlog)(),
-        "diagnosis": ops.health.of_tenants(ctx, [tenant]).get(id_),
+        "diagnosis": ops.health.read_tenant_health(ctx, [tenant]).get(id_),
         "standing": current_backlog,
         "table": table,
         "healths": {row.id: row.diagnosis.health for row in table.rows if row.diagnosis},
@@ -183,9 +185,9 @@ def _read_page_context(id_: str) -> dict[str, Any]:
             grouped, (), dlq_filter, before=read_displayed_hashes()
         ),
         "actions": actions.actions_for_tenant(tenant, g.actor),
-        "is_away": tenant.node in fleet.away(),
+        "is_away": tenant.node in fleet.list_missing_nodes(),
         # A bound user sees no moves, because ``tenant.node`` is hidden from them.
-        "moves": list_moves(connection(), id_) if tenant.node else (),
+        "moves": list_unfinished_moves(connection(), id_) if tenant.node else (),
     }
 
 
@@ -205,7 +207,7 @@ def act(tenant: str, name: str) -> BaseResponse:
         if name == "resume":
             ops.pauses.resume_tenant(ctx, tenant, discard=request.form.get("waiting") == "discard")
         else:
-            with ctx.acting("tenant.pause", tenant, request_params={"reason": reason}) as (
+            with ctx.audited_action("tenant.pause", tenant, request_params={"reason": reason}) as (
                 conn,
                 actor,
             ):
@@ -230,8 +232,8 @@ def change(tenant: str) -> BaseResponse:
         name: to_api_value(name, request.form.get(name, "").strip()) for name in _LIMIT_FIELD_LABELS
     }
     try:
-        with ctx.acting("tenant.update", tenant) as (conn, actor):
-            refuse_stale(_limit_form_values(tenants.get_tenant(conn, tenant)))
+        with ctx.audited_action("tenant.update", tenant) as (conn, actor):
+            refuse_stale_form(_limit_form_values(tenants.get_tenant(conn, tenant)))
             tenants.update_tenant(conn, tenant, limits, actor=actor)
     except InvalidInputError as error:
         return _render_action_form(tenant, "update", fault=error)
@@ -251,7 +253,7 @@ def portal(tenant: str) -> Response:
 @requires_role("admin")
 def create_link(tenant: str) -> Response:
     """Create a portal link and show it once."""
-    with ctx.acting("tenant.portal_link", tenant) as (conn, actor):
+    with ctx.audited_action("tenant.portal_link", tenant) as (conn, actor):
         link = accounts.make_portal_link(
             conn,
             tenant,
@@ -267,7 +269,7 @@ def create_link(tenant: str) -> Response:
 @requires_role("admin")
 def end_sessions(tenant: str) -> Response:
     """End the tenant's portal sessions and unused links."""
-    with ctx.acting("tenant.end_sessions", tenant) as (conn, actor):
+    with ctx.audited_action("tenant.end_sessions", tenant) as (conn, actor):
         tenants.get_tenant(conn, tenant)
         ended = accounts.end_portal_sessions(conn, tenant, actor=actor)
     return render_page_or_fragment("tenants/portal.html", tenant=tenant, ended=ended)
@@ -295,7 +297,7 @@ def _render_action_form(id_: str, name: str, *, fault: InvalidInputError | None 
         status=422 if fault else 200,
         tenant=tenant,
         saved=saved,
-        was=hidden_field_hashes(saved),
+        was=saved_value_hashes(saved),
         action=next(each for each in actions.TENANT_ACTIONS if each.name == name),
         limits=_LIMIT_FIELD_LABELS if name == "update" else {},
         faults={fault.field: str(fault)} if fault else {},

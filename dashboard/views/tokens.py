@@ -14,7 +14,7 @@ from fencepost.dashboard.auth import requires_role, resolve_acting_tenant
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
-from fencepost.dashboard.ui.names import read_id
+from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.errors import InvalidInputError
 from fencepost.models import ApiToken
 from fencepost.store.access import accounts
@@ -38,7 +38,7 @@ def create() -> Response:
     """Create a token and show it once."""
     form = request.form
     try:
-        with ctx.acting("token.create") as (conn, actor):
+        with ctx.audited_action("token.create") as (conn, actor):
             token, secret = accounts.create_token(
                 conn,
                 form.get("name", ""),
@@ -59,8 +59,8 @@ def create() -> Response:
 @requires_role("admin")
 def revoke(token_id: str) -> BaseResponse:
     """Revoke a token immediately, and list the tokens that were created with it."""
-    id_ = read_id(token_id, "token")
-    with ctx.acting("token.revoke", id_) as (conn, actor):
+    id_ = parse_path_id(token_id, "token")
+    with ctx.audited_action("token.revoke", id_) as (conn, actor):
         accounts.revoke_token(conn, id_, actor=actor)
         children = accounts.list_descendant_tokens(conn, id_)
     if children:

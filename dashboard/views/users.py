@@ -12,7 +12,7 @@ from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
-from fencepost.dashboard.ui.names import read_id
+from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.errors import InvalidInputError
 from fencepost.models import User
 from fencepost.store.access import accounts, logins
@@ -35,7 +35,7 @@ def add() -> Response:
     role = request.form.get("role", "")
     unusable_hash = hash_random_password()
     try:
-        with ctx.acting("user.add") as (conn, actor):
+        with ctx.audited_action("user.add") as (conn, actor):
             user = accounts.add_user(
                 conn, name, password_hash=unusable_hash, role=role, actor=actor
             )
@@ -49,7 +49,7 @@ def add() -> Response:
 @requires_role("admin")
 def show(user_id: str) -> Response:
     """Show a user and their sessions."""
-    id_ = read_id(user_id, "user")
+    id_ = parse_path_id(user_id, "user")
     return render_page_or_fragment(
         "settings/user.html",
         user=accounts.get_user(connection(), id_),
@@ -62,9 +62,9 @@ def show(user_id: str) -> Response:
 @requires_role("admin")
 def reset_password(user_id: str) -> Response:
     """Invalidate a user's password and show a one-time login link."""
-    id_ = read_id(user_id, "user")
+    id_ = parse_path_id(user_id, "user")
     unusable_hash = hash_random_password()
-    with ctx.acting("user.reset_password", id_) as (conn, actor):
+    with ctx.audited_action("user.reset_password", id_) as (conn, actor):
         user, link = accounts.reset_password(conn, id_, unusable_hash, actor=actor)
     return _render_login_link(user, link, is_new=False)
 
@@ -73,8 +73,8 @@ def reset_password(user_id: str) -> Response:
 @requires_role("admin")
 def change(user_id: str, name: str) -> BaseResponse:
     """Change a user's role or status, or end their sessions."""
-    id_ = read_id(user_id, "user")
-    with ctx.acting(f"user.{name.replace('-', '_')}", id_) as (conn, actor):
+    id_ = parse_path_id(user_id, "user")
+    with ctx.audited_action(f"user.{name.replace('-', '_')}", id_) as (conn, actor):
         if name == "set-role":
             accounts.set_role(conn, id_, request.form.get("role", ""), actor=actor)
         elif name == "disable":
@@ -82,7 +82,7 @@ def change(user_id: str, name: str) -> BaseResponse:
         elif name == "enable":
             accounts.enable_user(conn, id_, actor=actor)
         elif session_id := request.form.get("session_id"):
-            logins.end_session(conn, id_, read_id(session_id, "session"), actor=actor)
+            logins.end_session(conn, id_, parse_path_id(session_id, "session"), actor=actor)
         else:
             logins.end_sessions(conn, id_, actor=actor)
     if id_ == g.actor.id:

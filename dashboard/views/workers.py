@@ -13,7 +13,11 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.ui.htmx import render_page_or_fragment, render_refreshing_block, shared
+from fencepost.dashboard.ui.htmx import (
+    coalesce_identical_requests,
+    render_block_or_304,
+    render_page_or_fragment,
+)
 from fencepost.store.sending.workers import find_settings_mismatches
 
 blueprint = Blueprint("workers", __name__)
@@ -28,16 +32,18 @@ def index() -> Response:
 
 @blueprint.get("/_f/workers")
 @requires_role("viewer")
-@shared
+@coalesce_identical_requests
 def table() -> Response:
     """Refresh the tables of workers and fenced writes."""
     context = _read_page_context(g.now)
-    return render_refreshing_block("workers/index.html", "table", version=context, **context)
+    return render_block_or_304("workers/index.html", "table", version=context, **context)
 
 
 def _read_page_context(now: datetime) -> Mapping[str, Any]:
     workers = ops.workers.read_workers(ctx, now)
-    mismatches = ctx.each(partial(find_settings_mismatches, conventions=ctx.settings.conventions))
+    mismatches = ctx.run_on_each_node(
+        partial(find_settings_mismatches, conventions=ctx.settings.conventions)
+    )
     return {
         "unlike": {
             id_: names for node_mismatches in mismatches for id_, names in node_mismatches.items()

@@ -14,7 +14,7 @@ from argon2 import PasswordHasher
 from argon2.exceptions import InvalidHashError, VerificationError
 
 from fencepost.errors import InvalidInputError, OverloadedError
-from fencepost.text import check_line
+from fencepost.text import check_single_line_text
 
 ROLES: Final = ("viewer", "operator", "admin")
 """Each role includes the permissions of those before it."""
@@ -41,15 +41,15 @@ TOKEN_SCOPES: Final = (
 """The parts of the API that a token can be limited to. Most are a route's first path segment."""
 
 MAX_NAME_LENGTH: Final = 64  # characters in a user or token name
-MAX_HOST_NAME_LENGTH: Final = 128  # characters in the user and tenant names of a portal link
-MAX_TOKEN_DAYS: Final = 3650
-PORTAL_LINK_SECONDS: Final = 3600
-MAX_LINK_SECONDS: Final = 7 * 86400
-SESSION_SECONDS: Final = 12 * 3600
+MAX_PORTAL_NAME_LENGTH: Final = 128  # characters in the user and tenant names of a portal link
+MAX_TOKEN_LIFETIME_DAYS: Final = 3650
+DEFAULT_PORTAL_LINK_SECONDS: Final = 3600
+MAX_PORTAL_LINK_SECONDS: Final = 7 * 86400
+SESSION_LIFETIME_SECONDS: Final = 12 * 3600
 MIN_PASSWORD_LENGTH: Final = 12  # characters in a new password; NIST SP 800-63B requires at least 8
 _MAX_PASSWORD_BYTES: Final = 1024  # longer passwords are rejected before hashing
 
-_HASHER: Final = PasswordHasher()
+_PASSWORD_HASHER: Final = PasswordHasher()
 
 # A hash deliberately takes 64 MiB and 0.2 s. Limit how many run and how many wait, so that a flood
 # of logins cannot exhaust the server's memory or threads.
@@ -57,10 +57,12 @@ _RUNNING_HASH_SEMAPHORE: Final = threading.BoundedSemaphore(2)
 _HASH_QUEUE_SEMAPHORE: Final = threading.BoundedSemaphore(16)
 
 
-def check_name(name: object) -> str:
+def check_user_name(name: object) -> str:
     """Validate a user name and return it as one NFKC-normalized line."""
-    line = check_line(name, field="name", max_length=MAX_NAME_LENGTH)
-    return check_line(unicodedata.normalize("NFKC", line), field="name", max_length=MAX_NAME_LENGTH)
+    line = check_single_line_text(name, field="name", max_length=MAX_NAME_LENGTH)
+    return check_single_line_text(
+        unicodedata.normalize("NFKC", line), field="name", max_length=MAX_NAME_LENGTH
+    )
 
 
 def normalize_user_name(name: str) -> str:
@@ -82,7 +84,7 @@ def hash_password(password: str) -> str:
             "password", f"the password must be at most {_MAX_PASSWORD_BYTES} bytes long"
         )
     with _hold_hashing_slot():
-        return _HASHER.hash(_encode_password(password))
+        return _PASSWORD_HASHER.hash(_encode_password(password))
 
 
 def hash_random_password() -> str:
@@ -101,7 +103,7 @@ def password_matches(password: str, password_hash: str | None) -> bool:
     candidate = b"" if too_long else _encode_password(password)
     with _hold_hashing_slot():
         try:
-            _HASHER.verify(password_hash or decoy, candidate)
+            _PASSWORD_HASHER.verify(password_hash or decoy, candidate)
         except (VerificationError, InvalidHashError):
             return False
     return not too_long and password_hash is not None
@@ -120,7 +122,7 @@ def _hold_hashing_slot() -> Iterator[None]:
 
 @cache
 def _decoy_password_hash() -> str:
-    return _HASHER.hash(secrets.token_hex(16))
+    return _PASSWORD_HASHER.hash(secrets.token_hex(16))
 
 
 def _encode_password(password: str) -> bytes:

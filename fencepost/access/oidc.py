@@ -30,15 +30,15 @@ from fencepost.settings import Settings
 from fencepost.settings.values import is_https_or_loopback
 from fencepost.trust.adapter import SystemTrustAdapter
 
-TIMEOUT_SECONDS: Final = 4.0
+PROVIDER_TIMEOUT_SECONDS: Final = 4.0
 _CLOCK_SKEW_SECONDS: Final = 60
 _ID_TOKEN_ALGORITHMS: Final = (
     "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512",
 )  # fmt: skip
 _REQUIRED_ENDPOINT_KEYS: Final = ("authorization_endpoint", "token_endpoint", "jwks_uri")
-_NAME_CLAIMS: Final = ("preferred_username", "email", "name")
+_USER_NAME_CLAIMS: Final = ("preferred_username", "email", "name")
 _MAX_SUBJECT_LENGTH: Final = 255  # the limit on ``sub`` in OpenID Connect Core, section 2
-_CHECK_CLIENT_HINT: Final = "; check the client id and secret, and FENCEPOST_OIDC_AUTH_METHOD"
+_BAD_CREDENTIALS_HINT: Final = "; check the client id and secret, and FENCEPOST_OIDC_AUTH_METHOD"
 _PROVIDER_CALL_SEMAPHORE: Final = threading.BoundedSemaphore(16)
 """Limits calls to the provider, so that anonymous logins cannot occupy all server threads."""
 
@@ -77,7 +77,7 @@ class _ProviderHttpSession(OAuth2Session):
         self.mount("https://", SystemTrustAdapter())
 
 
-class _Client(OAuth2Mixin[Any], OpenIDMixin, BaseApp[Any]):
+class _OidcClient(OAuth2Mixin[Any], OpenIDMixin, BaseApp[Any]):
     client_cls = _ProviderHttpSession
 
 
@@ -138,11 +138,11 @@ def claim_values(claims: Mapping[str, Any], name: str) -> tuple[str, ...]:
 
 
 def _name_from_claims(claims: Mapping[str, Any]) -> str | None:
-    names = (claims.get(each) for each in _NAME_CLAIMS)
+    names = (claims.get(each) for each in _USER_NAME_CLAIMS)
     return next((name for name in names if isinstance(name, str) and name.strip()), None)
 
 
-def _validate_id_token(client: _Client, token: Mapping[str, Any], nonce: str) -> dict[str, Any]:
+def _validate_id_token(client: _OidcClient, token: Mapping[str, Any], nonce: str) -> dict[str, Any]:
     try:
         claims = client.parse_id_token(token, nonce, leeway=_CLOCK_SKEW_SECONDS)
     except AuthlibBaseError as error:
@@ -159,14 +159,14 @@ def _validate_id_token(client: _Client, token: Mapping[str, Any], nonce: str) ->
 
 
 @contextmanager
-def _connect_to_provider(settings: Settings) -> Iterator[_Client]:
+def _connect_to_provider(settings: Settings) -> Iterator[_OidcClient]:
     """Discover the provider, and turn whatever fails in the block into a ProviderError."""
     if not _PROVIDER_CALL_SEMAPHORE.acquire(blocking=False):
         raise ProviderError("too many logins are waiting for it; try again in a few seconds")
     try:
         yield _discover_provider(settings)
     except (AuthlibBaseError, JoseError) as error:
-        hint = _CHECK_CLIENT_HINT if "_client" in str(error.error) else ""
+        hint = _BAD_CREDENTIALS_HINT if "_client" in str(error.error) else ""
         message = f"it answered with an error ({_describe_oauth_error(error, settings)}){hint}"
         raise ProviderError(message) from None
     except (ValueError, LookupError, TypeError, AttributeError, OverflowError):
@@ -177,9 +177,9 @@ def _connect_to_provider(settings: Settings) -> Iterator[_Client]:
         _PROVIDER_CALL_SEMAPHORE.release()
 
 
-def _discover_provider(settings: Settings) -> _Client:
+def _discover_provider(settings: Settings) -> _OidcClient:
     issuer = settings.oidc_issuer.rstrip("/")
-    with _ProviderHttpSession(default_timeout=TIMEOUT_SECONDS) as session:
+    with _ProviderHttpSession(default_timeout=PROVIDER_TIMEOUT_SECONDS) as session:
         url = f"{issuer}/.well-known/openid-configuration"
         response = session.request("GET", url, withhold_token=True, allow_redirects=False)
         response.raise_for_status()
@@ -197,22 +197,22 @@ def _discover_provider(settings: Settings) -> _Client:
     algorithms = [each for each in _ID_TOKEN_ALGORITHMS if each in offered]
     if not algorithms:
         raise ProviderError(f"it must sign ID tokens with one of {', '.join(_ID_TOKEN_ALGORITHMS)}")
-    client = _Client(
+    client = _OidcClient(
         FrameworkIntegration("oidc"),
         client_id=settings.oidc_client_id,
         client_secret=settings.oidc_client_secret,
         client_kwargs={
             "scope": " ".join(settings.oidc_scopes),
             "code_challenge_method": "S256",
-            "token_endpoint_auth_method": _auth_method(settings, metadata),
-            "default_timeout": TIMEOUT_SECONDS,
+            "token_endpoint_auth_method": _client_auth_method(settings, metadata),
+            "default_timeout": PROVIDER_TIMEOUT_SECONDS,
         },
     )
     client.server_metadata = metadata | {"id_token_signing_alg_values_supported": algorithms}
     return client
 
 
-def _auth_method(settings: Settings, metadata: Mapping[str, Any]) -> str:
+def _client_auth_method(settings: Settings, metadata: Mapping[str, Any]) -> str:
     if settings.oidc_client_secret is None:
         return "none"
     if settings.oidc_auth_method:
@@ -237,5 +237,5 @@ def _describe_request_error(error: OSError) -> str:
     if "CERTIFICATE_VERIFY_FAILED" in str(error):
         return "its certificate is not trusted; for a private CA, set REQUESTS_CA_BUNDLE"
     if "timed out" in str(error):
-        return f"it did not answer within {TIMEOUT_SECONDS:g} s"
+        return f"it did not answer within {PROVIDER_TIMEOUT_SECONDS:g} s"
     return "it cannot be reached"

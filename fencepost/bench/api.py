@@ -15,15 +15,15 @@ from typing import Any, Final
 from psycopg import Connection, sql
 
 from fencepost.bench import results
-from fencepost.bench.caller import Caller
+from fencepost.bench.caller import ApiCaller
 from fencepost.bench.database import Database, Processes, running_workers_and_api
 from fencepost.bench.receivers import Receivers, WebhookCounter, free_port, is_listening
 from fencepost.bench.results import (
     API_PARTS,
-    HEALTHY_PREFIX,
+    HEALTHY_SUBSCRIPTION_PREFIX,
+    BenchmarkPart,
+    BenchmarkPlan,
     LatencyPercentiles,
-    Part,
-    Plan,
     PublishCallResults,
 )
 from fencepost.store.queries import load_sql_file
@@ -33,51 +33,53 @@ _WARM_UP_FRACTION: Final = 0.25  # the warm-up's length, as a fraction of the me
 _DEFAULT_EVENTS_PER_SECOND: Final = 100.0
 
 
-def measure_api(db: Database, plan: Plan, receivers: Receivers) -> dict[str, PublishCallResults]:
+def measure_api(
+    db: Database, plan: BenchmarkPlan, receivers: Receivers
+) -> dict[str, PublishCallResults]:
     """Run the plan's HTTP parts. No worker may be running."""
     parts = [part for part in API_PARTS if part in plan.parts]
     if not parts:
         return {}
     port = free_port()
-    token = db.run("token", "create", "bench", "--role", "admin")
+    token = db.run_cli("token", "create", "bench", "--role", "admin")
     with (
         running_workers_and_api(db, plan.workers, port) as programs,
-        closing(Caller(port, token)) as caller,
+        closing(ApiCaller(port, token)) as caller,
         db.connect("owner") as conn,
     ):
-        programs.wait_for("the API to start", lambda: is_listening(port))
+        programs.wait_until("the API to start", lambda: is_listening(port))
         tenant = {"tenant": "bench"} if plan.has_tenant else {}
         for name, url in (
-            ("http", receivers.url(HEALTHY_PREFIX)),
+            ("http", receivers.endpoint_url(HEALTHY_SUBSCRIPTION_PREFIX)),
             ("latency", f"http://127.0.0.1:{caller.port}/"),
         ):
             fields = {"name": name, "url": url, "event_types": [f"bench.{name}"], **tenant}
             caller.post("subscriptions", json.dumps(fields).encode())
-        run = _Run(plan, receivers, programs, caller, conn)
-        return {part: run.measure(part) for part in parts}
+        run = _ApiBenchmark(plan, receivers, programs, caller, conn)
+        return {part: run.measure_part(part) for part in parts}
 
 
 @dataclass(frozen=True, slots=True)
-class _Run:
-    plan: Plan
+class _ApiBenchmark:
+    plan: BenchmarkPlan
     to: Receivers
     programs: Processes
-    caller: Caller
+    caller: ApiCaller
     conn: Connection[Any]
 
-    def measure(self, part: Part) -> PublishCallResults:
+    def measure_part(self, part: BenchmarkPart) -> PublishCallResults:
         """Warm up, measure, and check that the database has every event and outcome."""
-        warm_up, _ = self._publish(part, self.plan.seconds * _WARM_UP_FRACTION, start=0)
-        before = self._cpu_seconds()
+        warm_up, _ = self._publish_and_wait(part, self.plan.seconds * _WARM_UP_FRACTION, start=0)
+        before = self._cpu_seconds_by_program()
         began = time.monotonic()
-        count, latencies = self._publish(part, self.plan.seconds, start=warm_up)
+        count, latencies = self._publish_and_wait(part, self.plan.seconds, start=warm_up)
         elapsed_seconds = time.monotonic() - began
-        after = self._cpu_seconds()
+        after = self._cpu_seconds_by_program()
         total = warm_up + count
         delivered = 0 if part == "unsubscribed" else total
         expected = (total, delivered)
         params = {"event_type": f"bench.{part}"}
-        self._wait_for(
+        self._wait_until(
             f"the records of {total} events",
             lambda: self.conn.execute(_SQL.count_recorded, params).fetchone() == expected,
         )
@@ -95,7 +97,9 @@ class _Run:
             pss_mb=results.total_memory_mb(pids, "Pss"),
         )
 
-    def _publish(self, part: Part, seconds: float, *, start: int) -> tuple[int, Sequence[float]]:
+    def _publish_and_wait(
+        self, part: BenchmarkPart, seconds: float, *, start: int
+    ) -> tuple[int, Sequence[float]]:
         """Publish and wait for the workers. Return the number of events, and any latencies."""
         plan = self.plan
         path = f"events/bench.{part}"
@@ -104,28 +108,30 @@ class _Run:
         if part == "latency":
             rate = plan.rate or _DEFAULT_EVENTS_PER_SECOND
             numbers = range(start, start + max(1, int(rate * seconds)))
-            bodies = {number: plan.body(number) for number in numbers}
-            return len(bodies), self.caller.pace(path, bodies, rate=rate)
+            bodies = {number: plan.event_payload(number) for number in numbers}
+            return len(bodies), self.caller.measure_webhook_latency(path, bodies, rate=rate)
         arrivals = WebhookCounter(self.to)
-        body = plan.body(0)
-        count = self.caller.saturate(path, body, connections=plan.connections, seconds=seconds)
+        body = plan.event_payload(0)
+        count = self.caller.repeat_at_full_speed(
+            path, body, connections=plan.connections, seconds=seconds
+        )
         if part == "http":
-            self._wait_for(f"{count} webhooks", lambda: arrivals() >= count)
+            self._wait_until(f"{count} webhooks", lambda: arrivals() >= count)
         else:
             outbox = "webhook_tenant_outbox" if plan.has_tenant else "webhook_outbox"
             query = sql.SQL(_SQL.find_waiting).format(outbox=sql.Identifier(outbox))
-            self._wait_for("the fan-out", lambda: self.conn.execute(query).fetchone() is None)
+            self._wait_until("the fan-out", lambda: self.conn.execute(query).fetchone() is None)
         return count, ()
 
-    def _wait_for(self, what: str, is_done: Callable[[], bool]) -> None:
+    def _wait_until(self, what: str, is_done: Callable[[], bool]) -> None:
         # The timeout grows with the run's length, since the workers may have fallen further behind.
-        self.programs.wait_for(what, is_done, timeout=60 + 10 * self.plan.seconds)
+        self.programs.wait_until(what, is_done, timeout=60 + 10 * self.plan.seconds)
 
-    def _cpu_seconds(self) -> dict[str, float]:
-        return cpu_by_program(self.conn, self.programs, {"receiver": self.to.pid})
+    def _cpu_seconds_by_program(self) -> dict[str, float]:
+        return cpu_seconds_by_program(self.conn, self.programs, {"receiver": self.to.pid})
 
 
-def cpu_by_program(
+def cpu_seconds_by_program(
     conn: Connection[Any], programs: Processes, others: Mapping[str, int]
 ) -> dict[str, float]:
     """Return the CPU seconds that each program has used so far, including this process."""

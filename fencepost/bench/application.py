@@ -45,7 +45,7 @@ def invoice_payload(number: int, size: int) -> dict[str, object]:
 
 
 @dataclass(frozen=True, slots=True)
-class Client:
+class DatabaseClient:
     """One database client. It passes plain SQL straight to libpq, to be as light as pgbench."""
 
     conn: psycopg.Connection[Any]
@@ -55,17 +55,17 @@ class Client:
     size: int
     event_type: str
 
-    def run(self, order: dict[str, Any]) -> dict[int, float]:
+    def run_round(self, order: dict[str, Any]) -> dict[int, float]:
         """Run this client's share of a round. Return the seconds from BEGIN to COMMIT by event."""
         invoice = invoice_payload(0, order.get("size", self.size))
         lines = json.dumps(invoice["lines"])
         before_commit = {}
-        for number in self._numbers(order):
+        for number in self._paced_event_numbers(order):
             began = time.monotonic()
             tenant = self.tenants[number * 7919 % len(self.tenants)]
             key = str(uuid.uuid4())
-            self._execute("BEGIN")
-            self._execute(_INSERT_INVOICE_SQL, tenant, str(number))
+            self._execute_sql("BEGIN")
+            self._execute_sql(_INSERT_INVOICE_SQL, tenant, str(number))
             if order["way"] == "python":
                 invoice |= {"n": number, "at": round(began, 6)}
                 refs = {"invoice": str(number)}
@@ -79,14 +79,14 @@ class Client:
                 )
             elif statement := _PUBLISH_SQL_BY_METHOD.get(order["way"]):
                 body = f'{{"n": {number}, "at": {began:.6f}, "lines": {lines}}}'
-                self._execute(
+                self._execute_sql(
                     statement, self.event_type, body, key, tenant, f'{{"invoice": "{number}"}}'
                 )
             before_commit[number] = time.monotonic() - began
-            self._execute("COMMIT")
+            self._execute_sql("COMMIT")
         return before_commit
 
-    def _numbers(self, order: dict[str, Any]) -> Iterator[int]:
+    def _paced_event_numbers(self, order: dict[str, Any]) -> Iterator[int]:
         """Yield event numbers at their scheduled times, or at full speed until the round ends."""
         clients = order.get("clients", self.clients)
         if self.place >= clients:
@@ -101,7 +101,7 @@ class Client:
             if time.monotonic() >= order["until"]:
                 return
 
-    def _execute(self, statement: str, *values: str) -> None:
+    def _execute_sql(self, statement: str, *values: str) -> None:
         result = self.conn.pgconn.exec_params(statement.encode(), [v.encode() for v in values])
         if result.status == ExecStatus.FATAL_ERROR:
             raise psycopg.errors.error_from_result(result)
@@ -109,11 +109,11 @@ class Client:
 
 def _run_client_process(pipe: Pipe, index: int, config: dict[str, Any]) -> None:
     with psycopg.connect(config["url"], autocommit=True) as conn:
-        client = Client(
+        client = DatabaseClient(
             conn, index, config["clients"], config["tenants"], config["size"], config["event_type"]
         )
         while order := pipe.recv():
-            pipe.send(client.run(order))
+            pipe.send(client.run_round(order))
 
 
 def main() -> None:

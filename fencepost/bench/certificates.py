@@ -32,7 +32,9 @@ class Certificate:
         return self.key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
-def issue(name: str, by: Certificate | None = None, addresses: Sequence[str] = ()) -> Certificate:
+def issue_certificate(
+    name: str, by: Certificate | None = None, addresses: Sequence[str] = ()
+) -> Certificate:
     """Issue a server certificate for ``addresses``, or a CA certificate if there are none."""
     key = ec.generate_private_key(ec.SECP256R1())
     now = datetime.now(UTC)

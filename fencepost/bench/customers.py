@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fencepost.bench import hosts
-from fencepost.bench.certificates import issue
+from fencepost.bench.certificates import issue_certificate
 from fencepost.bench.database import Database, Processes
 from fencepost.bench.receivers import ReceiverError, free_port
 from fencepost.bench.responder import RESPONSE_HEADERS
@@ -21,7 +21,7 @@ from fencepost.local.processes import argv_exiting_with_parent
 
 _FIRST_HOST_ADDRESS: Final = IPv4Address("127.16.0.1")
 _ADDRESSES_PER_CERTIFICATE: Final = 100  # hosts share certificates, as they do behind a CDN
-_BASE_TIMEOUT_SECONDS: Final = 180.0  # the shortest timeout when waiting for all webhooks
+_MIN_WEBHOOK_WAIT_SECONDS: Final = 180.0  # the shortest timeout when waiting for all webhooks
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,7 +48,7 @@ class CustomerServers:
     tenants: Sequence[str]
     db: Database
 
-    def ask(self, value: object) -> str:
+    def send_command(self, value: object) -> str:
         """Send a line of JSON to the hosts process, and return its reply."""
         assert self.process.stdin  # noqa: S101 - stdin and stdout are pipes
         assert self.process.stdout  # noqa: S101
@@ -57,16 +57,16 @@ class CustomerServers:
             raise ReceiverError("the receivers ended; they need all of 127.0.0.0/8, as Linux has")
         return response
 
-    def report(self, since: int | None = None) -> Any:  # noqa: ANN401
+    def read_counters(self, since: int | None = None) -> Any:  # noqa: ANN401
         """Return the hosts' counters, and the delay of each event from number ``since`` on."""
-        return json.loads(self.ask(since))
+        return json.loads(self.send_command(since))
 
-    def wait_for(self, events: int, programs: Processes, *, seconds: float) -> None:
+    def wait_for_webhooks(self, events: int, programs: Processes, *, seconds: float) -> None:
         """Wait for a total of ``events``. The timeout grows with the ``seconds`` of publishing."""
-        programs.wait_for(
+        programs.wait_until(
             f"{events} webhooks",
-            lambda: self.report()["events"] >= events,
-            timeout=_BASE_TIMEOUT_SECONDS + 20 * seconds,
+            lambda: self.read_counters()["events"] >= events,
+            timeout=_MIN_WEBHOOK_WAIT_SECONDS + 20 * seconds,
         )
 
 
@@ -106,7 +106,7 @@ def running_customer_servers(
     pipe = subprocess.PIPE
     with subprocess.Popen(argv, stdin=pipe, stdout=pipe, text=True) as process:  # noqa: S603 - our own program
         servers = CustomerServers(process, list(urls), db)
-        servers.ask(config)
+        servers.send_command(config)
         yield servers
 
 
@@ -117,18 +117,18 @@ def _subscribe_tenants(db: Database, urls: dict[str, str]) -> None:
     ]
     path = db.folder / "subscriptions.yaml"
     path.write_text(json.dumps({"subscriptions": entries}, indent=0), encoding="utf-8")
-    db.run("apply", "-f", str(path))
+    db.run_cli("apply", "-f", str(path))
 
 
 def _write_certificates(addresses: Sequence[str], root_file: Path) -> dict[str, str]:
     """Write all certificates, and return the path of each address's key and chain."""
-    root = issue("Benchmark root")
+    root = issue_certificate("Benchmark root")
     root_file.write_bytes(root.pem)
-    intermediate = issue("Benchmark intermediate", root)
+    intermediate = issue_certificate("Benchmark intermediate", root)
     files: dict[str, str] = {}
     for first in range(0, len(addresses), _ADDRESSES_PER_CERTIFICATE):
         group = addresses[first : first + _ADDRESSES_PER_CERTIFICATE]
-        leaf = issue("Receiver", intermediate, group)
+        leaf = issue_certificate("Receiver", intermediate, group)
         path = root_file.with_name(f"host-{first}.pem")
         path.write_bytes(leaf.key_pem + leaf.pem + intermediate.pem)
         files |= dict.fromkeys(group, str(path))

@@ -19,14 +19,14 @@ from typing import Any, Final
 from psycopg import Connection, sql
 
 from fencepost.bench import results
-from fencepost.bench.results import Plan
+from fencepost.bench.results import BenchmarkPlan
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import FencepostError
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.local.processes import argv_exiting_with_parent, describe_exit
 from fencepost.settings import Settings
 from fencepost.store.connections import (
-    Role,
+    DatabaseRole,
     connect,
     connect_without_role,
     translate_database_errors,
@@ -34,7 +34,7 @@ from fencepost.store.connections import (
 from fencepost.store.queries import load_sql_file
 from fencepost.store.schema import migrate
 
-_INHERITED_SETTINGS: Final = (
+_INHERITED_ENV_SETTINGS: Final = (
     "CONCURRENCY", "CONNECT_SECONDS", "DEADLINE_SECONDS", "KEEP_RESPONSES", "LEASE_SECONDS",
     "MAX_IN_FLIGHT_PER_SUBSCRIPTION",
 )  # fmt: skip
@@ -42,7 +42,7 @@ _INHERITED_SETTINGS: Final = (
 
 _PREALLOCATED_WAL_SEGMENTS: Final = 32  # enough WAL for about 100,000 deliveries
 _SQL: Final = load_sql_file("bench.sql")
-_START_TIMEOUT_SECONDS: Final = 60.0
+_PROCESS_START_TIMEOUT_SECONDS: Final = 60.0
 _SHUTDOWN_MARGIN_SECONDS: Final = 30.0
 
 
@@ -56,11 +56,11 @@ class Database:
     python: str = sys.executable  # the interpreter with the Fencepost release to measure
     admin_url: str = field(default="", repr=False)  # a login that may run CHECKPOINT
 
-    def run(self, *arguments: str) -> str:
+    def run_cli(self, *arguments: str) -> str:
         """Run a ``fencepost`` command on this database and return its output."""
-        return run_command(self.python, self.environ, *arguments)
+        return run_fencepost_command(self.python, self.environ, *arguments)
 
-    def connect(self, role: Role) -> Connection[Any]:
+    def connect(self, role: DatabaseRole) -> Connection[Any]:
         """Connect in autocommit mode, without a statement timeout."""
         url = self.environ["FENCEPOST_DATABASE_URL"]
         conn = connect(url, role=role, schema=self.settings.schema, name="fencepost bench")
@@ -70,7 +70,7 @@ class Database:
 
 @contextmanager
 def temporary_database(
-    plan: Plan, *, say: Callable[[str], None], python: str = sys.executable
+    plan: BenchmarkPlan, *, say: Callable[[str], None], python: str = sys.executable
 ) -> Iterator[Database]:
     """Create a temporary database on the configured server, or else on an embedded one."""
     configured = Settings.load()
@@ -81,24 +81,24 @@ def temporary_database(
         if url is not None and not _may_create_database(url):
             say("this login may not create databases; using an embedded server instead")
             url = None
-        server = _create_on_embedded(folder) if url is None else _create_on_server(url)
+        server = _embedded_database(folder) if url is None else _temp_database_on_server(url)
         with server as (database_url, admin_url):
-            environ = environ_for(plan, folder, database_url)
+            environ = benchmark_environ(plan, folder, database_url)
             settings = Settings.load(environ)
             if python == sys.executable:
                 migrate(database_url, settings.schema)
             else:
-                if "0.2.0" in run_command(python, os.environ, "--version"):
+                if "0.2.0" in run_fencepost_command(python, os.environ, "--version"):
                     # Version 0.2.0 does not know TENANT_ALLOW_NETWORKS, and would refuse to start.
                     del environ["FENCEPOST_TENANT_ALLOW_NETWORKS"]
-                run_command(python, environ, "migrate")
+                run_fencepost_command(python, environ, "migrate")
             yield Database(settings, environ, folder, python, admin_url)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
 
 
 @contextmanager
-def _create_on_embedded(folder: Path) -> Iterator[tuple[str, str]]:
+def _embedded_database(folder: Path) -> Iterator[tuple[str, str]]:
     with EmbeddedServer(folder / "home") as server:
         preallocate_wal(server.superuser_url())
         yield server.url(), server.superuser_url()
@@ -117,18 +117,18 @@ def preallocate_wal(url: str) -> None:
 
 
 @contextmanager
-def _create_on_server(url: str) -> Iterator[tuple[str, str]]:
+def _temp_database_on_server(url: str) -> Iterator[tuple[str, str]]:
     name = f"fencepost_bench_{secrets.token_hex(4)}"
-    _execute(url, sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))
+    _execute_sql(url, sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))
     separator = "&" if "?" in url else "?"
     try:
         # The appended dbname overrides the database that the URL already names.
         yield f"{url}{separator}dbname={name}", url
     finally:
-        _execute(url, sql.SQL("DROP DATABASE {} WITH (FORCE)").format(sql.Identifier(name)))
+        _execute_sql(url, sql.SQL("DROP DATABASE {} WITH (FORCE)").format(sql.Identifier(name)))
 
 
-def _execute(url: str, statement: sql.Composed) -> None:
+def _execute_sql(url: str, statement: sql.Composed) -> None:
     with translate_database_errors(), connect_without_role(url) as conn:
         conn.execute(statement)
 
@@ -142,22 +142,22 @@ def _may_create_database(url: str) -> bool:
     return row is not None and bool(row[0])
 
 
-def environ_for(plan: Plan, folder: Path, url: str) -> dict[str, str]:
+def benchmark_environ(plan: BenchmarkPlan, folder: Path, url: str) -> dict[str, str]:
     """Return the environment for a benchmark's processes, with new keys."""
     inherited = {
         name: text
         for name, text in os.environ.items()
         if not name.startswith("FENCEPOST_")
-        or name.removeprefix("FENCEPOST_") in _INHERITED_SETTINGS
+        or name.removeprefix("FENCEPOST_") in _INHERITED_ENV_SETTINGS
     }
     overrides = {
         "ALLOW_HTTP": "1",
         "ALLOW_NETWORKS": "127.0.0.0/8",
         "TENANT_ALLOW_NETWORKS": "127.0.0.0/8",
         "DATABASE_URL": url,
-        "ENDPOINT_KEYS": Keyring.generate(),
+        "ENDPOINT_KEYS": Keyring.generate_key_setting(),
         "HOME": str(folder / "home"),
-        "KEYS": Keyring.generate(),
+        "KEYS": Keyring.generate_key_setting(),
         "NODE_NAME": "bench",
         "SECRET_KEY": secrets.token_urlsafe(32),
         "TRANSPORT": plan.transport,
@@ -180,18 +180,18 @@ class Processes:
         """The process ids by name."""
         return {log.stem: process.pid for log, process in self._processes.items()}
 
-    def wait_for(
+    def wait_until(
         self,
         description: str,
         is_done: Callable[[], bool],
         *,
-        timeout: float = _START_TIMEOUT_SECONDS,
+        timeout: float = _PROCESS_START_TIMEOUT_SECONDS,
     ) -> None:
         """Poll a condition. Raise ProcessError on timeout, or if a process exits."""
         until = time.monotonic() + timeout
         tick = threading.Event()
         while not is_done():
-            self.check()
+            self.raise_if_any_exited()
             if time.monotonic() > until:
                 raise ProcessError(f"timed out waiting for {description}")
             tick.wait(0.02)
@@ -199,12 +199,12 @@ class Processes:
     def wait_until_delivered(self, conn: Connection[Any], event_type: str, events: int) -> None:
         """Wait until the database has this many events of a type, each delivered once."""
         params = {"event_type": event_type}
-        self.wait_for(
+        self.wait_until(
             f"the records of {events} events",
             lambda: conn.execute(_SQL.count_recorded, params).fetchone() == (events, events),
         )
 
-    def check(self) -> None:
+    def raise_if_any_exited(self) -> None:
         """Raise ProcessError if a process has exited."""
         for log, process in self._processes.items():
             if (status := process.poll()) is not None:
@@ -214,7 +214,7 @@ class Processes:
         """Return the total CPU time used so far."""
         return sum(results.cpu_seconds(process.pid) for process in self._processes.values())
 
-    def memory_mb(self, *, peak: bool = False) -> float | None:
+    def largest_rss_mb(self, *, peak: bool = False) -> float | None:
         """Return the current or peak RSS of the largest process, or None if unknown."""
         return results.largest_rss_mb(
             (process.pid for process in self._processes.values()), peak=peak
@@ -233,7 +233,7 @@ class Processes:
                 process.wait()
 
 
-def run_command(python: str, environ: Mapping[str, str], *arguments: str) -> str:
+def run_fencepost_command(python: str, environ: Mapping[str, str], *arguments: str) -> str:
     """Run a ``fencepost`` command and return its output. Raise ProcessError if it fails."""
     argv = argv_exiting_with_parent(_fencepost_argv(python, *arguments))
     result = subprocess.run(argv, env=environ, capture_output=True, text=True, check=False)  # noqa: S603 - our own program
@@ -275,7 +275,7 @@ def _running_processes(
     pool = Processes({log: _start_process(argv, environ, log) for log, argv in by_log.items()})
     try:
         with db.connect("owner") as conn:
-            pool.wait_for(
+            pool.wait_until(
                 "the workers to start",
                 lambda: conn.execute(_SQL.count_running_workers).fetchone() == (count,),
             )

@@ -24,15 +24,15 @@ _EVENT_BODY_PATTERN: Final = re.compile(rb'\{"n": ?(\d+), ?"at": ?([\d.]+)')
 _CONTENT_LENGTH_PATTERN: Final = re.compile(rb"(?i)\r\ncontent-length: *(\d+)")
 _SUCCESS_RESPONSE_HEAD: Final = "HTTP/1.1 204 No Content\r\n"
 _FAILURE_RESPONSE_HEAD: Final = "HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n"
-_IDLE_SWEEP_SECONDS: Final = 0.25
+_IDLE_CONNECTION_SWEEP_SECONDS: Final = 0.25
 # An event's number times a multiplier, mod 1, is a repeatable stand-in for a random number. The
 # two multipliers give evenly spread sequences that are independent of each other.
-_LATENCY_MULTIPLIER = 0.7548776662466927
-_FAILURE_MULTIPLIER = 0.5698402909980532
+_LATENCY_HASH_MULTIPLIER = 0.7548776662466927
+_FAILURE_HASH_MULTIPLIER = 0.5698402909980532
 
 
 @dataclass(frozen=True, slots=True)
-class Host:
+class ReceiverHost:
     """One address's TLS context and keep-alive timeout, which it does not announce to clients."""
 
     context: ssl.SSLContext | None
@@ -44,14 +44,14 @@ class ClientConnection:
     """An open connection from a worker to one of the hosts."""
 
     sock: socket.socket
-    host: Host
+    host: ReceiverHost
     in_handshake: bool
     idle_since: float | None  # None while a response is pending
     unread: bytes = b""
 
 
 @dataclass(slots=True)
-class Hosts:
+class ReceiverServer:
     """Responds to each request after a latency, and fails a share of the first attempts."""
 
     latency: Sequence[float]  # the minimum and maximum response time, in seconds
@@ -75,22 +75,22 @@ class Hosts:
             wakes_at = min(sweeps_at, self.responses[0][0]) if self.responses else sweeps_at
             for key, _ in self.selector.select(wakes_at - time.monotonic()):
                 if isinstance(key.data, ClientConnection):
-                    self._read(key.data)
+                    self._read_request(key.data)
                 elif isinstance(key.fileobj, socket.socket):
-                    self._accept(key.fileobj, key.data)
+                    self._accept_connection(key.fileobj, key.data)
                 elif line := sys.stdin.readline():
-                    print(json.dumps(self._report(json.loads(line))), flush=True)  # noqa: T201
+                    print(json.dumps(self._build_report(json.loads(line))), flush=True)  # noqa: T201
                 else:
                     return
             now = time.monotonic()
             while self.responses and self.responses[0][0] <= now:
-                self._respond(*heapq.heappop(self.responses)[2:])
+                self._send_response(*heapq.heappop(self.responses)[2:])
             if now >= sweeps_at:
-                sweeps_at = now + _IDLE_SWEEP_SECONDS
+                sweeps_at = now + _IDLE_CONNECTION_SWEEP_SECONDS
                 for peer in [each for each in self.peers if _is_idle_too_long(each, now)]:
-                    self._close(peer)
+                    self._close_connection(peer)
 
-    def _report(self, since: int | None) -> dict[str, Any]:
+    def _build_report(self, since: int | None) -> dict[str, Any]:
         delays = () if since is None else self.delays_ms.items()
         return {
             "events": len(self.delays_ms),
@@ -100,7 +100,7 @@ class Hosts:
             "delays_ms": {number: ms for number, ms in delays if number >= (since or 0)},
         }
 
-    def _accept(self, listener: socket.socket, host: Host) -> None:
+    def _accept_connection(self, listener: socket.socket, host: ReceiverHost) -> None:
         sock = listener.accept()[0]
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -111,7 +111,7 @@ class Hosts:
         self.peers.add(peer)
         self.connections += 1
 
-    def _read(self, peer: ClientConnection) -> None:
+    def _read_request(self, peer: ClientConnection) -> None:
         try:
             if peer.in_handshake and isinstance(peer.sock, ssl.SSLSocket):
                 peer.sock.do_handshake()
@@ -122,7 +122,7 @@ class Hosts:
         except OSError:
             data = b""
         if not data:
-            self._close(peer)
+            self._close_connection(peer)
             return
         peer.unread += data
         head, _, body = peer.unread.partition(b"\r\n\r\n")
@@ -142,24 +142,24 @@ class Hosts:
             self.delays_ms[number] = (now - sent_at) * 1000
             self.last_at = now
             self.first_at = self.first_at or now
-            if number * _FAILURE_MULTIPLIER % 1 < self.failing:
+            if number * _FAILURE_HASH_MULTIPLIER % 1 < self.failing:
                 status = _FAILURE_RESPONSE_HEAD
         response = (status + self.headers.replace("ID", f"{next(self.order):016x}")).encode()
         minimum, maximum = self.latency
         if maximum:
-            wait = minimum * (maximum / minimum) ** (number * _LATENCY_MULTIPLIER % 1)
+            wait = minimum * (maximum / minimum) ** (number * _LATENCY_HASH_MULTIPLIER % 1)
             heapq.heappush(self.responses, (now + wait, next(self.order), peer, response))
         else:
-            self._respond(peer, response)
+            self._send_response(peer, response)
 
-    def _respond(self, peer: ClientConnection, response: bytes) -> None:
+    def _send_response(self, peer: ClientConnection, response: bytes) -> None:
         peer.idle_since = time.monotonic()
         try:
             peer.sock.sendall(response)
         except OSError:
-            self._close(peer)
+            self._close_connection(peer)
 
-    def _close(self, peer: ClientConnection) -> None:
+    def _close_connection(self, peer: ClientConnection) -> None:
         if peer in self.peers:
             self.peers.remove(peer)
             self.selector.unregister(peer.sock)
@@ -182,13 +182,13 @@ def main() -> None:
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
     config = json.loads(sys.stdin.readline())
-    hosts = Hosts(config["latency"], config["failing"], config["headers"])
+    hosts = ReceiverServer(config["latency"], config["failing"], config["headers"])
     contexts = {
         path: _server_tls_context(path) for path in {each[1] for each in config["hosts"]} if path
     }
     for address, certificate, idle_seconds in config["hosts"]:
         listener = socket.create_server((address, config["port"]), backlog=1024)
-        host = Host(contexts.get(certificate), idle_seconds)
+        host = ReceiverHost(contexts.get(certificate), idle_seconds)
         hosts.selector.register(listener, selectors.EVENT_READ, host)
     print("listening", flush=True)  # noqa: T201
     hosts.serve()

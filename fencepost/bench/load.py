@@ -17,33 +17,39 @@ from psycopg import Connection
 
 from fencepost.bench.database import Database
 from fencepost.bench.receivers import Receivers
-from fencepost.bench.results import Plan
+from fencepost.bench.results import BenchmarkPlan
 from fencepost.errors import FencepostError
 from fencepost.local.processes import argv_exiting_with_parent, module_argv
 from fencepost.store.configuration.subscriptions import add_subscription
 from fencepost.store.queries import load_sql_file
 from fencepost.store.sending import fanout
-from fencepost.subscriptions.spec import read_spec
+from fencepost.subscriptions.spec import parse_subscription_spec
 
 _SQL: Final = load_sql_file("bench.sql")
 _EVENTS_PER_BATCH: Final = 1000
-_POLL_SECONDS: Final = 0.01
+_OUTBOX_POLL_SECONDS: Final = 0.01
 
 
-def create_subscriptions(db: Database, plan: Plan, receivers: Receivers) -> dict[str, UUID]:
+def create_subscriptions(
+    db: Database, plan: BenchmarkPlan, receivers: Receivers
+) -> dict[str, UUID]:
     """Create the plan's subscriptions and return their ids by name."""
     keyring = db.settings.endpoint_keyring()
     ids = {}
     with db.connect("dashboard") as conn, conn.transaction():
-        for name in plan.names:
-            fields = {"name": name, "url": receivers.url(name), "event_types": [f"bench.{name}"]}
-            spec = read_spec(fields, db.settings.endpoint_rules)
+        for name in plan.subscription_names:
+            fields = {
+                "name": name,
+                "url": receivers.endpoint_url(name),
+                "event_types": [f"bench.{name}"],
+            }
+            spec = parse_subscription_spec(fields, db.settings.endpoint_rules)
             ids[name] = add_subscription(conn, keyring, spec, actor="bench")[0].id
     return ids
 
 
 def add_due_deliveries(
-    db: Database, plan: Plan, count: int, *, start: int = 0, show: Callable[[int], None]
+    db: Database, plan: BenchmarkPlan, count: int, *, start: int = 0, show: Callable[[int], None]
 ) -> None:
     """Publish and fan out ``count`` events, numbered from ``start``. No worker may be running."""
     done = 0
@@ -53,10 +59,10 @@ def add_due_deliveries(
         db.connect("worker") as conn,
     ):
         while done < count:
-            fanned_out = _fan_out(conn)
+            fanned_out = _fan_out_batch(conn)
             if not fanned_out:
-                producer.check()
-                pause.wait(_POLL_SECONDS)
+                producer.raise_if_failed()
+                pause.wait(_OUTBOX_POLL_SECONDS)
             done += fanned_out
             show(done)
 
@@ -71,7 +77,7 @@ def add_future_deliveries(db: Database, count: int, *, show: Callable[[int], Non
             show(done + batch)
 
 
-def _fan_out(conn: Connection[Any]) -> int:
+def _fan_out_batch(conn: Connection[Any]) -> int:
     """Fan out one batch and return its size."""
     with conn.transaction():
         rows = fanout.read_outbox(conn, _EVENTS_PER_BATCH)
@@ -90,7 +96,7 @@ class ProducerProcess:
     process: subprocess.Popen[bytes]
     log: Path
 
-    def check(self) -> None:
+    def raise_if_failed(self) -> None:
         """Raise ProducerError if the process has failed."""
         if self.process.poll():
             output = self.log.read_text(encoding="utf-8", errors="replace")
@@ -99,7 +105,13 @@ class ProducerProcess:
 
 @contextmanager
 def running_producer(
-    db: Database, plan: Plan, count: int, *, start: int, rate: float | None = None, batch: int = 100
+    db: Database,
+    plan: BenchmarkPlan,
+    count: int,
+    *,
+    start: int,
+    rate: float | None = None,
+    batch: int = 100,
 ) -> Iterator[ProducerProcess]:
     """Run a producer process at ``rate`` events per second, or at full speed without one."""
     arguments = {"plan": json.dumps(asdict(plan)), "count": count, "start": start, "batch": batch}

@@ -24,18 +24,18 @@ from fencepost.bench.receivers import Receivers, WebhookCounter
 from fencepost.bench.relay import measure_relay
 from fencepost.bench.results import (
     DEFAULT_PARTS,
-    HEALTHY_PREFIX,
+    HEALTHY_SUBSCRIPTION_PREFIX,
+    BenchmarkPlan,
     BenchmarkResults,
     CounterSample,
     DrainResults,
-    Plan,
     SampleSeries,
     SteadyRateResults,
 )
 from fencepost.bench.traffic import measure_traffic
 from fencepost.bench.transaction import measure_transaction
 from fencepost.errors import FencepostError
-from fencepost.store.history.verify import verify
+from fencepost.store.history.verify import verify_database
 from fencepost.store.queries import load_sql_file as load_sql
 
 _SQL: Final = load_sql("bench.sql")
@@ -46,17 +46,19 @@ WORKER_CPU_KEY: Final = "worker"
 POSTGRES_CPU_KEY: Final = "store"
 RECEIVER_CPU_KEY: Final = "receiver"
 
-Watch = Callable[[str, int], AbstractContextManager[Callable[[int], None]]]
+ProgressDisplay = Callable[[str, int], AbstractContextManager[Callable[[int], None]]]
 """A function that opens a progress display, given a label and a total."""
 
 
-def run_benchmark(db: Database, plan: Plan, receivers: Receivers, watch: Watch) -> BenchmarkResults:
+def run_benchmark(
+    db: Database, plan: BenchmarkPlan, receivers: Receivers, watch: ProgressDisplay
+) -> BenchmarkResults:
     """Run the plan on an empty database."""
     subscriptions = load.create_subscriptions(db, plan, receivers)
     with db.connect("owner") as conn:
         server = _read_postgres_info(conn)
         server.pop("now")
-        run = _Run(
+        run = _BenchmarkRun(
             db,
             plan,
             receivers,
@@ -65,9 +67,9 @@ def run_benchmark(db: Database, plan: Plan, receivers: Receivers, watch: Watch) 
             conn,
             results.postmaster_pid(server.pop("pid")),
         )
-        run.prepare()
+        run.create_backlog()
         # Verification starts here, to skip the --sleeping backlog, which has no payloads.
-        began = run.now()
+        began = run.database_time()
         drained, published, steady, peak_rss_mb = run.run_default_parts()
         one_endpoint = run.drain_one_endpoint() if "one-endpoint" in plan.parts else None
         call_results = measure_api(db, plan, receivers) | measure_traffic(db, plan)
@@ -95,17 +97,17 @@ def run_benchmark(db: Database, plan: Plan, receivers: Receivers, watch: Watch) 
             receiver=receivers.kind,
             receiver_per_second=receivers.alone_per_second,
             server=server,
-            broken=verify(conn, since=began).rows,
-            timeline=results.sample_timeline(conn, plan, random.SystemRandom()),
+            broken=verify_database(conn, since=began).rows,
+            timeline=results.random_delivery_timeline(conn, plan, random.SystemRandom()),
         )
 
 
 @dataclass(frozen=True, slots=True)
-class _Run:
+class _BenchmarkRun:
     db: Database
-    plan: Plan
+    plan: BenchmarkPlan
     to: Receivers
-    watch: Watch
+    watch: ProgressDisplay
     subscriptions: dict[str, UUID]
     conn: Connection[Any]
     server: int | None
@@ -118,7 +120,7 @@ class _Run:
     def _has_due_backlog(self) -> bool:
         return bool(self.plan.backlog) and not self.plan.is_sleeping
 
-    def prepare(self) -> None:
+    def create_backlog(self) -> None:
         """Create the backlog before any worker starts."""
         if self._deliveries_to_drain:
             with self.watch("Creating deliveries", self._deliveries_to_drain) as show:
@@ -137,7 +139,7 @@ class _Run:
         """Create a backlog for a single subscription, and drain it with new workers."""
         plan = replace(self.plan, parts=("drain",), subscriptions=1, backlog=0)
         run = replace(self, plan=plan)
-        run.prepare()
+        run.create_backlog()
         return run.run_default_parts()[0]
 
     def run_default_parts(
@@ -149,17 +151,17 @@ class _Run:
         drained = None
         published = None
         steady = None
-        since = self.now()
-        sampler = Sampler(self.to, self.server)
+        since = self.database_time()
+        sampler = ResourceSampler(self.to, self.server)
         with running_workers(self.db, self.plan.workers) as pool:
             sampler.pool = pool
-            waiter = CompletionWaiter(
+            waiter = DeliveryWaiter(
                 conn=self.conn,
                 pool=pool,
                 well=[
                     id_
                     for name, id_ in self.subscriptions.items()
-                    if name.startswith(HEALTHY_PREFIX)
+                    if name.startswith(HEALTHY_SUBSCRIPTION_PREFIX)
                 ],
                 is_endless=self._has_due_backlog,
                 watch=self.watch,
@@ -167,23 +169,23 @@ class _Run:
             if self._deliveries_to_drain:
                 series = waiter(
                     "Draining",
-                    self.plan.count_events_to_healthy(self._deliveries_to_drain),
+                    self.plan.count_healthy_deliveries(self._deliveries_to_drain),
                     sampler,
                 )
                 drained = self._drain_results(series, since)
             # Do not publish while a due backlog remains: new events would only queue behind it.
             if "published" in self.plan.parts and not self._has_due_backlog:
-                published = self._publish_and_deliver(waiter)
+                published = self._measure_end_to_end_rate(waiter)
             if "steady" in self.plan.parts and not self._has_due_backlog:
                 drain_rate = drained.per_second if drained else None
                 best_rate = published or drain_rate or 0.0
-                steady = self._deliver_steadily(waiter, self.plan.rate or best_rate / 2)
-            return drained, published, steady, pool.memory_mb(peak=True)
+                steady = self._measure_steady_rate(waiter, self.plan.rate or best_rate / 2)
+            return drained, published, steady, pool.largest_rss_mb(peak=True)
 
     def _drain_results(self, series: SampleSeries, since: object) -> DrainResults:
-        steady_series = series.steady()
+        steady_series = series.steady_state()
         return DrainResults(
-            per_second=results.drained_per_second(self.conn, since) or series.per_second,
+            per_second=results.drained_per_second(self.conn, since) or series.requests_per_second,
             worker_cpu_us=steady_series.cpu_us_per_request(WORKER_CPU_KEY),
             postgres_cpu_us=steady_series.cpu_us_per_request(POSTGRES_CPU_KEY),
             receiver_cpu_us=steady_series.cpu_us_per_request(RECEIVER_CPU_KEY),
@@ -194,29 +196,29 @@ class _Run:
             },
         )
 
-    def _publish_and_deliver(self, waiter: CompletionWaiter) -> float | None:
-        since = self.now()
+    def _measure_end_to_end_rate(self, waiter: DeliveryWaiter) -> float | None:
+        since = self.database_time()
         count = max(1, self.plan.deliveries // 2)
-        self._publish("Publishing and delivering", count, None, waiter)
+        self._publish_and_wait("Publishing and delivering", count, None, waiter)
         return results.end_to_end_per_second(self.conn, since)
 
-    def _deliver_steadily(self, waiter: CompletionWaiter, rate: float) -> SteadyRateResults:
-        since = self.now()
+    def _measure_steady_rate(self, waiter: DeliveryWaiter, rate: float) -> SteadyRateResults:
+        since = self.database_time()
         count = max(1, int(rate * self.plan.seconds))
-        self._publish("Delivering at a steady rate", count, rate, waiter)
+        self._publish_and_wait("Delivering at a steady rate", count, rate, waiter)
         latencies = results.queue_and_ingest_latency(self.conn, since, waiter.well)
         wait, ingest = latencies or (None, None)
         return SteadyRateResults(rate=rate, queue_wait_ms=wait, ingest_ms=ingest)
 
-    def _publish(
-        self, label: str, count: int, rate: float | None, waiter: CompletionWaiter
+    def _publish_and_wait(
+        self, label: str, count: int, rate: float | None, waiter: DeliveryWaiter
     ) -> None:
         start = self._deliveries_to_drain
-        sampler = Sampler(self.to, self.server, waiter.pool)
+        sampler = ResourceSampler(self.to, self.server, waiter.pool)
         with running_producer(self.db, self.plan, count, start=start, rate=rate) as producer:
-            waiter(label, self.plan.count_events_to_healthy(count, start=start), sampler, producer)
+            waiter(label, self.plan.count_healthy_deliveries(count, start=start), sampler, producer)
 
-    def now(self) -> datetime:
+    def database_time(self) -> datetime:
         """Return the database's time."""
         moment: datetime = _read_postgres_info(self.conn)["now"]
         return moment
@@ -232,7 +234,7 @@ class StalledError(FencepostError):
 
 
 @dataclass(slots=True)
-class Sampler:
+class ResourceSampler:
     """Samples CPU time, memory and the webhook count during one part of the benchmark."""
 
     to: Receivers
@@ -243,43 +245,47 @@ class Sampler:
 
     def __post_init__(self) -> None:
         self._arrivals = WebhookCounter(self.to)
-        self.take()
+        self.take_sample()
 
-    def take(self) -> CounterSample:
+    def take_sample(self) -> CounterSample:
         """Record and return a sample."""
         cpu = {RECEIVER_CPU_KEY: self.to.cpu_seconds()}
         if self.server is not None:
             cpu[POSTGRES_CPU_KEY] = results.cpu_seconds_with_children(self.server)
         if results.has_proc_filesystem():
             cpu[WORKER_CPU_KEY] = 0.0 if self.pool is None else self.pool.cpu_seconds()
-        memory = None if self.pool is None else self.pool.memory_mb()
+        memory = None if self.pool is None else self.pool.largest_rss_mb()
         now = time.monotonic()
         self.samples.append(CounterSample(at=now, done=self._arrivals(), cpu=cpu, memory_mb=memory))
         return self.samples[-1]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CompletionWaiter:
+class DeliveryWaiter:
     """Waits for each part of a run to finish."""
 
     conn: Connection[Any]
     pool: Processes
     well: list[UUID]  # the healthy subscriptions, whose deliveries must all finish
     is_endless: bool  # the backlog outlasts the run, so do not wait for outcomes
-    watch: Watch
+    watch: ProgressDisplay
 
     def __call__(
-        self, label: str, expected: int, sampler: Sampler, producer: ProducerProcess | None = None
+        self,
+        label: str,
+        expected: int,
+        sampler: ResourceSampler,
+        producer: ProducerProcess | None = None,
     ) -> SampleSeries:
         """Wait until ``expected`` requests have arrived and their outcomes are recorded."""
         ticker = threading.Event()
         last_progress = sampler.samples[0]
         with self.watch(label, expected) as show:
             while True:
-                self.pool.check()
+                self.pool.raise_if_any_exited()
                 if producer is not None:
-                    producer.check()
-                sample = sampler.take()
+                    producer.raise_if_failed()
+                sample = sampler.take_sample()
                 show(min(sample.done, expected))
                 if sample.done >= expected and (self.is_endless or self._are_deliveries_finished()):
                     return SampleSeries(sampler.samples, expected)

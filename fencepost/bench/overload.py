@@ -19,7 +19,7 @@ from psycopg.rows import tuple_row
 from fencepost.bench.application import invoice_payload
 from fencepost.bench.customers import HTTPS_TRAFFIC, CustomerServers, running_customer_servers
 from fencepost.bench.database import Database, Processes, running_workers
-from fencepost.bench.results import OverloadResults, Plan
+from fencepost.bench.results import BenchmarkPlan, OverloadResults
 from fencepost.publish import NewEvent, Producer
 from fencepost.store.queries import (
     bigint_array,
@@ -37,16 +37,18 @@ _BACKLOG_BATCH_EVENTS: Final = 500
 _RATE_STEP_FACTOR: Final = 1.2  # factor between one offered rate and the next
 _KEEP_UP_FRACTION: Final = 0.95  # fraction of the offered rate that counts as keeping up
 
-_Batch = Mapping[str, object]
+_EventBatchParams = Mapping[str, object]
 
 
-def measure_overload(db: Database, plan: Plan) -> OverloadResults:
+def measure_overload(db: Database, plan: BenchmarkPlan) -> OverloadResults:
     """Deliver a backlog, find the best sustained rate, and offer twice that."""
     traffic = replace(HTTPS_TRAFFIC, tenants=plan.tenants or HTTPS_TRAFFIC.tenants)
     with running_customer_servers(db, "overload", traffic) as servers, db.connect("owner") as conn:
         generator = _LoadGenerator(plan, servers, conn, Producer.of(db.settings))
         for first in range(0, plan.deliveries, _BACKLOG_BATCH_EVENTS):
-            generator.insert(generator.seal(min(_BACKLOG_BATCH_EVENTS, plan.deliveries - first)))
+            generator.insert_batch(
+                generator.seal_events(min(_BACKLOG_BATCH_EVENTS, plan.deliveries - first))
+            )
         with running_workers(servers.db, plan.workers) as programs:
             backlog = generator.measure_drain_rate(programs)
             best = 0.0
@@ -68,14 +70,14 @@ def measure_overload(db: Database, plan: Plan) -> OverloadResults:
 
 @dataclass(slots=True)
 class _LoadGenerator:
-    plan: Plan
+    plan: BenchmarkPlan
     to: CustomerServers
     conn: Connection[Any]
     producer: Producer
     sealed: int = 0  # number of events encrypted so far
 
-    def seal(self, count: int) -> _Batch:
-        """Encrypt the next ``count`` events, and return the parameters for ``insert``."""
+    def seal_events(self, count: int) -> _EventBatchParams:
+        """Encrypt the next ``count`` events, and return the parameters for ``insert_batch``."""
         numbers = range(self.sealed, self.sealed + count)
         self.sealed += count
         invoice = invoice_payload(0, self.plan.tenant_payload)
@@ -92,34 +94,34 @@ class _LoadGenerator:
             "tenants": text_array(tenants[number % len(tenants)] for number in numbers),
         }
 
-    def insert(self, batch: _Batch) -> None:
+    def insert_batch(self, batch: _EventBatchParams) -> None:
         """Publish a batch of encrypted events."""
         fetch_rows_fast(self.conn, _SQL.publish_batch, batch, tuple_row)
 
     def measure_drain_rate(self, programs: Processes) -> float:
         """Wait for the backlog, and return deliveries per second from first to last arrival."""
-        self.to.wait_for(self.sealed, programs, seconds=self.sealed / 1000)
-        report = self.to.report()
+        self.to.wait_for_webhooks(self.sealed, programs, seconds=self.sealed / 1000)
+        report = self.to.read_counters()
         return float(self.sealed / max(report["last_at"] - report["first_at"], 0.001))
 
     def measure_at_offered_rate(self, rate: float, programs: Processes) -> float:
         """Publish at a rate, and return the deliveries per second in the last three quarters."""
         size = max(1, round(rate / _BATCHES_PER_SECOND))
         count = max(4, int(self.plan.seconds * rate / size))
-        batches = [self.seal(size) for _ in range(count)]
+        batches = [self.seal_events(size) for _ in range(count)]
         began = time.monotonic()
 
         def publish_batches(indexes: range) -> None:
             for index in indexes:
-                self.insert(batches[index])
+                self.insert_batch(batches[index])
                 threading.Event().wait(began + (index + 1) * size / rate - time.monotonic())
 
         publish_batches(range(count // 4))
-        before = self.to.report()["events"]
+        before = self.to.read_counters()["events"]
         since = time.monotonic()
         publish_batches(range(count // 4, count))
         # Wait for at least one webhook, so that a stall gives a low rate instead of zero.
-        self.to.wait_for(before + 1, programs, seconds=0)
-        delivered = (self.to.report()["events"] - before) / (time.monotonic() - since)
-        self.to.wait_for(self.sealed, programs, seconds=self.plan.seconds)
+        self.to.wait_for_webhooks(before + 1, programs, seconds=0)
+        delivered = (self.to.read_counters()["events"] - before) / (time.monotonic() - since)
+        self.to.wait_for_webhooks(self.sealed, programs, seconds=self.plan.seconds)
         return float(delivered)

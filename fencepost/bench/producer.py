@@ -11,29 +11,37 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.bench.results import Plan
-from fencepost.publish import NewEvent, Producer, publish_sealed_many
+from fencepost.bench.results import BenchmarkPlan
+from fencepost.publish import NewEvent, Producer, publish_event_batch
 from fencepost.settings import Settings
 from fencepost.store.connections import connect
 
 _PACING_SLEEP_SECONDS: Final = 0.01  # the pause between transactions at a fixed publishing rate
 
 
-def publish_many(
-    conn: Connection[Any], settings: Settings, plan: Plan, count: int, *, start: int, batch: int
+def publish_in_batches(
+    conn: Connection[Any],
+    settings: Settings,
+    plan: BenchmarkPlan,
+    count: int,
+    *,
+    start: int,
+    batch: int,
 ) -> None:
     """Publish ``count`` events, at most ``batch`` per transaction."""
     producer = Producer.of(settings)
-    events = plan.events(count, start=start)
+    events = plan.generate_events(count, start=start)
     while chunk := [NewEvent(*event) for event in islice(events, batch)]:
         with conn.transaction():
-            publish_sealed_many(conn, chunk, producer=producer)
+            publish_event_batch(conn, chunk, producer=producer)
 
 
 def main() -> None:
     """Parse the arguments and publish."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--plan", type=lambda text: Plan(**json.loads(text)), required=True)
+    parser.add_argument(
+        "--plan", type=lambda text: BenchmarkPlan(**json.loads(text)), required=True
+    )
     parser.add_argument("--count", type=int, required=True)
     parser.add_argument("--start", type=int, required=True)
     parser.add_argument("--batch", type=int, required=True)
@@ -45,7 +53,7 @@ def main() -> None:
     with connect(settings.database_url, role="producer", schema=settings.schema) as conn:
 
         def publish_events(count: int, start: int) -> None:
-            publish_many(conn, settings, args.plan, count, start=start, batch=args.batch)
+            publish_in_batches(conn, settings, args.plan, count, start=start, batch=args.batch)
 
         if args.rate is None:
             publish_events(args.count, args.start)

@@ -19,11 +19,11 @@ from pathlib import Path
 from typing import Final, cast
 
 from fencepost.bench import responder, results
-from fencepost.bench.results import FAILING_SUBSCRIPTION, HANGING_SUBSCRIPTION, Plan
+from fencepost.bench.results import FAILING_SUBSCRIPTION, HANGING_SUBSCRIPTION, BenchmarkPlan
 from fencepost.errors import FencepostError
 from fencepost.local.processes import argv_exiting_with_parent
 
-_TIMEOUT_SECONDS: Final = 10.0
+_RECEIVER_TIMEOUT_SECONDS: Final = 10.0
 _LOAD_TEST_CONNECTIONS: Final = 64
 _SUCCESS_STATUS_PREFIX: Final = b"HTTP/1.1 2"
 _HEADERS_SENT_BY_NGINX: Final = ("Date", "Server", "Connection")
@@ -61,7 +61,7 @@ class Receivers:
     failing_port: int
     pid: int
 
-    def url(self, name: str) -> str:
+    def endpoint_url(self, name: str) -> str:
         """Return a subscription's endpoint."""
         port = {
             HANGING_SUBSCRIPTION: self.hanging_port,
@@ -73,9 +73,11 @@ class Receivers:
         """Return the healthy receiver's CPU time so far."""
         return results.cpu_seconds_with_children(self.pid)
 
-    def count(self) -> int:
+    def request_count(self) -> int:
         """Return the healthy receiver's request count, including this request."""
-        with socket.create_connection(("127.0.0.1", self.port), timeout=_TIMEOUT_SECONDS) as sock:
+        with socket.create_connection(
+            ("127.0.0.1", self.port), timeout=_RECEIVER_TIMEOUT_SECONDS
+        ) as sock:
             sock.sendall(b"GET /-/count HTTP/1.1\r\nHost: receiver\r\nConnection: close\r\n\r\n")
             output = b"".join(iter(lambda: sock.recv(4096), b""))
         numbers = re.search(rb"(?:^|\s)\d+\s+\d+\s+(\d+)\s", output.partition(b"\r\n\r\n")[2])
@@ -85,20 +87,20 @@ class Receivers:
 
 
 class WebhookCounter:
-    """Counts webhooks from now on. Nothing else may call ``Receivers.count`` meanwhile."""
+    """Counts webhooks from now on. Nothing else may call ``Receivers.request_count`` meanwhile."""
 
     def __init__(self, receivers: Receivers) -> None:
-        self._to = receivers
-        self._not_ours = receivers.count()
+        self._receivers = receivers
+        self._other_requests = receivers.request_count()
 
     def __call__(self) -> int:
         """Return the number of webhooks received since this counter was created."""
-        self._not_ours += 1  # the receiver also counts the request that asks for its count
-        return self._to.count() - self._not_ours
+        self._other_requests += 1  # the receiver also counts the request that asks for its count
+        return self._receivers.request_count() - self._other_requests
 
 
 @contextmanager
-def running_receivers(plan: Plan, folder: Path) -> Iterator[Receivers]:
+def running_receivers(plan: BenchmarkPlan, folder: Path) -> Iterator[Receivers]:
     """Run the receivers for the duration of the block, with their files in ``folder``."""
     port = free_port()
     hanging_port = free_port()
@@ -110,7 +112,7 @@ def running_receivers(plan: Plan, folder: Path) -> Iterator[Receivers]:
             argv = _responder_argv(port, "--body", str(plan.response))
         else:
             kind = _nginx_version(nginx)
-            argv = [nginx, "-p", str(folder), "-c", _write(plan, folder, port)]
+            argv = [nginx, "-p", str(folder), "-c", _write_nginx_config(plan, folder, port)]
         pid = stack.enter_context(_run_receiver(argv, folder / "receiver.log", port))
         if plan.hanging:
             argv = _responder_argv(hanging_port, "--hang")
@@ -131,7 +133,7 @@ def _nginx_version(nginx: str) -> str:
     return result.stderr.strip().removeprefix("nginx version: ")
 
 
-def _write(plan: Plan, folder: Path, port: int) -> str:
+def _write_nginx_config(plan: BenchmarkPlan, folder: Path, port: int) -> str:
     return_directive = f'return 200 "{"x" * plan.response}";' if plan.response else "return 204;"
     pairs = (line.split(": ") for line in responder.RESPONSE_HEADERS.strip().splitlines())
     headers = " ".join(
@@ -158,7 +160,7 @@ def _run_receiver(argv: list[str], log: Path, port: int) -> Iterator[int]:
 
 
 def _wait_until_listening(process: subprocess.Popen[bytes], log: Path, port: int) -> None:
-    until = time.monotonic() + _TIMEOUT_SECONDS
+    until = time.monotonic() + _RECEIVER_TIMEOUT_SECONDS
     tick = threading.Event()
     while not is_listening(port):
         if process.poll() is not None or time.monotonic() > until:

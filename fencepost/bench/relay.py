@@ -16,8 +16,18 @@ from psycopg import Connection
 
 from fencepost.bench.customers import HTTPS_TRAFFIC, running_customer_servers
 from fencepost.bench.database import Database, Processes, preallocate_wal, running_workers
-from fencepost.bench.results import Plan, PublishCallResults, RelayResults, SourceBacklogResults
-from fencepost.bench.transaction import Run, Way, measure_publish_methods, running_application
+from fencepost.bench.results import (
+    BenchmarkPlan,
+    PublishCallResults,
+    RelayResults,
+    SourceBacklogResults,
+)
+from fencepost.bench.transaction import (
+    PublishMethod,
+    TransactionBenchmark,
+    measure_publish_methods,
+    running_application,
+)
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.store.connections import connect_without_role
 from fencepost.store.lists import fetch_value
@@ -26,13 +36,15 @@ from fencepost.store.relay.outbox import create_table_sql
 
 _SQL: Final = load_sql_file("bench.sql")
 _EVENT_TYPE: Final = "bench.relay"
-_PUBLISH_METHODS: Final[tuple[Way, ...]] = ("insert", "python")
+_PUBLISH_METHODS: Final[tuple[PublishMethod, ...]] = ("insert", "python")
 _SMALL_PAYLOAD_BYTES: Final = 500
 _IDLE_GAP_SECONDS: Final = 2.5  # idle time after which the relay polls at its slowest
 _BACKLOG_SLICE_COUNT: Final = 4
 
 
-def measure_relay(db: Database, plan: Plan) -> tuple[dict[str, PublishCallResults], RelayResults]:
+def measure_relay(
+    db: Database, plan: BenchmarkPlan
+) -> tuple[dict[str, PublishCallResults], RelayResults]:
     """Measure publishing with workers, a backlog, then publishing alone. No worker may run yet."""
     traffic = replace(HTTPS_TRAFFIC, tenants=plan.tenants or HTTPS_TRAFFIC.tenants)
     with (
@@ -40,11 +52,13 @@ def measure_relay(db: Database, plan: Plan) -> tuple[dict[str, PublishCallResult
         running_customer_servers(db, "relay", traffic) as servers,
         db.connect("owner") as conn,
     ):
-        db.run("source", "add", "bench", url)
+        db.run_cli("source", "add", "bench", url)
         environ = {**db.environ, "FENCEPOST_DATABASE_URL": url, "FENCEPOST_OUTBOX": "1"}
         with running_application(servers, plan, environ=environ, event_type=_EVENT_TYPE) as app:
             with running_workers(servers.db, plan.workers) as programs:
-                run = Run(replace(plan, aged=0), app, servers, programs, conn, source)
+                run = TransactionBenchmark(
+                    replace(plan, aged=0), app, servers, programs, conn, source
+                )
                 call_results = {
                     f"relay-{way}-latency": run.measure_at_fixed_rate(way)
                     for way in _PUBLISH_METHODS
@@ -52,16 +66,16 @@ def measure_relay(db: Database, plan: Plan) -> tuple[dict[str, PublishCallResult
                 call_results |= {
                     f"relay-{way}": run.measure_at_full_speed(way) for way in _PUBLISH_METHODS
                 }
-                wal_kb = _measure_wal(run)
+                wal_kb = _measure_wal_per_event(run)
                 after_silence_ms = _measure_delay_after_idle(run)
                 idle = _measure_idle_activity(source)
                 backlog = _drain_backlog(db, plan, url, source, programs)
-                programs.wait_for(
+                programs.wait_until(
                     "the fan-out",
                     lambda: not fetch_value(conn, _SQL.has_waiting_events),
                     timeout=60 + plan.deliveries / 100,
                 )
-            db.run("source", "remove", "bench", "--yes")
+            db.run_cli("source", "remove", "bench", "--yes")
             producers = measure_publish_methods(app, plan.seconds, _PUBLISH_METHODS)
     return call_results, RelayResults(
         producers=producers,
@@ -85,29 +99,33 @@ def _running_source_database(db: Database) -> Iterator[tuple[str, Connection[Any
             yield server.url(), admin
 
 
-def _measure_wal(run: Run) -> float:
+def _measure_wal_per_event(run: TransactionBenchmark) -> float:
     """Return the kB of WAL that one small event costs the source, from insert to vacuum."""
 
-    def wal_bytes_per_commit(way: Way) -> float:
-        before = run.wal_bytes()
-        count = len(run.publish(way, run.plan.seconds, run.rate, size=_SMALL_PAYLOAD_BYTES))
+    def wal_bytes_per_commit(way: PublishMethod) -> float:
+        before = run.wal_position()
+        count = len(
+            run.publish_and_wait(
+                way, run.plan.seconds, run.fixed_publish_rate, size=_SMALL_PAYLOAD_BYTES
+            )
+        )
         run.admin.execute(_SQL.vacuum_source)
-        return (run.wal_bytes() - before) / count
+        return (run.wal_position() - before) / count
 
     run.admin.execute(_SQL.vacuum_source)
     return (wal_bytes_per_commit("insert") - wal_bytes_per_commit("invoice")) / 1000
 
 
-def _measure_delay_after_idle(run: Run) -> float:
+def _measure_delay_after_idle(run: TransactionBenchmark) -> float:
     """Publish a few events after idle gaps, and return the longest delay to a webhook, in ms."""
     rng = random.Random(0)  # noqa: S311 - the same moments in every run
     count = max(1, round(run.plan.seconds))
     gaps = (_IDLE_GAP_SECONDS + rng.random() / 2 for _ in range(count))
     first = run.app.next_number
-    run.app.commit("insert", moments=[*accumulate(gaps, initial=time.monotonic())][1:])
+    run.app.run_commit_round("insert", moments=[*accumulate(gaps, initial=time.monotonic())][1:])
     run.published += count
-    run.to.wait_for(run.published, run.programs, seconds=run.plan.seconds)
-    return float(max(run.to.report(since=first)["delays_ms"].values()))
+    run.to.wait_for_webhooks(run.published, run.programs, seconds=run.plan.seconds)
+    return float(max(run.to.read_counters(since=first)["delays_ms"].values()))
 
 
 def _measure_idle_activity(source: Connection[Any]) -> tuple[int, list[str]]:
@@ -119,26 +137,30 @@ def _measure_idle_activity(source: Connection[Any]) -> tuple[int, list[str]]:
 
 
 def _drain_backlog(
-    db: Database, plan: Plan, url: str, source: Connection[Any], programs: Processes
+    db: Database, plan: BenchmarkPlan, url: str, source: Connection[Any], programs: Processes
 ) -> SourceBacklogResults:
     """Relay a backlog without subscribers, while a transaction that has published stays open."""
     rows = max(plan.deliveries, _BACKLOG_SLICE_COUNT)
-    db.run("source", "pause", "bench")
+    db.run_cli("source", "pause", "bench")
     with connect_without_role(url) as open_conn, open_conn.transaction(force_rollback=True):
         open_conn.execute(_SQL.fill_source, {"rows": 1, "size": _SMALL_PAYLOAD_BYTES})
         first = (fetch_value(open_conn, _SQL.read_last_row) or 0) + 1
         source.execute(_SQL.fill_source, {"rows": rows, "size": _SMALL_PAYLOAD_BYTES})
-        db.run("source", "resume", "bench")
+        db.run_cli("source", "resume", "bench")
         moments = []
         memory = []
         for quarter in range(_BACKLOG_SLICE_COUNT + 1):
-            programs.wait_for(
+            programs.wait_until(
                 "the backlog",
-                partial(_is_row_gone, source, first + (rows - 1) * quarter // _BACKLOG_SLICE_COUNT),
+                partial(
+                    _is_outbox_row_relayed,
+                    source,
+                    first + (rows - 1) * quarter // _BACKLOG_SLICE_COUNT,
+                ),
                 timeout=60 + rows / 100,
             )
             moments.append(time.monotonic())
-            memory.append(programs.memory_mb())
+            memory.append(programs.largest_rss_mb())
     seconds = [later - earlier for earlier, later in pairwise(moments)]
     return SourceBacklogResults(
         rows=rows,
@@ -147,5 +169,5 @@ def _drain_backlog(
     )
 
 
-def _is_row_gone(source: Connection[Any], id_: int) -> bool:
+def _is_outbox_row_relayed(source: Connection[Any], id_: int) -> bool:
     return not fetch_value(source, _SQL.has_row, {"id": id_})

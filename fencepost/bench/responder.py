@@ -42,7 +42,7 @@ def build_response(status: bytes = _SUCCESS_RESPONSE_HEAD, body: bytes = b"") ->
     return status + _ENCODED_RESPONSE_HEADERS.replace(b"ID", b"%016x" % next(_request_ids)) + body
 
 
-def split_messages(buffer: bytes) -> tuple[list[bytes], bytes]:
+def split_http_messages(buffer: bytes) -> tuple[list[bytes], bytes]:
     """Return the complete HTTP messages in a buffer, and the rest. Chunking is unsupported."""
     messages = []
     while (headers_end := buffer.find(_END_OF_HEADERS)) >= 0:
@@ -64,7 +64,7 @@ class Responder(asyncio.Protocol):
     def __init__(self, status: bytes | None, body: bytes) -> None:
         self._status = status
         self._body = body
-        self._unread = b""
+        self._receive_buffer = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Store the transport, to write responses to it later."""
@@ -74,7 +74,7 @@ class Responder(asyncio.Protocol):
         """Reply to every complete request in the buffer."""
         if self._status is None:
             return
-        requests, self._unread = split_messages(self._unread + data)
+        requests, self._receive_buffer = split_http_messages(self._receive_buffer + data)
         self._transport.write(b"".join(map(self._response_to, requests)))
 
     def _response_to(self, request: bytes) -> bytes:

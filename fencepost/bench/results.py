@@ -20,12 +20,12 @@ from psycopg.rows import dict_row
 
 from fencepost import __version__
 from fencepost.deliveries.explanation import format_trail
-from fencepost.deliveries.timeline import build
+from fencepost.deliveries.timeline import build_timeline
 from fencepost.store.history.deliveries import get_delivery, read_fenced_writes, read_trail
 from fencepost.store.lists import read_database_time
 from fencepost.store.queries import load_sql_file
 
-_REPORTED_PACKAGES: Final = ("psycopg", "requests", "urllib3", "cryptography")
+_PACKAGES_IN_VERSION_REPORT: Final = ("psycopg", "requests", "urllib3", "cryptography")
 _SQL: Final = load_sql_file("bench.sql")
 # The receiver must be this many times faster than the measured rate, or it may be the bottleneck.
 _RECEIVER_HEADROOM_FACTOR: Final = 2.0
@@ -33,36 +33,51 @@ _WARM_UP_END_FRACTION: Final = 0.1  # the warm-up ends when this share of reques
 _COOL_DOWN_START_FRACTION: Final = 0.9  # the cool-down begins at this share of requests
 _PROC_DIR: Final = Path("/proc")
 # Indexes of fields in /proc/PID/stat, counted from after the process name.
-_PARENT_PID_FIELD: Final = 1
-_OWN_CPU_FIELDS: Final = slice(11, 13)
-_CHILDREN_CPU_FIELDS: Final = slice(13, 15)
+_PROC_STAT_PARENT_PID: Final = 1
+_PROC_STAT_OWN_CPU: Final = slice(11, 13)
+_PROC_STAT_CHILDREN_CPU: Final = slice(13, 15)
 
 _GOLDEN_RATIO_CONJUGATE: Final = 0.6180339887498949
 """This number's multiples spread evenly mod 1, so failures spread evenly over the events."""
 
-Part = Literal[
+BenchmarkPart = Literal[
     "drain", "published", "steady", "one-endpoint", "latency", "http", "unsubscribed",
     "https", "long-tail", "tenants", "tenants-latency", "overload", "transaction", "relay",
 ]  # fmt: skip
-DEFAULT_PARTS: Final[tuple[Part, ...]] = ("drain", "published", "steady")
-API_PARTS: Final[tuple[Part, ...]] = ("latency", "http", "unsubscribed")
-TRAFFIC_PARTS: Final[tuple[Part, ...]] = ("https", "long-tail", "tenants", "tenants-latency")
-CUSTOMER_PARTS: Final[tuple[Part, ...]] = (*TRAFFIC_PARTS, "overload", "transaction", "relay")
-PARTS: Final[tuple[Part, ...]] = (*DEFAULT_PARTS, "one-endpoint", *API_PARTS, *CUSTOMER_PARTS)
+DEFAULT_PARTS: Final[tuple[BenchmarkPart, ...]] = ("drain", "published", "steady")
+API_PARTS: Final[tuple[BenchmarkPart, ...]] = ("latency", "http", "unsubscribed")
+TENANT_TRAFFIC_PARTS: Final[tuple[BenchmarkPart, ...]] = (
+    "https",
+    "long-tail",
+    "tenants",
+    "tenants-latency",
+)
+PARTS_WITH_CUSTOMER_SERVERS: Final[tuple[BenchmarkPart, ...]] = (
+    *TENANT_TRAFFIC_PARTS,
+    "overload",
+    "transaction",
+    "relay",
+)
+ALL_BENCHMARK_PARTS: Final[tuple[BenchmarkPart, ...]] = (
+    *DEFAULT_PARTS,
+    "one-endpoint",
+    *API_PARTS,
+    *PARTS_WITH_CUSTOMER_SERVERS,
+)
 AGED_DATABASE_EVENT_COUNT: Final = 2_000_000
 
-HEALTHY_PREFIX: Final = "well"
+HEALTHY_SUBSCRIPTION_PREFIX: Final = "well"
 FAILING_SUBSCRIPTION: Final = "failing"
 HANGING_SUBSCRIPTION: Final = "hanging"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Plan:
+class BenchmarkPlan:
     """The parameters of a run. See ``fencepost bench --help``."""
 
     transport: str = "curl"  # an alias of "native" that earlier releases accept too
     workers: int = 1
-    parts: tuple[Part, ...] = DEFAULT_PARTS
+    parts: tuple[BenchmarkPart, ...] = DEFAULT_PARTS
     deliveries: int = 20_000
     seconds: float = 5.0
     rate: float | None = None
@@ -80,13 +95,13 @@ class Plan:
     aged: int = 0  # the number of old events to insert before the ``transaction`` part
 
     @property
-    def names(self) -> list[str]:
+    def subscription_names(self) -> list[str]:
         """The subscription names. Each subscribes to the event type ``bench.<name>``."""
         troubled = [
             name for name in (FAILING_SUBSCRIPTION, HANGING_SUBSCRIPTION) if getattr(self, name)
         ]
         return [
-            *(f"{HEALTHY_PREFIX}_{n}" for n in range(self.subscriptions)),
+            *(f"{HEALTHY_SUBSCRIPTION_PREFIX}_{n}" for n in range(self.subscriptions)),
             *troubled,
         ]
 
@@ -97,21 +112,21 @@ class Plan:
             return HANGING_SUBSCRIPTION
         if position < self.hanging + self.failing:
             return FAILING_SUBSCRIPTION
-        return f"{HEALTHY_PREFIX}_{number % self.subscriptions}"
+        return f"{HEALTHY_SUBSCRIPTION_PREFIX}_{number % self.subscriptions}"
 
-    def count_events_to_healthy(self, count: int, *, start: int = 0) -> int:
+    def count_healthy_deliveries(self, count: int, *, start: int = 0) -> int:
         """Count the events in this range that go to healthy subscriptions."""
         return sum(
             self.subscription_for_event(n) not in {HANGING_SUBSCRIPTION, FAILING_SUBSCRIPTION}
             for n in range(start, start + count)
         )
 
-    def events(self, count: int, *, start: int = 0) -> Iterator[tuple[str, bytes]]:
+    def generate_events(self, count: int, *, start: int = 0) -> Iterator[tuple[str, bytes]]:
         """Generate event types and payloads."""
         for number in range(start, start + count):
-            yield f"bench.{self.subscription_for_event(number)}", self.body(number)
+            yield f"bench.{self.subscription_for_event(number)}", self.event_payload(number)
 
-    def body(self, number: int) -> bytes:
+    def event_payload(self, number: int) -> bytes:
         """Return the payload of the event with this number."""
         head = f'{{"number": {number}, "padding": "'
         padding = max(0, self.payload - len(head) - 2)
@@ -209,7 +224,7 @@ class SteadyRateResults:
 class BenchmarkResults:
     """Results of a run. None means skipped or not measurable on this system."""
 
-    plan: Plan
+    plan: BenchmarkPlan
     drained: DrainResults | None
     published_to_delivered_per_second: float | None  # from the first commit to the last outcome
     steady: SteadyRateResults | None
@@ -226,7 +241,7 @@ class BenchmarkResults:
     timeline: Sequence[str] = ()  # the timeline of a random delivery
 
     @property
-    def parts(self) -> dict[str, DrainResults | PublishCallResults]:
+    def results_by_part(self) -> dict[str, DrainResults | PublishCallResults]:
         """The results of the parts that measure CPU time."""
         drains: dict[str, DrainResults | None] = {
             "drain": self.drained,
@@ -239,7 +254,9 @@ class BenchmarkResults:
         """Whether the receiver was too slow for the result to be trusted."""
         parts_using_receiver = {"drain", "one-endpoint", "latency", "http"}
         rates = (
-            result.per_second for part, result in self.parts.items() if part in parts_using_receiver
+            result.per_second
+            for part, result in self.results_by_part.items()
+            if part in parts_using_receiver
         )
         best_rate = max(rate or 0.0 for rate in (*rates, self.published_to_delivered_per_second))
         return self.receiver_per_second < _RECEIVER_HEADROOM_FACTOR * best_rate
@@ -250,7 +267,7 @@ class BenchmarkResults:
         ingest_ms = self.steady.ingest_ms if self.steady else None
         memory_mb = self.drained.memory_mb if self.drained else {}
         return {
-            **{name: _round_to_tenth(value) for name, value in self._headline().items()},
+            **{name: _round_to_tenth(value) for name, value in self._headline_metrics().items()},
             "memory_mb": {
                 str(share): _round_to_tenth(memory) for share, memory in memory_mb.items()
             },
@@ -258,7 +275,7 @@ class BenchmarkResults:
             "ingest_ms": _rounded_percentiles(ingest_ms),
             "parts": {
                 part: asdict(result) | {"cpu_seconds_per_1000": result.cpu_seconds_per_1000}
-                for part, result in self.parts.items()
+                for part, result in self.results_by_part.items()
             },
             "producers": self.producers and asdict(self.producers),
             "relay": self.relayed and asdict(self.relayed),
@@ -273,7 +290,7 @@ class BenchmarkResults:
             "timeline": list(self.timeline),
         }
 
-    def _headline(self) -> dict[str, float | None]:
+    def _headline_metrics(self) -> dict[str, float | None]:
         drained = self.drained
         return {
             "deliveries_per_second": drained.per_second if drained else None,
@@ -305,7 +322,7 @@ def software_versions() -> dict[str, str]:
         "python": platform.python_version(),
         "openssl": ssl.OPENSSL_VERSION.split()[1],
     }
-    for package in _REPORTED_PACKAGES:
+    for package in _PACKAGES_IN_VERSION_REPORT:
         with suppress(PackageNotFoundError):
             values[package] = version(package)
     return values
@@ -357,7 +374,7 @@ class SampleSeries:
             (sample for sample in self.samples if sample.done >= target_count), self.samples[-1]
         )
 
-    def steady(self) -> Self:
+    def steady_state(self) -> Self:
         """Return the series without its warm-up and cool-down, unless the run is too short."""
         begins = self.sample_at_fraction(_WARM_UP_END_FRACTION)
         ends = self.sample_at_fraction(_COOL_DOWN_START_FRACTION)
@@ -367,22 +384,22 @@ class SampleSeries:
         return type(self)((begins, ends), self.total)
 
     @property
-    def done(self) -> int:
+    def request_count(self) -> int:
         """Requests received between the first and the last sample."""
         return self.samples[-1].done - self.samples[0].done
 
     @property
-    def per_second(self) -> float | None:
+    def requests_per_second(self) -> float | None:
         """Requests per second, or None if there were none."""
         seconds = self.samples[-1].at - self.samples[0].at
-        return self.done / seconds if self.done and seconds else None
+        return self.request_count / seconds if self.request_count and seconds else None
 
     def cpu_us_per_request(self, process: str) -> float | None:
         """Return a process's CPU microseconds per request, or None if it was not sampled."""
         first, last = (sample.cpu.get(process) for sample in (self.samples[0], self.samples[-1]))
-        if first is None or last is None or not self.done:
+        if first is None or last is None or not self.request_count:
             return None
-        return (last - first) / self.done * 1e6
+        return (last - first) / self.request_count * 1e6
 
 
 # CPU time and memory, from Linux's /proc
@@ -393,7 +410,7 @@ def cpu_seconds(pid: int) -> float:
     stat = _read_proc_stat(pid)
     if stat is None:
         return 0.0
-    ticks = (*stat[_OWN_CPU_FIELDS], *stat[_CHILDREN_CPU_FIELDS])
+    ticks = (*stat[_PROC_STAT_OWN_CPU], *stat[_PROC_STAT_CHILDREN_CPU])
     return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
 
 
@@ -445,7 +462,7 @@ def postmaster_pid(backend: int) -> int | None:
     stat = _read_proc_stat(backend)
     if stat is None or not title.startswith(b"postgres:"):
         return None
-    return int(stat[_PARENT_PID_FIELD])
+    return int(stat[_PROC_STAT_PARENT_PID])
 
 
 def has_proc_filesystem() -> bool:
@@ -464,13 +481,15 @@ def _read_proc_stat(pid: int) -> list[str] | None:
 # Measurements from the trail. ``since`` is in database time.
 
 
-def sample_timeline(conn: Connection[Any], plan: Plan, rng: random.Random) -> Sequence[str]:
+def random_delivery_timeline(
+    conn: Connection[Any], plan: BenchmarkPlan, rng: random.Random
+) -> Sequence[str]:
     """Return the timeline of a random successful delivery, as a sanity check on the run."""
-    offset = rng.randrange(max(1, plan.count_events_to_healthy(plan.deliveries)))
+    offset = rng.randrange(max(1, plan.count_healthy_deliveries(plan.deliveries)))
     row = conn.execute(_SQL.pick_one, {"place": offset}).fetchone()
     if row is None:
         return ()
-    timeline = build(
+    timeline = build_timeline(
         read_trail(conn, row[0]),
         delivery=get_delivery(conn, row[0]),
         fenced=read_fenced_writes(conn, row[0]),

@@ -14,8 +14,8 @@ from itertools import accumulate, count
 from typing import Final
 
 from fencepost.bench import results
-from fencepost.bench.api import cpu_by_program
-from fencepost.bench.caller import Caller
+from fencepost.bench.api import cpu_seconds_by_program
+from fencepost.bench.caller import ApiCaller
 from fencepost.bench.customers import (
     HTTPS_TRAFFIC,
     CustomerServers,
@@ -25,16 +25,16 @@ from fencepost.bench.customers import (
 from fencepost.bench.database import Database, Processes, running_workers_and_api
 from fencepost.bench.receivers import free_port, is_listening
 from fencepost.bench.results import (
-    TRAFFIC_PARTS,
+    TENANT_TRAFFIC_PARTS,
+    BenchmarkPart,
+    BenchmarkPlan,
     LatencyPercentiles,
-    Part,
-    Plan,
     PublishCallResults,
 )
 
 _WARM_UP_FRACTION: Final = 0.25  # the warm-up's length, as a fraction of the measured time
 
-TRAFFIC_BY_PART: Final[Mapping[Part, TrafficProfile]] = {
+TRAFFIC_BY_PART: Final[Mapping[BenchmarkPart, TrafficProfile]] = {
     "https": HTTPS_TRAFFIC,
     "long-tail": TrafficProfile(
         tenants=10_000,
@@ -51,50 +51,56 @@ TRAFFIC_BY_PART: Final[Mapping[Part, TrafficProfile]] = {
 }
 
 
-def measure_traffic(db: Database, plan: Plan) -> dict[str, PublishCallResults]:
+def measure_traffic(db: Database, plan: BenchmarkPlan) -> dict[str, PublishCallResults]:
     """Run the plan's parts with tenants, each with new processes. No worker may be running."""
-    return {part: _measure_part(db, plan, part) for part in TRAFFIC_PARTS if part in plan.parts}
+    return {
+        part: _measure_traffic_part(db, plan, part)
+        for part in TENANT_TRAFFIC_PARTS
+        if part in plan.parts
+    }
 
 
-def _measure_part(db: Database, plan: Plan, part: Part) -> PublishCallResults:
+def _measure_traffic_part(
+    db: Database, plan: BenchmarkPlan, part: BenchmarkPart
+) -> PublishCallResults:
     default_profile = TRAFFIC_BY_PART[part]
     rate = default_profile.rate
     if rate and plan.rate:
         rate = plan.rate
     traffic = replace(default_profile, tenants=plan.tenants or default_profile.tenants, rate=rate)
     port = free_port()
-    token = db.run("token", "create", part, "--role", "admin")
+    token = db.run_cli("token", "create", part, "--role", "admin")
     with (
         running_customer_servers(db, part, traffic) as servers,
         running_workers_and_api(servers.db, plan.workers, port) as programs,
-        closing(Caller(port, token)) as caller,
+        closing(ApiCaller(port, token)) as caller,
     ):
-        programs.wait_for("the API to start", lambda: is_listening(port))
-        return _Run(db, plan, part, traffic, servers, programs, caller).measure()
+        programs.wait_until("the API to start", lambda: is_listening(port))
+        return _TrafficBenchmark(db, plan, part, traffic, servers, programs, caller).measure()
 
 
 @dataclass(frozen=True, slots=True)
-class _Run:
+class _TrafficBenchmark:
     db: Database
-    plan: Plan
-    part: Part
+    plan: BenchmarkPlan
+    part: BenchmarkPart
     traffic: TrafficProfile
     to: CustomerServers
     programs: Processes
-    caller: Caller
+    caller: ApiCaller
 
     def measure(self) -> PublishCallResults:
         """Warm up, measure, and check that the database has every event and outcome."""
         calls = self._generate_api_requests()
         receiver = {"receiver": self.to.process.pid}
         with self.db.connect("owner") as conn:
-            warm_up = self._publish(calls, self.plan.seconds * _WARM_UP_FRACTION, done=0)
-            start = self.to.report()
+            warm_up = self._publish_and_wait(calls, self.plan.seconds * _WARM_UP_FRACTION, done=0)
+            start = self.to.read_counters()
             began = time.monotonic()
-            before = cpu_by_program(conn, self.programs, receiver)
-            events = self._publish(calls, self.plan.seconds, done=warm_up)
-            after = cpu_by_program(conn, self.programs, receiver)
-            end = self.to.report(since=warm_up)
+            before = cpu_seconds_by_program(conn, self.programs, receiver)
+            events = self._publish_and_wait(calls, self.plan.seconds, done=warm_up)
+            after = cpu_seconds_by_program(conn, self.programs, receiver)
+            end = self.to.read_counters(since=warm_up)
             self.programs.wait_until_delivered(conn, f"bench.{self.part}", warm_up + events)
         pids_by_program = {
             name: results.pid_and_child_pids(pid) for name, pid in self.programs.pids.items()
@@ -122,9 +128,9 @@ class _Run:
             head = f'{{"n": {number}, "at": {time.monotonic():.6f}, "padding": "'
             body = head.ljust(self.plan.tenant_payload - 2, "x") + '"}'
             path = f"events/bench.{self.part}?tenant={self.part}-{tenant}"
-            yield self.caller.request(path, body.encode(), key=f"{self.part}-{number}")
+            yield self.caller.build_request(path, body.encode(), key=f"{self.part}-{number}")
 
-    def _publish(self, calls: Iterator[bytes], seconds: float, *, done: int) -> int:
+    def _publish_and_wait(self, calls: Iterator[bytes], seconds: float, *, done: int) -> int:
         """Publish for ``seconds``, wait for all the webhooks, and return the number of events."""
         if rate := self.traffic.rate:
             call_count = self.caller.call_at_rate(calls, max(1, int(rate * seconds)), rate=rate)
@@ -132,5 +138,5 @@ class _Run:
             call_count = self.caller.call_at_full_speed(
                 calls, seconds, connections=self.plan.connections
             )
-        self.to.wait_for(done + call_count, self.programs, seconds=seconds)
+        self.to.wait_for_webhooks(done + call_count, self.programs, seconds=seconds)
         return call_count

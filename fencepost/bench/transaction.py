@@ -20,12 +20,12 @@ from typing import Any, Final, Literal
 from psycopg import Connection
 
 from fencepost.bench import application, results
-from fencepost.bench.api import cpu_by_program
+from fencepost.bench.api import cpu_seconds_by_program
 from fencepost.bench.customers import HTTPS_TRAFFIC, CustomerServers, running_customer_servers
 from fencepost.bench.database import Database, ProcessError, Processes, running_workers
 from fencepost.bench.results import (
+    BenchmarkPlan,
     LatencyPercentiles,
-    Plan,
     PublishCallResults,
     PublishMethodResults,
 )
@@ -36,21 +36,21 @@ from fencepost.store.queries import load_sql_file
 _SQL: Final = load_sql_file("bench.sql")
 _WARM_UP_FRACTION: Final = 0.25  # the warm-up's length, as a fraction of the measured time
 _DEFAULT_EVENTS_PER_SECOND: Final = 100.0
-_CLIENT_COUNT: Final = 16
+_DATABASE_CLIENT_COUNT: Final = 16
 _MEASUREMENT_ROUNDS: Final = 5
 _OLD_EVENTS_PER_BATCH: Final = 100_000
 
-Way = Literal["invoice", "outbox", "sql", "python", "insert"]
+PublishMethod = Literal["invoice", "outbox", "sql", "python", "insert"]
 """What a transaction writes besides its invoice.
 
 ``invoice`` adds nothing, and ``outbox`` a row in a plain table. The rest publish an event: by the
 SQL function, by ``publish()``, or by an ``insert`` into ``fencepost_outbox``."""
 
-_PUBLISH_METHODS: Final[tuple[Way, ...]] = ("sql", "python")
+_PUBLISH_METHODS: Final[tuple[PublishMethod, ...]] = ("sql", "python")
 
 
 def measure_transaction(
-    db: Database, plan: Plan
+    db: Database, plan: BenchmarkPlan
 ) -> tuple[dict[str, PublishCallResults], PublishMethodResults]:
     """Measure publishing with workers, then without, which leaves events in the outbox.
 
@@ -73,7 +73,7 @@ def measure_transaction(
             conn.execute(_SQL.vacuum_old_events)
         with running_application(servers, plan, environ=servers.db.environ) as app:
             with running_workers(servers.db, plan.workers) as programs:
-                run = Run(plan, app, servers, programs, conn, admin)
+                run = TransactionBenchmark(plan, app, servers, programs, conn, admin)
                 call_results = {
                     f"transaction-{way}-latency": run.measure_at_fixed_rate(way)
                     for way in _PUBLISH_METHODS
@@ -86,21 +86,21 @@ def measure_transaction(
 
 
 @dataclass(slots=True)
-class Application:
+class ApplicationProcess:
     """The running process of ``bench.application``, which commits invoices and events."""
 
     process: subprocess.Popen[str]
     event_type: str
     next_number: int = 0
 
-    def tell(self, value: object) -> None:
+    def send_json_line(self, value: object) -> None:
         """Send the application a line of JSON."""
         print(json.dumps(value), file=self.process.stdin, flush=True)
 
-    def commit(self, way: Way, **order: object) -> dict[int, float]:
+    def run_commit_round(self, way: PublishMethod, **order: object) -> dict[int, float]:
         """Run a round, and return the seconds that each transaction took before its COMMIT."""
         assert self.process.stdout  # noqa: S101 - stdout is a pipe
-        self.tell({"way": way, "first": self.next_number, **order})
+        self.send_json_line({"way": way, "first": self.next_number, **order})
         if not (line := self.process.stdout.readline()):
             raise ProcessError("the application failed; its error is above")
         committed = {int(number): seconds for number, seconds in json.loads(line).items()}
@@ -108,30 +108,30 @@ class Application:
         return committed
 
     def commit_at_full_speed(
-        self, way: Way, seconds: float, *, clients: int = _CLIENT_COUNT
+        self, way: PublishMethod, seconds: float, *, clients: int = _DATABASE_CLIENT_COUNT
     ) -> dict[int, float]:
-        """Run a round of commits at full speed for ``seconds``. Return what ``commit`` returns."""
-        return self.commit(way, until=time.monotonic() + seconds, clients=clients)
+        """Run ``run_commit_round`` at full speed for ``seconds``, and return its result."""
+        return self.run_commit_round(way, until=time.monotonic() + seconds, clients=clients)
 
 
 @contextmanager
 def running_application(
     servers: CustomerServers,
-    plan: Plan,
+    plan: BenchmarkPlan,
     *,
     environ: Mapping[str, str],
     event_type: str = "bench.transaction",
-) -> Iterator[Application]:
+) -> Iterator[ApplicationProcess]:
     """Start the application, on the database that ``environ`` names."""
     argv = argv_exiting_with_parent([servers.db.python, "-P", application.__file__])
     pipe = subprocess.PIPE
     with subprocess.Popen(argv, env=environ, stdin=pipe, stdout=pipe, text=True) as process:  # noqa: S603 - our own program
-        app = Application(process, event_type)
-        app.tell(
+        app = ApplicationProcess(process, event_type)
+        app.send_json_line(
             {
                 "url": environ["FENCEPOST_DATABASE_URL"],
                 "event_type": event_type,
-                "clients": _CLIENT_COUNT,
+                "clients": _DATABASE_CLIENT_COUNT,
                 "tenants": servers.tenants,
                 "size": plan.tenant_payload,
             }
@@ -140,7 +140,7 @@ def running_application(
 
 
 def measure_publish_methods(
-    app: Application, seconds: float, ways: Sequence[Way]
+    app: ApplicationProcess, seconds: float, ways: Sequence[PublishMethod]
 ) -> PublishMethodResults:
     """Measure the publishing methods in short turns, since a shared machine's speed fluctuates."""
     rates: dict[str, list[float]] = defaultdict(list)
@@ -165,11 +165,11 @@ def measure_publish_methods(
 
 
 @dataclass(slots=True)
-class Run:
+class TransactionBenchmark:
     """Measurements with workers. ``admin`` reads the WAL position of the application's server."""
 
-    plan: Plan
-    app: Application
+    plan: BenchmarkPlan
+    app: ApplicationProcess
     to: CustomerServers
     programs: Processes
     conn: Connection[Any]
@@ -177,32 +177,32 @@ class Run:
     published: int = 0
 
     @property
-    def rate(self) -> float:
+    def fixed_publish_rate(self) -> float:
         """The events per second that ``measure_at_fixed_rate`` publishes."""
         return self.plan.rate or _DEFAULT_EVENTS_PER_SECOND
 
-    def measure_at_fixed_rate(self, way: Way) -> PublishCallResults:
+    def measure_at_fixed_rate(self, way: PublishMethod) -> PublishCallResults:
         """Measure at the fixed rate, with events at random moments."""
-        return self._measure(way, self.rate)
+        return self._measure_publish_method(way, self.fixed_publish_rate)
 
-    def measure_at_full_speed(self, way: Way) -> PublishCallResults:
+    def measure_at_full_speed(self, way: PublishMethod) -> PublishCallResults:
         """Measure with all connections at full speed."""
-        return self._measure(way, None)
+        return self._measure_publish_method(way, None)
 
-    def _measure(self, way: Way, rate: float | None) -> PublishCallResults:
+    def _measure_publish_method(self, way: PublishMethod, rate: float | None) -> PublishCallResults:
         if self.plan.aged:
             self.admin.execute("CHECKPOINT")
-        self.publish(way, self.plan.seconds * _WARM_UP_FRACTION, rate)
+        self.publish_and_wait(way, self.plan.seconds * _WARM_UP_FRACTION, rate)
         self._wait_until_delivered()
         first = self.app.next_number
-        start = self.to.report()
-        wal_before = self.wal_bytes()
-        cpu_before = self._cpu_seconds()
+        start = self.to.read_counters()
+        wal_before = self.wal_position()
+        cpu_before = self._cpu_seconds_by_program()
         began = time.monotonic()
-        before_commit = self.publish(way, self.plan.seconds, rate)
-        cpu = self._cpu_seconds()
+        before_commit = self.publish_and_wait(way, self.plan.seconds, rate)
+        cpu = self._cpu_seconds_by_program()
         self._wait_until_delivered()
-        end = self.to.report(since=first)
+        end = self.to.read_counters(since=first)
         events = len(before_commit)
         delays = end["delays_ms"].items()
         return PublishCallResults(
@@ -212,13 +212,13 @@ class Run:
                 ms - 1000 * before_commit[int(number)] for number, ms in delays
             ),
             cpu_seconds_per_1000=results.cpu_per_1000_events(cpu_before, cpu, events),
-            worker_mb=self.programs.memory_mb(peak=True),
+            worker_mb=self.programs.largest_rss_mb(peak=True),
             connections_per_1000=(end["connections"] - start["connections"]) / events * 1000,
-            wal_kb=(self.wal_bytes() - wal_before) / events / 1000,
+            wal_kb=(self.wal_position() - wal_before) / events / 1000,
         )
 
-    def publish(
-        self, way: Way, seconds: float, rate: float | None, **order: object
+    def publish_and_wait(
+        self, way: PublishMethod, seconds: float, rate: float | None, **order: object
     ) -> dict[int, float]:
         """Commit for ``seconds``, wait for the webhooks, and return what ``commit`` returns."""
         if rate is None:
@@ -227,25 +227,25 @@ class Run:
             rng = random.Random(0)  # noqa: S311 - the same moments in every run
             gaps = (rng.expovariate(rate) for _ in range(int(rate * seconds)))
             moments = [*accumulate(gaps, initial=time.monotonic())]
-            committed = self.app.commit(way, moments=moments, **order)
+            committed = self.app.run_commit_round(way, moments=moments, **order)
         if way != "invoice":
             self.published += len(committed)
-        self.to.wait_for(self.published, self.programs, seconds=seconds)
+        self.to.wait_for_webhooks(self.published, self.programs, seconds=seconds)
         return committed
 
     def _wait_until_delivered(self) -> None:
         self.programs.wait_until_delivered(self.conn, self.app.event_type, self.published)
 
-    def wal_bytes(self) -> int:
+    def wal_position(self) -> int:
         """Return the position of the application's WAL."""
         ((position,),) = self.admin.execute(_SQL.read_wal_position)
         return int(position)
 
-    def _cpu_seconds(self) -> dict[str, float]:
+    def _cpu_seconds_by_program(self) -> dict[str, float]:
         other_pids = {"receiver": self.to.process.pid, "application": self.app.process.pid}
         if self.admin.info.host != self.conn.info.host:
             other_pids["source"] = results.postmaster_pid(self.admin.info.backend_pid) or 0
-        seconds_by_program = cpu_by_program(self.conn, self.programs, other_pids)
+        seconds_by_program = cpu_seconds_by_program(self.conn, self.programs, other_pids)
         seconds_by_program.pop(
             "caller", None
         )  # omit the benchmark's own process, which only waits here

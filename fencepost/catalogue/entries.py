@@ -11,22 +11,22 @@ from datetime import datetime
 from typing import Any, Final, Literal, get_args
 
 from fencepost.catalogue.examples import make_example
-from fencepost.catalogue.json_schemas import compile_schema, find_mismatch
-from fencepost.catalogue.schema_repairs import repair
+from fencepost.catalogue.json_schemas import compile_schema, find_schema_violation
+from fencepost.catalogue.schema_repairs import repair_schema
 from fencepost.errors import InvalidInputError
-from fencepost.events import JSON_CONTENT_TYPE, MAX_JSON_DEPTH, check_event_type, encode
-from fencepost.text import check_line, escape_keeping_lines, escape_to_one_line
+from fencepost.events import JSON_CONTENT_TYPE, MAX_JSON_DEPTH, check_event_type, encode_payload
+from fencepost.text import check_single_line_text, escape_keeping_lines, escape_to_one_line
 
-Validation = Literal["off", "note", "refuse"]
-VALIDATION_MODES: Final = get_args(Validation)
+ValidationMode = Literal["off", "note", "refuse"]
+VALIDATION_MODES: Final = get_args(ValidationMode)
 MAX_DESCRIPTION_LENGTH: Final = 20_000
-MAX_GROUP_LENGTH: Final = 100
-MAX_MISMATCHES_COUNTED: Final = 1000
+MAX_GROUP_NAME_LENGTH: Final = 100
+MAX_SCHEMA_MISMATCHES_COUNTED: Final = 1000
 FEATURE_NAME_PATTERN: Final = r"^[A-Za-z0-9_.:-]{1,64}$"
 
 _MAX_JSON_BYTES: Final = 500_000  # the size limit of an event type's example, and of its schema
 _SURROGATE_PATTERN: Final = re.compile("[\ud800-\udfff]")
-_VALIDATION_KEYWORDS: Final = frozenset({
+_JSON_SCHEMA_KEYWORDS: Final = frozenset({
     "type", "properties", "required", "items", "prefixItems", "enum", "const", "allOf", "anyOf",
     "oneOf", "not", "if", "$ref", "$schema", "$dynamicRef", "additionalProperties", "contains",
     "patternProperties", "unevaluatedProperties", "propertyNames", "dependentRequired",
@@ -58,7 +58,7 @@ class EventType:
     group: str = ""
     example: Any = None
     schema: Any = None
-    validation: Validation = "off"
+    validation: ValidationMode = "off"
     deprecated: bool = False
     updated_at: datetime | None = None
     _: KW_ONLY
@@ -67,7 +67,7 @@ class EventType:
     label: str = ""
 
     @property
-    def shown_example(self) -> object:
+    def example_or_generated(self) -> object:
         """The stored example, or else one generated from the schema, or None."""
         return make_example(self.schema) if self.example is None else self.example
 
@@ -83,7 +83,7 @@ class EventType:
 
 
 @dataclass(frozen=True, slots=True)
-class Entry(EventType):
+class EventTypeWithUsage(EventType):
     """An event type that is in the catalogue or was published, with its usage, for operators."""
 
     described: bool = True
@@ -119,7 +119,7 @@ class ImportResult:
         return f"{added} added, {updated} updated, {unchanged} unchanged."
 
 
-def check_fields(fields: Mapping[str, object]) -> dict[str, Any]:
+def check_event_type_fields(fields: Mapping[str, object]) -> dict[str, Any]:
     """Validate and normalize any of a type's fields, or raise InvalidInputError."""
     for name in fields:
         if name not in _VALIDATOR_BY_FIELD:
@@ -142,8 +142,8 @@ def example_mismatch_warning(example: object, schema: object) -> str | None:
     """Return a warning if an example breaks its schema, as abridged ones often do."""
     if example is None or schema is None:
         return None
-    mismatch = find_mismatch(
-        compile_schema(schema), encode(example, JSON_CONTENT_TYPE), may_quote_keys=True
+    mismatch = find_schema_violation(
+        compile_schema(schema), encode_payload(example, JSON_CONTENT_TYPE), may_quote_keys=True
     )
     return mismatch and f"the example does not match the schema at {mismatch}"
 
@@ -171,11 +171,19 @@ def _check_description(value: object) -> str:
 
 
 def _check_group(value: object) -> str:
-    return "" if value == "" else check_line(value, field="group", max_length=MAX_GROUP_LENGTH)
+    return (
+        ""
+        if value == ""
+        else check_single_line_text(value, field="group", max_length=MAX_GROUP_NAME_LENGTH)
+    )
 
 
 def _check_label(value: object) -> str:
-    label = "" if value == "" else check_line(value, field="label", max_length=MAX_GROUP_LENGTH)
+    label = (
+        ""
+        if value == ""
+        else check_single_line_text(value, field="label", max_length=MAX_GROUP_NAME_LENGTH)
+    )
     if not label.isascii():
         raise InvalidInputError("label", "label must be ASCII, since it goes in a header")
     return label
@@ -184,11 +192,11 @@ def _check_label(value: object) -> str:
 def _check_schema(value: object) -> object:
     if _check_json("schema", value) is None:
         return None
-    value = repair(value)
+    value = repair_schema(value)
     compile_schema(value)
     # Reject a payload pasted by mistake: unknown keywords are legal, so it would compile as a
     # schema that checks nothing.
-    if isinstance(value, dict) and _VALIDATION_KEYWORDS.isdisjoint(value):
+    if isinstance(value, dict) and _JSON_SCHEMA_KEYWORDS.isdisjoint(value):
         for key in value:
             if not key.startswith(_ANNOTATION_KEY_PREFIXES):
                 raise InvalidInputError(

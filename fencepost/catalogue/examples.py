@@ -14,9 +14,11 @@ from urllib.parse import unquote
 from fencepost.catalogue.json_schemas import compile_schema
 from fencepost.errors import InvalidInputError
 
-_MAX_DEPTH: Final = 8  # in objects nested deeper than this, only required fields are generated
+_MAX_OPTIONAL_FIELD_DEPTH: Final = (
+    8  # in objects nested deeper than this, only required fields are generated
+)
 _MAX_GENERATION_STEPS: Final = 20_000  # limit on schemas visited plus characters generated
-_VARIANTS_TO_TRY: Final = 3  # alternatives tried in each anyOf and oneOf
+_SCHEMA_VARIANTS_TO_TRY: Final = 3  # alternatives tried in each anyOf and oneOf
 _EXAMPLE_BY_FORMAT: Final = {
     "date-time": "2026-01-02T09:30:00Z", "date": "2026-01-02", "time": "09:30:00Z",
     "duration": "PT1H", "email": "name@example.com", "hostname": "example.com",
@@ -30,14 +32,14 @@ def make_example(schema: object) -> object:
     """Return a payload that matches a schema, or None if none was found."""
     if not isinstance(schema, dict):
         return None
-    for variant in range(_VARIANTS_TO_TRY):
-        for depth in (_MAX_DEPTH, 2, 0):
+    for variant in range(_SCHEMA_VARIANTS_TO_TRY):
+        for depth in (_MAX_OPTIONAL_FIELD_DEPTH, 2, 0):
             # Skip a failed try: a schema may be contradictory, endless or use unsupported keywords.
             with suppress(
                 InvalidInputError, ArithmeticError, LookupError, RecursionError, TypeError,
                 ValueError, re.error,
             ):  # fmt: skip
-                example = _ExampleGenerator(schema, variant).make(schema, depth)
+                example = _ExampleGenerator(schema, variant).make_value(schema, depth)
                 if compile_schema(schema).is_valid(example):
                     return example
     return None
@@ -59,7 +61,7 @@ class _ExampleGenerator:
         self._variant = variant
         self._steps = 0
 
-    def _count_steps(self, steps: int = 1) -> int:
+    def _spend_step_budget(self, steps: int = 1) -> int:
         self._steps += steps
         if self._steps > _MAX_GENERATION_STEPS:
             raise ValueError("too large")
@@ -67,7 +69,7 @@ class _ExampleGenerator:
 
     def _flatten_schema(self, schema: object) -> dict[str, Any]:
         """Merge a schema with those that it includes, and with one of its alternatives."""
-        self._count_steps()
+        self._spend_step_budget()
         merged = dict(schema) if isinstance(schema, dict) else {}
         parts = list(merged.pop("allOf", ()))
         if "$ref" in merged:
@@ -94,7 +96,7 @@ class _ExampleGenerator:
             )
         return merged
 
-    def make(self, raw_schema: object, depth: int, name: str = "text") -> object:
+    def make_value(self, raw_schema: object, depth: int, name: str = "text") -> object:
         schema = self._flatten_schema(raw_schema)
         single_examples = [
             schema[keyword] for keyword in ("example", "default") if keyword in schema
@@ -117,7 +119,7 @@ class _ExampleGenerator:
             optional = [key for key in fields if depth > 0 and fields[key] is not False]
             additional_schema = schema.get("additionalProperties")
             return {
-                key: self.make(fields.get(key, additional_schema), depth - 1, key)
+                key: self.make_value(fields.get(key, additional_schema), depth - 1, key)
                 for key in dict.fromkeys([*optional, *required])
             }
         if kind == "array":
@@ -126,8 +128,8 @@ class _ExampleGenerator:
             default_count = 1 if depth > 0 else 0
             count = max(schema.get("minItems", 0), default_count)
             count = min(count, schema.get("maxItems", math.inf))
-            rest = [items] * self._count_steps(max(0, int(count) - len(prefix_items)))
-            return [self.make(each, depth - 1, name) for each in (*prefix_items, *rest)]
+            rest = [items] * self._spend_step_budget(max(0, int(count) - len(prefix_items)))
+            return [self.make_value(each, depth - 1, name) for each in (*prefix_items, *rest)]
         if kind in {"integer", "number"}:
             return _make_number(schema, is_whole=kind == "integer")
         if kind == "string":
@@ -135,7 +137,7 @@ class _ExampleGenerator:
         return True if kind == "boolean" else None
 
     def _make_string(self, schema: dict[str, Any], name: str) -> str:
-        shortest = self._count_steps(schema.get("minLength", 0))
+        shortest = self._spend_step_budget(schema.get("minLength", 0))
         if "pattern" in schema:
             parsed = import_module("re._parser").parse(schema["pattern"])
             texts = (self._make_regex_match(parsed, repeats) for repeats in (4, shortest, 0))
@@ -148,7 +150,7 @@ class _ExampleGenerator:
         """Return text that matches a parsed regex, using ``repeats`` for open repetitions."""
         text = ""
         for operator, value in parsed:
-            self._count_steps()
+            self._spend_step_budget()
             match str(operator):
                 case "LITERAL":
                     text += chr(value)
@@ -164,7 +166,7 @@ class _ExampleGenerator:
                     repeated_text = self._make_regex_match(value[2], repeats)
                     preferred_count = repeats if len(repeated_text) == 1 else 0
                     count = max(value[0], min(preferred_count, value[1]))
-                    self._count_steps(count * len(repeated_text))
+                    self._spend_step_budget(count * len(repeated_text))
                     text += repeated_text * count
                 case _:  # anchors and look-arounds add no text
                     pass

@@ -14,9 +14,11 @@ from fencepost.text import escape_to_one_line
 if TYPE_CHECKING:
     from jsonschema_rs import ValidationError, Validator
 
-_BACKTRACK_LIMIT: Final = 100_000  # only patterns with look-around or back references backtrack
-_MAX_PATH_LENGTH: Final = 120  # characters of the JSON path or the reason in an error message
-_RULES_THAT_QUOTE_KEYS: Final = frozenset(
+_REGEX_BACKTRACK_LIMIT: Final = (
+    100_000  # only patterns with look-around or back references backtrack
+)
+_MAX_ERROR_PART_CHARS: Final = 120  # characters of the JSON path or the reason in an error message
+_ERRORS_NAMING_PAYLOAD_KEYS: Final = frozenset(
     {"additionalProperties", "unevaluatedProperties", "propertyNames"}
 )
 
@@ -27,7 +29,7 @@ def compile_schema(schema: object) -> Validator:
 
     if not isinstance(schema, dict | bool):
         raise InvalidInputError("schema", "schema must be a JSON Schema: an object, true or false")
-    patterns = jsonschema_rs.FancyRegexOptions(backtrack_limit=_BACKTRACK_LIMIT)
+    patterns = jsonschema_rs.FancyRegexOptions(backtrack_limit=_REGEX_BACKTRACK_LIMIT)
     try:
         return jsonschema_rs.validator_for(
             schema, offline=True, mask="the value", pattern_options=patterns
@@ -40,7 +42,7 @@ def compile_schema(schema: object) -> Validator:
             reason = f"{_format_json_path(error.instance_path)}: {reason}"
     except (ValueError, jsonschema_rs.ReferencingError) as error:
         reason = str(error)
-    reason = _truncate_as_ascii(reason, 2 * _MAX_PATH_LENGTH)
+    reason = _truncate_as_ascii(reason, 2 * _MAX_ERROR_PART_CHARS)
     raise InvalidInputError("schema", f"schema is not a valid JSON Schema: {reason}")
 
 
@@ -50,7 +52,7 @@ def compile_stored_schema(schema: str) -> Validator:
     return compile_schema(json.loads(schema))
 
 
-def find_mismatch(
+def find_schema_violation(
     validator: Validator, payload: bytes, *, may_quote_keys: bool = False
 ) -> str | None:
     """Return the path and the first rule that a payload breaks, as one line of ASCII.
@@ -74,7 +76,7 @@ def find_mismatch(
         reason = error.message
         if not may_quote_keys:
             path = _format_json_path(_masked_error_path(error, document))
-            if error.kind.name in _RULES_THAT_QUOTE_KEYS:
+            if error.kind.name in _ERRORS_NAMING_PAYLOAD_KEYS:
                 reason = "a property is not allowed"
         path_text, reason_text, rule_text = map(_truncate_as_ascii, (path, reason, str(rule)))
         return f"{path_text}: {reason_text} (rule: {rule_text})"
@@ -96,6 +98,6 @@ def _format_json_path(steps: Iterable[str | int]) -> str:
     return "$" + "".join(segments)
 
 
-def _truncate_as_ascii(text: str, max_chars: int = _MAX_PATH_LENGTH) -> str:
+def _truncate_as_ascii(text: str, max_chars: int = _MAX_ERROR_PART_CHARS) -> str:
     text = escape_to_one_line(text).encode("ascii", "backslashreplace").decode()
     return text if len(text) <= max_chars else f"{text[: max_chars - 3]}..."

@@ -25,21 +25,21 @@ SCHEMA_MAP_KEYWORDS: Final = frozenset(
 
 _DRAFT_2020_URI: Final = "https://json-schema.org/draft/2020-12/schema"
 _OPENAPI_DIALECT_PATTERN: Final = re.compile(r"https?://spec\.openapis\.org/oas/3\.\d+/dialect/.*")
-_ESCAPE_PATTERN: Final = r"\\(?:[pPu]\{[^}]*\}|.)"
-_CHAR_CLASS_PATTERN: Final = rf"\[(?:{_ESCAPE_PATTERN}|[^\]\\])*\]"
+_REGEX_ESCAPE_PATTERN: Final = r"\\(?:[pPu]\{[^}]*\}|.)"
+_CHAR_CLASS_PATTERN: Final = rf"\[(?:{_REGEX_ESCAPE_PATTERN}|[^\]\\])*\]"
 _REGEX_TOKEN_PATTERN: Final = re.compile(
-    rf"{_CHAR_CLASS_PATTERN}|{_ESCAPE_PATTERN}|\{{[\d,]+\}}|.", re.DOTALL
+    rf"{_CHAR_CLASS_PATTERN}|{_REGEX_ESCAPE_PATTERN}|\{{[\d,]+\}}|.", re.DOTALL
 )
 _CLASS_SHORTHAND_PATTERN: Final = re.compile(r"\\[dDsSwWpP].*")
-_COUNTED_REPETITION: Final = re.compile(
-    rf"\^({_CHAR_CLASS_PATTERN}|{_ESCAPE_PATTERN}|\.)\{{(\d{{1,9}})(?:(,)(\d{{0,9}}))?\}}\$"
+_COUNTED_REPEAT_PATTERN: Final = re.compile(
+    rf"\^({_CHAR_CLASS_PATTERN}|{_REGEX_ESCAPE_PATTERN}|\.)\{{(\d{{1,9}})(?:(,)(\d{{0,9}}))?\}}\$"
 )
 _REGEX_TOKEN_REWRITES: Final = {
     "{": r"\{", "}": r"\}", "[^]": r"[\s\S]", r"\0": r"\x00", r"\A": "^", r"\Z": "$", r"\z": "$",
 }  # fmt: skip
 
 
-def repair(schema: object, on_dropped: Callable[[str], None] | None = None) -> object:
+def repair_schema(schema: object, on_dropped: Callable[[str], None] | None = None) -> object:
     """Return an equivalent schema, rewritten where possible so that it compiles.
 
     A ``pattern`` that still does not compile raises InvalidInputError or, if ``on_dropped`` is
@@ -54,7 +54,7 @@ def repair(schema: object, on_dropped: Callable[[str], None] | None = None) -> o
             part["$schema"] = _DRAFT_2020_URI  # OpenAPI's dialect only adds annotations to 2020-12
         if isinstance(pattern_properties := part.get("patternProperties"), dict):
             part["patternProperties"] = {
-                _escape_literals(key): value for key, value in pattern_properties.items()
+                _escape_regex_literals(key): value for key, value in pattern_properties.items()
             }
         pattern = part.get("pattern")
         if isinstance(pattern, str) and not _repair_pattern(part):
@@ -86,10 +86,10 @@ def _walk_schemas(schema: object) -> Iterator[dict[str, Any]]:
 
 def _repair_pattern(schema: dict[str, Any]) -> bool:
     """Rewrite the schema's pattern in place, and return whether it now compiles."""
-    pattern = schema["pattern"] = _escape_literals(schema["pattern"])
+    pattern = schema["pattern"] = _escape_regex_literals(schema["pattern"])
     # The validator expands a counted repetition such as [a-z]{1,5000} and hits its size limit, so
     # move the counts to minLength and maxLength.
-    repetition = None if _pattern_compiles(pattern) else _COUNTED_REPETITION.fullmatch(pattern)
+    repetition = None if _pattern_compiles(pattern) else _COUNTED_REPEAT_PATTERN.fullmatch(pattern)
     if repetition:
         atom, minimum, comma, maximum = repetition.groups()
         lengths = {"minLength": int(minimum)}
@@ -104,7 +104,7 @@ def _repair_pattern(schema: dict[str, Any]) -> bool:
     return _pattern_compiles(schema["pattern"])
 
 
-def _escape_literals(pattern: str) -> str:
+def _escape_regex_literals(pattern: str) -> str:
     r"""Escape what JavaScript takes literally, such as the hyphen in ``[\w-.]``."""
     if _pattern_compiles(pattern):
         return pattern
@@ -116,7 +116,7 @@ def _escape_literals(pattern: str) -> str:
 def _repair_char_class(token: str) -> str:
     if not token.startswith("["):
         return token
-    members = re.findall(f"{_ESCAPE_PATTERN}|.", token, re.DOTALL)
+    members = re.findall(f"{_REGEX_ESCAPE_PATTERN}|.", token, re.DOTALL)
     for n, member in enumerate(members[1:-1], 1):
         if member == "-" and (
             _CLASS_SHORTHAND_PATTERN.match(members[n - 1])

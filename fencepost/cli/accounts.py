@@ -75,7 +75,7 @@ def add(name: str, role: str, *, password_stdin: bool) -> None:
     password_hash = hash_password(_read_password(from_stdin=password_stdin))
     with (
         open_session() as db,
-        db.acting("user.add", request_params={"name": name}) as (conn, actor),
+        db.audited_action("user.add", request_params={"name": name}) as (conn, actor),
     ):
         user = accounts.add_user(conn, name, password_hash=password_hash, role=role, actor=actor)
     click.echo(f"Added {user.name}, {user.role}.")
@@ -124,7 +124,7 @@ def set_role(name: str, role: str) -> None:
     """Change a user's role."""
     with open_session() as db:
         user = accounts.find_user(db.conn, name)
-        with db.acting("user.set_role", user.id) as (conn, actor):
+        with db.audited_action("user.set_role", user.id) as (conn, actor):
             updated_user = accounts.set_role(conn, user.id, role, actor=actor)
     click.echo(f"{updated_user.name} is {updated_user.role}.")
 
@@ -137,7 +137,7 @@ def set_password(name: str, *, password_stdin: bool) -> None:
     password_hash = hash_password(_read_password(from_stdin=password_stdin))
     with open_session() as db:
         user = accounts.find_user(db.conn, name)
-        with db.acting("user.set_password", user.id) as (conn, actor):
+        with db.audited_action("user.set_password", user.id) as (conn, actor):
             accounts.set_password(conn, user.id, password_hash, actor=actor)
     click.echo(f"{user.name} has a new password.")
 
@@ -165,7 +165,7 @@ def link(name: str, base_url: str) -> None:
     """
     with open_session() as db:
         user = accounts.find_user(db.conn, name)
-        with db.acting("user.make_link", user.id) as (conn, actor):
+        with db.audited_action("user.make_link", user.id) as (conn, actor):
             secret = accounts.issue_login_link(conn, user.id, actor=actor)
     click.echo(f"{base_url}/login/{secret}")
     if not base_url:
@@ -178,7 +178,7 @@ def disable(name: str) -> None:
     """Disable a user immediately, keeping their audit history."""
     with open_session() as db:
         user = accounts.find_user(db.conn, name)
-        with db.acting("user.disable", user.id) as (conn, actor):
+        with db.audited_action("user.disable", user.id) as (conn, actor):
             accounts.disable_user(conn, user.id, actor=actor)
     click.echo(f"{user.name} is disabled.")
 
@@ -189,7 +189,7 @@ def enable(name: str) -> None:
     """Re-enable a disabled user."""
     with open_session() as db:
         user = accounts.find_user(db.conn, name)
-        with db.acting("user.enable", user.id) as (conn, actor):
+        with db.audited_action("user.enable", user.id) as (conn, actor):
             accounts.enable_user(conn, user.id, actor=actor)
     click.echo(f"{user.name} may log in.")
 
@@ -200,7 +200,7 @@ def logout(name: str) -> None:
     """End all of a user's sessions."""
     with open_session() as db:
         user = accounts.find_user(db.conn, name)
-        with db.acting("user.end_sessions", user.id) as (conn, actor):
+        with db.audited_action("user.end_sessions", user.id) as (conn, actor):
             session_count = end_sessions(conn, user.id, actor=actor)
     noun = "session" if session_count == 1 else "sessions"
     click.echo(f"{session_count} {noun} of {user.name} ended.")
@@ -262,7 +262,7 @@ def create(
     life = None if days is None else timedelta(days=days)
     with (
         open_session() as db,
-        db.acting("token.create", request_params={"name": name}) as (conn, actor),
+        db.audited_action("token.create", request_params={"name": name}) as (conn, actor),
     ):
         token, text = create_token(
             conn, name, role=role, scopes=scopes or None, life=life, tenant=tenant, actor=actor
@@ -303,8 +303,8 @@ def revoke(which: str, tenant: str | None) -> None:
     If an unbound token has the name, or several tenants use it, a tenant's needs --tenant.
     Tokens that a revoked one has made stay valid, and are listed.
     """
-    with open_session() as db, db.acting("token.revoke", which) as (conn, actor):
-        tokens = _choose_tokens(list_tokens(db.conn, tenant=tenant), which)
+    with open_session() as db, db.audited_action("token.revoke", which) as (conn, actor):
+        tokens = _find_tokens_to_revoke(list_tokens(db.conn, tenant=tenant), which)
         for token in tokens:
             revoke_token(conn, token.id, actor=actor)
         children = {
@@ -319,7 +319,7 @@ def revoke(which: str, tenant: str | None) -> None:
         _print_tokens(list(children.values()))
 
 
-def _choose_tokens(all_tokens: Sequence[ApiToken], name_or_id: str) -> list[ApiToken]:
+def _find_tokens_to_revoke(all_tokens: Sequence[ApiToken], name_or_id: str) -> list[ApiToken]:
     """Return the unrevoked tokens with this id or name. Raise if they span several tenants."""
     matches = [token for token in all_tokens if token.id == parse_id(name_or_id)]
     matches = matches or [token for token in all_tokens if token.name == name_or_id]

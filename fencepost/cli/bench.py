@@ -12,15 +12,15 @@ from fencepost.bench.measure import run_benchmark
 from fencepost.bench.receivers import running_receivers
 from fencepost.bench.results import (
     AGED_DATABASE_EVENT_COUNT,
+    ALL_BENCHMARK_PARTS,
     API_PARTS,
-    CUSTOMER_PARTS,
     DEFAULT_PARTS,
-    PARTS,
+    PARTS_WITH_CUSTOMER_SERVERS,
+    BenchmarkPlan,
     BenchmarkResults,
     DrainResults,
     LatencyPercentiles,
     OverloadResults,
-    Plan,
     PublishCallResults,
     PublishMethodResults,
     RelayResults,
@@ -36,8 +36,8 @@ from fencepost.cli.terminal import (
     show_progress,
 )
 
-_MAX_UNHEALTHY_FRACTION: Final = 0.9
-_FRACTION_OPTION_TYPE: Final = click.FloatRange(0, _MAX_UNHEALTHY_FRACTION)
+_MAX_FAILING_EVENT_FRACTION: Final = 0.9
+_FRACTION_OPTION_TYPE: Final = click.FloatRange(0, _MAX_FAILING_EVENT_FRACTION)
 # The number of deliveries that each HTTP transport sends in about ten seconds.
 _DEFAULT_DELIVERY_COUNTS: Final = {"native": 80_000, "requests": 20_000, "curl": 80_000}
 
@@ -65,7 +65,7 @@ _DEFAULT_DELIVERY_COUNTS: Final = {"native": 80_000, "requests": 20_000, "curl":
 @click.option(
     "--part",
     "parts",
-    type=click.Choice(PARTS),
+    type=click.Choice(ALL_BENCHMARK_PARTS),
     multiple=True,
     default=DEFAULT_PARTS,
     help="Part to run. Repeatable.",
@@ -91,7 +91,7 @@ _DEFAULT_DELIVERY_COUNTS: Final = {"native": 80_000, "requests": 20_000, "curl":
 @click.option(
     "--connections",
     type=click.IntRange(1, 500),
-    default=Plan().connections,
+    default=BenchmarkPlan().connections,
     help="Concurrent calls in the HTTP parts that run at full speed.",
 )
 @click.option(
@@ -166,14 +166,15 @@ def bench_command(
     if click.get_current_context().get_parameter_source("payload") is not ParameterSource.DEFAULT:
         options["tenant_payload"] = options["payload"]
     aged_events = AGED_DATABASE_EVENT_COUNT if aged else 0
-    plan = Plan(is_sleeping=sleeping, deliveries=count, aged=aged_events, **options)
+    plan = BenchmarkPlan(is_sleeping=sleeping, deliveries=count, aged=aged_events, **options)
     _check_option_conflicts(plan)
     with (
         temporary_database(plan, say=print_status) as db,
         running_receivers(plan, db.folder) as receivers,
     ):
         print_status(
-            f"The receiver ({receivers.kind}) answers {receivers.alone_per_second:,.0f} requests/s when alone."
+            f"The receiver ({receivers.kind}) answers {receivers.alone_per_second:,.0f} requests/s"
+            " when alone."
         )
         figures = run_benchmark(db, plan, receivers, show_progress)
     if figures.is_limited_by_receiver:
@@ -181,16 +182,16 @@ def bench_command(
     if as_json:
         print_json(figures.to_json())
     else:
-        _print(figures)
+        _print_results(figures)
     if figures.broken:
         for rule, rows in figures.broken.items():
             print_status(f"{rule}: {len(rows)} rows, such as {rows[0]}")
         raise click.ClickException("the run violated an invariant; its results are invalid")
 
 
-def _check_option_conflicts(plan: Plan) -> None:
+def _check_option_conflicts(plan: BenchmarkPlan) -> None:
     parts = set(plan.parts)
-    if plan.failing + plan.hanging > _MAX_UNHEALTHY_FRACTION:
+    if plan.failing + plan.hanging > _MAX_FAILING_EVENT_FRACTION:
         raise click.UsageError("--failing and --hanging: they add up to more than 0.9")
     if parts.intersection(DEFAULT_PARTS) == {"steady"} and plan.rate is None:
         raise click.UsageError("--part steady: needs --rate without `drain` or `published`")
@@ -202,25 +203,27 @@ def _check_option_conflicts(plan: Plan) -> None:
         raise click.UsageError(
             f"--part {min(extra_parts)}: cannot run with --failing, --hanging or a due --backlog"
         )
-    _check_options_of_parts(plan)
+    _check_options_match_parts(plan)
 
 
-def _check_options_of_parts(plan: Plan) -> None:
+def _check_options_match_parts(plan: BenchmarkPlan) -> None:
     parts = set(plan.parts)
     if plan.aged and "transaction" not in parts:
         raise click.UsageError("--aged: needs --part transaction")
     if plan.has_tenant and parts.isdisjoint(API_PARTS):
         raise click.UsageError("--for-tenant: needs --part http, unsubscribed or latency")
-    if plan.tenants and parts.isdisjoint(CUSTOMER_PARTS):
-        raise click.UsageError(f"--tenants: needs one of the parts {', '.join(CUSTOMER_PARTS)}")
+    if plan.tenants and parts.isdisjoint(PARTS_WITH_CUSTOMER_SERVERS):
+        raise click.UsageError(
+            f"--tenants: needs one of the parts {', '.join(PARTS_WITH_CUSTOMER_SERVERS)}"
+        )
 
 
-def _print(figures: BenchmarkResults) -> None:
+def _print_results(figures: BenchmarkResults) -> None:
     host = describe_machine()
     packages = software_versions()
     limit_note = " (the receiver is the limit)" if figures.is_limited_by_receiver else ""
     facts: dict[str, str | None] = {}
-    for part, part_results in figures.parts.items():
+    for part, part_results in figures.results_by_part.items():
         facts |= _format_part_results(part, part_results, limit_note)
     if figures.producers:
         facts |= _format_producer_results(figures.producers)

@@ -15,18 +15,18 @@ from fencepost.cli.session import (
     RollbackError,
     open_session,
     open_snapshot_session,
-    require_header_prefix,
+    require_same_header_prefix,
 )
-from fencepost.cli.subscription_fields import warn_of_types_and_filters
+from fencepost.cli.subscription_fields import warn_of_bad_types_or_filters
 from fencepost.cli.terminal import json_option, print_json, print_status, tenant_option
-from fencepost.encryption.transfer import Recipient, unseal
+from fencepost.encryption.transfer import RecipientPublicKey, unseal
 from fencepost.operations.configuration.applying import Plan, precheck_expressions
-from fencepost.operations.configuration.exporting import dump_yaml, read_sections
+from fencepost.operations.configuration.exporting import dump_yaml, export_sections
 from fencepost.operations.configuration.reading import MAX_CONFIG_FILE_BYTES, ConfigFile
-from fencepost.subscriptions.spec import read_tenant
+from fencepost.subscriptions.spec import parse_tenant
 from fencepost.text import escape_to_one_line
 
-EXIT_CODE_DIFFERS: Final = 3
+EXIT_CODE_CONFIG_DIFFERS: Final = 3
 _DIFF_SIGN_BY_ACTION: Final = {"add": "+", "update": "~", "remove": "-"}
 
 
@@ -52,7 +52,7 @@ _DIFF_SIGN_BY_ACTION: Final = {"add": "+", "update": "~", "remove": "-"}
 @click.option("--prune", is_flag=True, help="Also remove what the file's sections do not list.")
 @tenant_option("With --prune: remove only this tenant's subscriptions.")
 @click.option(
-    "--exit-code", is_flag=True, help=f"Exit with {EXIT_CODE_DIFFERS} if anything differs."
+    "--exit-code", is_flag=True, help=f"Exit with {EXIT_CODE_CONFIG_DIFFERS} if anything differs."
 )
 @json_option
 def apply_command(
@@ -79,37 +79,37 @@ def apply_command(
     path, *others = paths
     if others:
         raise click.BadParameter("may be given only once", param_hint="--file")
-    if read_tenant(tenant) is not None and not prune:
+    if parse_tenant(tenant) is not None and not prune:
         raise click.UsageError("--tenant only limits --prune; add that, or leave it out")
     with click.open_file(path, "rb") as stream:
         data = stream.read(MAX_CONFIG_FILE_BYTES + 1)
     with open_session(require=("endpoint_keys",)) as db:
-        require_header_prefix(db)
+        require_same_header_prefix(db)
         name = "stdin" if path == "-" else path
         file = ConfigFile(data, name, Path(path).parent, partial(unseal, db.endpoint_keyring))
         precheck_expressions(file)
         # A dry run makes the changes and rolls them back, so it hits the same errors as a real run.
-        with suppress(RollbackError), db.acting("configuration.apply"):
+        with suppress(RollbackError), db.audited_action("configuration.apply"):
             plan = Plan(db, file, prune=prune, tenant=tenant)
             plan.run()
-            warn_of_types_and_filters(db, plan.new_terms)
+            warn_of_bad_types_or_filters(db, plan.changed_options)
             if dry_run:
                 raise RollbackError
     print_plan = _print_plan_json if as_json else _print_plan
     print_plan(plan, dry_run=dry_run)
-    for added, twin in plan.twins:
+    for added, twin in plan.likely_renames:
         print_status(
             escape_to_one_line(
                 f"Warning: {added!r} has the URL of {twin.name!r} ({twin.id}), so events may arrive"
                 " twice. If that one was renamed, use its name in the file."
             )
         )
-    if plan.generated and not dry_run:
+    if plan.generated_secret_count and not dry_run:
         print_status(
             "Get each generated signing secret with: fencepost subscription reveal-secret NAME"
         )
     if exit_code and plan.changes:
-        raise click.exceptions.Exit(EXIT_CODE_DIFFERS)
+        raise click.exceptions.Exit(EXIT_CODE_CONFIG_DIFFERS)
 
 
 def _print_plan(plan: Plan, *, dry_run: bool) -> None:
@@ -124,13 +124,13 @@ def _print_plan(plan: Plan, *, dry_run: bool) -> None:
         for action, word in zip(_DIFF_SIGN_BY_ACTION, labels, strict=True)
     )
     note = " Nothing was saved." if dry_run else ""
-    click.echo(f"{summary}, {plan.unchanged} unchanged.{note}")
+    click.echo(f"{summary}, {plan.unchanged_count} unchanged.{note}")
 
 
 def _print_plan_json(plan: Plan, *, dry_run: bool) -> None:
     field_names = ("action", "kind", "name", "tenant", "details")
     changes = [{name: getattr(change, name) for name in field_names} for change in plan.changes]
-    print_json({"changes": changes, "unchanged": plan.unchanged, "dry_run": dry_run})
+    print_json({"changes": changes, "unchanged": plan.unchanged_count, "dry_run": dry_run})
 
 
 @click.command(
@@ -152,7 +152,7 @@ def export_command(tenant: str | None, seal_for: str | None) -> None:
 
     Secrets are masked. Applying a masked value keeps the stored one.
     """
-    recipient = None if seal_for is None else Recipient.parse(seal_for.strip())
+    recipient = None if seal_for is None else RecipientPublicKey.parse(seal_for.strip())
     with open_snapshot_session(require=("endpoint_keys",) if recipient else ()) as db:
-        sections = read_sections(db, tenant, recipient)
+        sections = export_sections(db, tenant, recipient)
     click.echo(dump_yaml(sections), nl=False)

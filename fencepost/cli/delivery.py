@@ -15,7 +15,7 @@ from fencepost.cli.filtering import (
     all_nodes_option,
     choose_nodes_to_query,
     filter_options,
-    page_options,
+    pagination_options,
     print_deliveries,
     read_delivery_filter,
 )
@@ -36,7 +36,7 @@ from fencepost.errors import ConflictError
 from fencepost.events import check_tenant
 from fencepost.models import Delivery
 from fencepost.shapes.convert import delivery_json, timeline_json, to_shape
-from fencepost.store.history.deliveries import get_delivery, list_of_event
+from fencepost.store.history.deliveries import get_delivery, list_event_deliveries
 from fencepost.store.history.timelines import read_detailed_delivery
 
 _REASON_OPTION = click.option("--reason", metavar="TEXT", help="Reason to record in the timeline.")
@@ -89,7 +89,7 @@ def delivery_command() -> None:
     ),
 )
 @filter_options
-@page_options
+@pagination_options
 @json_option
 def list_(**options: object) -> None:
     """List deliveries, newest first."""
@@ -108,8 +108,8 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
     ID is a delivery id, or the id of an event that has exactly one delivery.
     """
     with open_session() as db:
-        id_ = _locate_delivery(db, delivery_id)
-        with db.snapshot():
+        id_ = _switch_to_delivery_node(db, delivery_id)
+        with db.snapshot_transaction():
             details = read_detailed_delivery(db.conn, id_)
     delivery = details.delivery
     timeline = details.timeline
@@ -144,15 +144,17 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
     click.echo(_format_time_breakdown(timeline))
 
 
-def _locate_delivery(db: Session, id_: UUID) -> UUID:
+def _switch_to_delivery_node(db: Session, id_: UUID) -> UUID:
     """Resolve a delivery or event id to a delivery id, and switch the session to its node."""
-    db.use(db.locate(lambda conn: get_delivery(conn, _resolve_to_delivery_id(conn, id_))))
+    db.switch_to_node(
+        db.find_node_where(lambda conn: get_delivery(conn, _resolve_to_delivery_id(conn, id_)))
+    )
     return _resolve_to_delivery_id(db.conn, id_)
 
 
 def _resolve_to_delivery_id(conn: Connection[Any], id_: UUID) -> UUID:
     """Resolve an event id to its only delivery. Any other id is returned unchanged."""
-    deliveries = list_of_event(conn, id_)
+    deliveries = list_event_deliveries(conn, id_)
     if len(deliveries) > 1:
         raise ConflictError(
             f"{id_} is an event with {len(deliveries)} deliveries; see: fencepost event show {id_}"
@@ -193,8 +195,10 @@ def replay(delivery_id: UUID, reason: str | None, *, as_json: bool) -> None:
     receiver that deduplicates on webhook-id still processes the event only once.
     """
     with open_session() as db:
-        delivery = ops.deliveries.replay(db, _locate_delivery(db, delivery_id), reason=reason)
-    _print_result(delivery, "is due now; a worker will send it", as_json=as_json)
+        delivery = ops.deliveries.replay(
+            db, _switch_to_delivery_node(db, delivery_id), reason=reason
+        )
+    _print_action_result(delivery, "is due now; a worker will send it", as_json=as_json)
 
 
 @delivery_command.command(
@@ -210,11 +214,13 @@ def discard(delivery_id: UUID, reason: str | None, *, as_json: bool) -> None:
     It is kept in the dead letter queue, and bulk replays skip it.
     """
     with open_session() as db:
-        delivery = ops.deliveries.discard(db, _locate_delivery(db, delivery_id), reason=reason)
-    _print_result(delivery, "is discarded; it stays in the DLQ", as_json=as_json)
+        delivery = ops.deliveries.discard(
+            db, _switch_to_delivery_node(db, delivery_id), reason=reason
+        )
+    _print_action_result(delivery, "is discarded; it stays in the DLQ", as_json=as_json)
 
 
-def _print_result(delivery: Delivery, outcome_text: str, *, as_json: bool) -> None:
+def _print_action_result(delivery: Delivery, outcome_text: str, *, as_json: bool) -> None:
     if as_json:
         print_json(delivery_json(delivery))
     else:

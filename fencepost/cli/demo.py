@@ -22,8 +22,8 @@ from fencepost.cli.root import Command
 from fencepost.cli.run import (
     RunningServices,
     dashboard_url,
+    format_shell_command,
     metrics_port_environ,
-    pasteable_command,
     print_login_details,
     run_services,
     supervise_services,
@@ -33,9 +33,9 @@ from fencepost.cli.terminal import print_status
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.demo import customers, setup, shop, takeover
-from fencepost.demo.customers import DOWN_ENDPOINT, FEATURED_TENANTS, SLOW_ENDPOINT, Event
-from fencepost.demo.history import Installation, write_history
-from fencepost.demo.receivers import Receivers, run_receivers
+from fencepost.demo.customers import DOWN_ENDPOINT, SLOW_ENDPOINT, TENANTS_WITH_PORTAL_LINKS, Event
+from fencepost.demo.history import DemoInstallation, write_history
+from fencepost.demo.receivers import ReceiverServer, run_receivers
 from fencepost.errors import DatabaseUnavailableError
 from fencepost.local.ports import PortFile
 from fencepost.local.processes import Program, module_argv
@@ -44,13 +44,13 @@ from fencepost.publish import Producer, publish
 from fencepost.settings import Settings
 from fencepost.store.access.accounts import make_portal_link
 from fencepost.store.configuration.keys import DatabaseKeyStore
-from fencepost.store.connections import Role, translate_database_errors
+from fencepost.store.connections import DatabaseRole, translate_database_errors
 from fencepost.store.fleet import read_fleet
 from fencepost.store.history.deliveries import count_by_state, list_deliveries
-from fencepost.store.installation.checks import read_workers
+from fencepost.store.installation.checks import read_worker_heartbeats
 from fencepost.store.lists import read_database_time
 
-_STEP_INTERVAL_SECONDS: Final = 0.2
+_DEMO_LOOP_INTERVAL_SECONDS: Final = 0.2
 _SECOND_WORKER_NAME: Final = "second"
 _DEFAULT_ENV_VARS: Final = {
     "FENCEPOST_ALLOW_NETWORKS": "127.0.0.0/8",
@@ -82,10 +82,12 @@ def demo_command(seconds: float | None) -> None:
     print_status("Starting; the first run takes a few seconds longer.")
     home = Settings.load(os.environ).home
     with run_receivers(home / "demo.json") as receivers:
-        port = PortFile(home / "shop_port").choose(_free_port())
+        port = PortFile(home / "shop_port").choose_free_port(_find_free_port())
         # The example shop embeds the portal in a frame. Both must be on the same host, since
         # WebKit stores no cookies in cross-site frames.
-        environ = _child_environ(receivers, f"http://127.0.0.1:{port},http://localhost:{port}")
+        environ = _child_process_environ(
+            receivers, f"http://127.0.0.1:{port},http://localhost:{port}"
+        )
         logs = home / "logs"
         with run_services(
             environ, logs=logs, seed_database=partial(_seed_database, receivers)
@@ -94,7 +96,7 @@ def demo_command(seconds: float | None) -> None:
                 return
             print_login_details(services, token_name="demo", landing_path="/overview?from=-1d")  # noqa: S106 - a name
             _print_portal_links(services)
-            _start_shop(services, environ, port)
+            _start_example_shop(services, environ, port)
             state = "is down; repair" if receivers.is_down else "is up; break"
             click.echo(
                 f"Receiver   {DOWN_ENDPOINT.tenant}/{DOWN_ENDPOINT.name} {state} it at"
@@ -104,16 +106,18 @@ def demo_command(seconds: float | None) -> None:
             click.echo("Ctrl-C stops everything.")
             with closing(LiveDemo(services, receivers, environ, seconds=seconds)) as demo:
                 supervise_services(
-                    services, on_interval=demo.step, interval_seconds=_STEP_INTERVAL_SECONDS
+                    services,
+                    on_interval=demo.advance_scenarios,
+                    interval_seconds=_DEMO_LOOP_INTERVAL_SECONDS,
                 )
             services.drain()  # wait for requests in flight
-            saw_retry_and_dead_letter = demo.sum_up()
-    _print_received_counts(receivers)
+            saw_retry_and_dead_letter = demo.print_summary()
+    _print_events_received(receivers)
     if seconds is not None and not saw_retry_and_dead_letter:
         raise click.ClickException("not everything has happened yet; give it more --seconds")
 
 
-def _child_environ(receivers: Receivers, shop_origins: str) -> dict[str, str]:
+def _child_process_environ(receivers: ReceiverServer, shop_origins: str) -> dict[str, str]:
     """Return the environment for the child processes."""
     notice = (
         "Demo: the history before its start is generated, and everything since is real."
@@ -123,11 +127,11 @@ def _child_environ(receivers: Receivers, shop_origins: str) -> dict[str, str]:
     origins = environ.get("FENCEPOST_PORTAL_ORIGINS")
     environ["FENCEPOST_PORTAL_ORIGINS"] = f"{origins},{shop_origins}" if origins else shop_origins
     if "FENCEPOST_BIND" not in environ and "FENCEPOST_CONFIG" not in environ:
-        environ["FENCEPOST_BIND"] = _free_address(Settings.load(environ))
+        environ["FENCEPOST_BIND"] = _find_free_bind_address(Settings.load(environ))
     return environ
 
 
-def _free_address(settings: Settings) -> str:
+def _find_free_bind_address(settings: Settings) -> str:
     """Return the configured address, with a free port if the configured port is in use."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -138,22 +142,22 @@ def _free_address(settings: Settings) -> str:
         return f"{settings.bind.host}:{probe.getsockname()[1]}"
 
 
-def _free_port() -> int:
+def _find_free_port() -> int:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         return int(probe.getsockname()[1])
 
 
-def _start_shop(services: RunningServices, environ: dict[str, str], port: int) -> None:
+def _start_example_shop(services: RunningServices, environ: dict[str, str], port: int) -> None:
     with open_connection(services.settings, "dashboard") as conn, conn.transaction():
-        token = shop.make_token(conn, actor=audit_actor_name())
+        token = shop.create_shop_api_token(conn, actor=audit_actor_name())
     shop_environ = {"FENCEPOST_URL": services.url, "FENCEPOST_TOKEN": token}
     shop_environ["SHOP_DATABASE_URL"] = services.settings.database_url or ""
     log = services.logs and services.logs / "shop.log"
-    services.supervisor.add(shop.build_shop_program(environ | shop_environ, port, log))
+    services.supervisor.add_program(shop.build_shop_program(environ | shop_environ, port, log))
     click.echo(f"Embedded   http://127.0.0.1:{port}  (the portal inside examples/portal/shop.py)")
 
 
-def _seed_database(receivers: Receivers, settings: Settings) -> None:
+def _seed_database(receivers: ReceiverServer, settings: Settings) -> None:
     """Write the subscriptions, the catalogue and the history."""
     keys = DatabaseKeyStore(settings, "dashboard")
     actor = audit_actor_name()
@@ -166,11 +170,11 @@ def _seed_database(receivers: Receivers, settings: Settings) -> None:
         setup.seed_event_catalogue(conn, actor=actor)
         is_fleet = bool(read_fleet(conn))
     receivers.back_url = f"{dashboard_url(settings)}/incidents/latest?sub={ids[DOWN_ENDPOINT]}"
-    receivers.remember()
+    receivers.save_state()
     if is_fleet:
         print_status("A fleet gets no generated history.")
         return
-    installation = Installation(
+    installation = DemoInstallation(
         ids,
         receivers.url,
         settings.keyring(keys),
@@ -188,15 +192,15 @@ def _print_portal_links(services: RunningServices) -> None:
             tenant: make_portal_link(
                 conn, tenant, base_url=services.url, expires_in=86_400, actor=audit_actor_name()
             )
-            for tenant in FEATURED_TENANTS
+            for tenant in TENANTS_WITH_PORTAL_LINKS
         }
     for tenant, link in links.items():
         click.echo(f"Portal     {link.url}  (as {tenant}; once, within a day)")
 
 
-def _print_received_counts(receivers: Receivers) -> None:
-    for tenant in FEATURED_TENANTS:
-        counts = receivers.count_received(tenant)
+def _print_events_received(receivers: ReceiverServer) -> None:
+    for tenant in TENANTS_WITH_PORTAL_LINKS:
+        counts = receivers.count_events_by_customer(tenant)
         summary = f"{counts.pop(tenant, 0)} of its own, {counts.total()} of others"
         click.echo(f"Events that reached {tenant}'s endpoints: {summary}.")
 
@@ -207,51 +211,51 @@ class LiveDemo:
     def __init__(
         self,
         services: RunningServices,
-        receivers: Receivers,
+        receivers: ReceiverServer,
         environ: dict[str, str],
         *,
         seconds: float | None,
     ) -> None:
         self._services = services
-        self._until = None if seconds is None else time.monotonic() + seconds
+        self._stop_at = None if seconds is None else time.monotonic() + seconds
         self._producer = replace(Producer.of(services.settings), to_outbox=False)
         self._random = Random(7)  # noqa: S311 - the same events each time
-        self._published = 0
-        self._connections: dict[Role, Connection[Any]] = {}
-        self._began = read_database_time(self._conn())
-        self._scenes = [
+        self._published_count = 0
+        self._connections: dict[DatabaseRole, Connection[Any]] = {}
+        self._started_at = read_database_time(self._connection_for_role())
+        self._scenarios = [
             self._publish_traffic(),
             self._show_first_retry(),
-            self._show_takeover(environ),
-            self._publish_on_outage_toggle(receivers),
+            self._show_lease_takeover(environ),
+            self._publish_when_outage_flips(receivers),
         ]
 
-    def step(self) -> None:
+    def advance_scenarios(self) -> None:
         """Run each of the demo's generators to its next yield, or stop the demo if time is up."""
-        if self._until is not None and time.monotonic() >= self._until:
+        if self._stop_at is not None and time.monotonic() >= self._stop_at:
             self._services.stop.set()
             return
-        for scenario in self._scenes:
+        for scenario in self._scenarios:
             try:
                 with translate_database_errors():
                     next(scenario, None)
             except DatabaseUnavailableError as error:  # a generator that raised cannot be resumed
                 print_status(f"{error} Trying again.")
                 self._disconnect()
-                self._scenes[0] = self._publish_traffic()
+                self._scenarios[0] = self._publish_traffic()
 
     def close(self) -> None:
         """Close the demo's generators and connections. A worker that is still frozen is resumed."""
-        for scenario in self._scenes:
+        for scenario in self._scenarios:
             scenario.close()
         self._disconnect()
 
-    def sum_up(self) -> bool:
+    def print_summary(self) -> bool:
         """Print delivery counts, and return whether this run had a retry and a dead letter."""
-        with translate_database_errors(), closing(self._conn()) as conn:
+        with translate_database_errors(), closing(self._connection_for_role()) as conn:
             states = count_by_state(conn).items()
             counts = ", ".join(f"{count} {state}" for state, count in states if count)
-            click.echo(f"Published {self._published} events; deliveries: {counts or 'none'}.")
+            click.echo(f"Published {self._published_count} events; deliveries: {counts or 'none'}.")
             return bool(
                 self._find_recent_delivery(State.DELIVERED, 2)
                 and self._find_recent_delivery(State.DLQ, 1)
@@ -259,22 +263,24 @@ class LiveDemo:
 
     def _publish_traffic(self) -> Generator[None, None, None]:
         due = time.monotonic()
-        for tenant in itertools.chain(FEATURED_TENANTS[::-1], customers.weighted_tenant_sequence()):
+        for tenant in itertools.chain(
+            TENANTS_WITH_PORTAL_LINKS[::-1], customers.weighted_tenant_sequence()
+        ):
             while time.monotonic() < due:
                 yield
             due = (
                 time.monotonic()
                 + customers.EVENT_INTERVAL.total_seconds() * self._random.uniform(0.4, 1.5)
             )
-            self._publish(tenant)
+            self._publish_event(tenant)
 
-    def _publish_on_outage_toggle(self, receivers: Receivers) -> Generator[None, None, None]:
+    def _publish_when_outage_flips(self, receivers: ReceiverServer) -> Generator[None, None, None]:
         """Publish an event whenever the user repairs or breaks the server, to show the effect."""
         while True:
             was_down = receivers.is_down
             while receivers.is_down == was_down:
                 yield
-            self._publish(DOWN_ENDPOINT.tenant)
+            self._publish_event(DOWN_ENDPOINT.tenant)
 
     def _show_first_retry(self) -> Generator[None, None, None]:
         while True:
@@ -284,29 +290,33 @@ class LiveDemo:
             yield
         self._print_delivery_link("A delivery failed, waited and then arrived:", delivery)
 
-    def _show_takeover(self, environ: dict[str, str]) -> Generator[None, None, None]:
+    def _show_lease_takeover(self, environ: dict[str, str]) -> Generator[None, None, None]:
         supervisor = self._services.supervisor
         logs = self._services.logs
         argv = module_argv("fencepost.worker", "--name", _SECOND_WORKER_NAME)
         environ = environ | metrics_port_environ(self._services.settings, 1)
         log = logs and logs / f"{_SECOND_WORKER_NAME}-worker.log"
-        old_worker_ids = {worker.worker_id for worker in read_workers(self._conn())}
-        supervisor.add(Program(_SECOND_WORKER_NAME, argv, environ, log))
+        old_worker_ids = {
+            worker.worker_id for worker in read_worker_heartbeats(self._connection_for_role())
+        }
+        supervisor.add_program(Program(_SECOND_WORKER_NAME, argv, environ, log))
         while not (
-            new_worker_ids := {worker.worker_id for worker in read_workers(self._conn())}
+            new_worker_ids := {
+                worker.worker_id for worker in read_worker_heartbeats(self._connection_for_role())
+            }
             - old_worker_ids
         ):
             yield
 
         def pid_of_worker(worker_id: str) -> int:
             process_name = _SECOND_WORKER_NAME if worker_id in new_worker_ids else "worker"
-            return supervisor.pid(process_name)
+            return supervisor.pid_of_program(process_name)
 
         delivery = None
         while delivery is None:
             delivery = yield from takeover.run_takeover_scenario(
-                self._conn,
-                publish=partial(self._publish, SLOW_ENDPOINT.tenant),
+                self._connection_for_role,
+                publish=partial(self._publish_event, SLOW_ENDPOINT.tenant),
                 pid_of=pid_of_worker,
                 tell=lambda text: click.echo(f"\n{text}"),
             )
@@ -314,30 +324,30 @@ class LiveDemo:
             "The other took over. The first woke up, and its write was fenced:", delivery
         )
 
-    def _publish(self, tenant: str) -> UUID:
-        event = Event.at(datetime.now(UTC), tenant, self._random)
-        conn = self._conn("producer")
+    def _publish_event(self, tenant: str) -> UUID:
+        event = Event.random_at_time(datetime.now(UTC), tenant, self._random)
+        conn = self._connection_for_role("producer")
         with conn.transaction():
             event_id = publish(
                 conn, event.type, event.payload, tenant=tenant, refs=event.refs,
                 producer=self._producer,
             )  # fmt: skip
-        self._published += 1
+        self._published_count += 1
         return event_id
 
     def _find_recent_delivery(self, state: State, attempts: int) -> Delivery | None:
         """Find a delivery that has reached a state since the demo began."""
         scope = DeliveryFilter(state=(state,), min_attempts=attempts)
-        rows = list_deliveries(self._conn(), scope, limit=1).rows
-        return next((row for row in rows if row.updated_at > self._began), None)
+        rows = list_deliveries(self._connection_for_role(), scope, limit=1).rows
+        return next((row for row in rows if row.updated_at > self._started_at), None)
 
     def _print_delivery_link(self, caption: str, delivery: Delivery) -> None:
         click.echo(
             f"\n{caption}\n  {self._services.url}/deliveries/{delivery.id}\n"
-            f"  {pasteable_command(f'delivery show {delivery.id}', os.environ)}"
+            f"  {format_shell_command(f'delivery show {delivery.id}', os.environ)}"
         )
 
-    def _conn(self, role: Role = "dashboard") -> Connection[Any]:
+    def _connection_for_role(self, role: DatabaseRole = "dashboard") -> Connection[Any]:
         if role not in self._connections:
             self._connections[role] = open_connection(self._services.settings, role)
         return self._connections[role]

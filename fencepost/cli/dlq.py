@@ -13,8 +13,8 @@ import click
 
 from fencepost import operations as ops
 from fencepost.cli.filtering import (
-    dlq_options,
-    page_options,
+    dlq_filter_options,
+    pagination_options,
     print_deliveries,
     read_delivery_filter,
 )
@@ -22,12 +22,12 @@ from fencepost.cli.replay import explain_auto_pause
 from fencepost.cli.root import Command, Group
 from fencepost.cli.session import RollbackError, Session, open_session
 from fencepost.cli.terminal import (
-    Show,
+    ProgressCallback,
     combine_options,
-    confirm,
     json_option,
     print_json,
     print_status,
+    require_typed_confirmation,
     show_progress,
     tenant_option,
     yes_option,
@@ -35,21 +35,21 @@ from fencepost.cli.terminal import (
 from fencepost.deliveries.explanation import summarize_skip_reasons
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
-from fencepost.errors import ConflictError, NodeAwayError
+from fencepost.errors import ConflictError, NodeUnreachableError
 from fencepost.models import BulkAction, Discard, Replay
 from fencepost.shapes.convert import discard_json, replay_json
 from fencepost.store.configuration.subscriptions import find_subscription
 from fencepost.store.sending import bulk
 
 B = TypeVar("B", bound=BulkAction)
-_DEFAULT_REASON: Final = "from the command line"
-_EPOCH: Final = "1970-01-01T00:00Z"
-_POLL_SECONDS: Final = 0.25
+_DEFAULT_AUDIT_REASON: Final = "from the command line"
+_UNIX_EPOCH: Final = "1970-01-01T00:00Z"
+_PROGRESS_POLL_SECONDS: Final = 0.25
 _MAX_LISTED_BULK_ACTIONS: Final = 3
 _DRAFT_COUNT_FIELDS: Final = ("matched", "eligible", "not_eligible", "discarded")
 
-_bulk_options = combine_options(
-    dlq_options,
+_bulk_action_options = combine_options(
+    dlq_filter_options,
     click.option("--reason", metavar="TEXT", help="Reason to record in each timeline."),
     click.option("--dry-run", is_flag=True, help="Count the matches without changing anything."),
     yes_option,
@@ -57,7 +57,7 @@ _bulk_options = combine_options(
 )
 
 
-def _confirm_and_start(
+def _confirm_and_start_action(
     db: Session, draft: Callable[[], B], describe: Callable[[B], str], *, dry_run: bool, yes: bool
 ) -> B:
     """Draft a bulk action, have the user confirm its count, and start it.
@@ -79,12 +79,14 @@ def _confirm_and_start(
             f"{_bulk_action_label(other)} is not finished yet; it has {other.remaining} to go."
         )
     try:
-        confirm(f"{kind.thing} {count}", str(count), yes=yes, hint="preview with --dry-run, then")
+        require_typed_confirmation(
+            f"{kind.thing} {count}", str(count), yes=yes, hint="preview with --dry-run, then"
+        )
     except (click.ClickException, click.Abort):
         ops.bulk.change_action_state(db, kind, action.id, "cancel")
         raise
-    begin = partial(bulk.start, kind=kind, id_=action.id, confirm=count)
-    return ops.bulk.start(db, kind, action.id, begin, asked={"confirm": count})
+    begin = partial(bulk.start_action, kind=kind, id_=action.id, confirm=count)
+    return ops.bulk.start_action(db, kind, action.id, begin, asked={"confirm": count})
 
 
 @click.group("dlq", cls=Group)
@@ -102,8 +104,8 @@ def dlq_command() -> None:
         "fencepost dlq list --tenant acme --from -24h --json",
     ),
 )
-@dlq_options
-@page_options
+@dlq_filter_options
+@pagination_options
 @json_option
 def list_(**options: object) -> None:
     """List dead letters, newest first.
@@ -132,7 +134,7 @@ def _dead_letter_filter(
         "fencepost dlq replay --error timeout --from -24h --rate 50",
     ),
 )
-@_bulk_options
+@_bulk_action_options
 @click.option("--rate", type=float, metavar="N", help="Deliveries per second per subscription.")
 @click.option("--newest-first", is_flag=True, help="Replay the newest dead letters first.")
 @click.option(
@@ -153,7 +155,7 @@ def replay(*, with_retrying: bool, dry_run: bool, yes: bool, as_json: bool, **op
         failed_since = None
         retrying = replace(scope, state=(State.RETRIED,), since=None, until=None)
         if with_retrying:
-            failed_since = bulk.parse_past_time(db.conn, "from", options["since"] or _EPOCH)
+            failed_since = bulk.parse_past_time(db.conn, "from", options["since"] or _UNIX_EPOCH)
             scope = replace(scope, since=None)
         elif ops.deliveries.list_page(db, retrying, limit=1).rows:
             print_status(
@@ -164,11 +166,13 @@ def replay(*, with_retrying: bool, dry_run: bool, yes: bool, as_json: bool, **op
             db,
             scope,
             failed_since=failed_since,
-            reason=options["reason"] or _DEFAULT_REASON,
+            reason=options["reason"] or _DEFAULT_AUDIT_REASON,
             rate=options["rate"],
             newest_first=options["newest_first"],
         )
-        action = _confirm_and_start(db, draft, _describe_replay_draft, dry_run=dry_run, yes=yes)
+        action = _confirm_and_start_action(
+            db, draft, _describe_replay_draft, dry_run=dry_run, yes=yes
+        )
         _watch_and_print_replay(db, action, as_json=as_json)
 
 
@@ -204,10 +208,12 @@ def backfill(*, dry_run: bool, yes: bool, as_json: bool, **options: Any) -> None
             find_subscription(db.conn, options["subscription"], options["tenant"]).id,
             bulk.parse_past_time(db.conn, "from", options["since"]),
             bulk.parse_past_time(db.conn, "to", options["until"]),
-            reason=options["reason"] or _DEFAULT_REASON,
+            reason=options["reason"] or _DEFAULT_AUDIT_REASON,
             rate=options["rate"],
         )
-        action = _confirm_and_start(db, draft, _describe_replay_draft, dry_run=dry_run, yes=yes)
+        action = _confirm_and_start_action(
+            db, draft, _describe_replay_draft, dry_run=dry_run, yes=yes
+        )
         _watch_and_print_replay(db, action, as_json=as_json)
 
 
@@ -215,19 +221,19 @@ def _watch_and_print_replay(db: Session, action: Replay, *, as_json: bool) -> No
     if action.state != "DRAFT":
         action = _watch_replay(db, action)
     if as_json:
-        _print_json(replay_json(action))
+        _print_bulk_action_json(replay_json(action))
     elif action.state == "DRAFT":
-        click.echo(f"0 sent{_again_unless_backfill(action)}")
+        click.echo(f"0 sent{_again_suffix_for_replay(action)}")
     else:
         remaining_label = "not sent" if action.state == "CANCELLED" else "to go"
         click.echo(
             f"replay {action.id}: {action.state}, {action.requeued}"
-            f" sent{_again_unless_backfill(action)},"
+            f" sent{_again_suffix_for_replay(action)},"
             f" {action.skipped} skipped, {action.remaining} {remaining_label}"
         )
 
 
-def _print_json(action: Mapping[str, object]) -> None:
+def _print_bulk_action_json(action: Mapping[str, object]) -> None:
     """Print a bulk action as JSON. A draft was rolled back, so print only its counts."""
     is_draft = action["state"] == "DRAFT"
     print_json(
@@ -248,7 +254,7 @@ def _describe_match_count(draft: BulkAction) -> str:
 
 
 @contextmanager
-def _bulk_action_progress(action: BulkAction, label: str) -> Iterator[Show]:
+def _show_action_progress(action: BulkAction, label: str) -> Iterator[ProgressCallback]:
     """Show progress. Ctrl-C does not stop the bulk action, so explain how to cancel it."""
     try:
         with show_progress(label, action.eligible) as show:
@@ -267,7 +273,7 @@ def _bulk_action_progress(action: BulkAction, label: str) -> Iterator[Show]:
         raise click.ClickException(message) from None
 
 
-def _again_unless_backfill(action: Replay) -> str:
+def _again_suffix_for_replay(action: Replay) -> str:
     return "" if bulk.MISSED_SINCE_KEY in action.filter else " again"
 
 
@@ -288,7 +294,7 @@ def _watch_replay(db: Session, started: Replay) -> Replay:
     """Show progress until the replay ends. Return early if no worker is running."""
     sleeper = threading.Event()
     last_state = started.state
-    with _bulk_action_progress(started, f"Sending{_again_unless_backfill(started)}") as show:
+    with _show_action_progress(started, f"Sending{_again_suffix_for_replay(started)}") as show:
         while True:
             action = ops.bulk.find_action(db, Replay, started.id)
             if action.state not in ("RUNNING", "PAUSED"):
@@ -300,12 +306,12 @@ def _watch_replay(db: Session, started: Replay) -> Replay:
                 last_state = action.state
                 verb = "paused" if last_state == "PAUSED" else "resumed"
                 print_status(f"Replay {action.id} was {verb}.")
-            if ops.bulk.awaits_worker(db, action):
+            if ops.bulk.is_replay_awaiting_worker(db, action):
                 print_status(
                     f"No worker is alive: replay {action.id} will continue when one starts."
                 )
                 break
-            sleeper.wait(_POLL_SECONDS)
+            sleeper.wait(_PROGRESS_POLL_SECONDS)
         show(action.requeued + action.skipped)
     return _raise_if_action_failed(action)
 
@@ -315,9 +321,9 @@ def _raise_if_action_failed(action: B) -> B:
     name = _bulk_action_label(action)
     if action.state == "FAILED":
         raise ConflictError(f"{name} failed: {action.failure}")
-    if action.unread:
-        nodes = " and ".join(action.unread)
-        raise NodeAwayError(
+    if action.unreachable_nodes:
+        nodes = " and ".join(action.unreachable_nodes)
+        raise NodeUnreachableError(
             f"{name} is not finished on node {nodes}; it continues when that is back."
         )
     return action
@@ -330,7 +336,7 @@ def _raise_if_action_failed(action: B) -> B:
         "fencepost dlq discard --subscription gone --reason 'customer left' --yes",
     ),
 )
-@_bulk_options
+@_bulk_action_options
 def discard(*, reason: str | None, dry_run: bool, yes: bool, as_json: bool, **filters: Any) -> None:  # noqa: ANN401
     """Discard all matching dead letters.
 
@@ -339,35 +345,37 @@ def discard(*, reason: str | None, dry_run: bool, yes: bool, as_json: bool, **fi
     """
     with open_session() as db:
         scope = _dead_letter_filter(db, filters, is_strict=True)
-        draft = partial(ops.bulk.draft_discard, db, scope, reason=reason or _DEFAULT_REASON)
-        action = _confirm_and_start(db, draft, _describe_discard_draft, dry_run=dry_run, yes=yes)
+        draft = partial(ops.bulk.draft_discard, db, scope, reason=reason or _DEFAULT_AUDIT_REASON)
+        action = _confirm_and_start_action(
+            db, draft, _describe_discard_draft, dry_run=dry_run, yes=yes
+        )
         if action.state != "DRAFT":
-            action = _finish_discard(db, action)
-        _print_discard(action, as_json=as_json)
+            action = _run_discard_to_end(db, action)
+        _print_discard_result(action, as_json=as_json)
 
 
 def _describe_discard_draft(draft: Discard) -> str:
     return f"{_describe_match_count(draft)}, {draft.eligible} of them can be discarded."
 
 
-def _finish_discard(db: Session, started: Discard) -> Discard:
+def _run_discard_to_end(db: Session, started: Discard) -> Discard:
     """Process batches until the bulk discard is done. Workers may process batches too."""
     action = started
     sleeper = threading.Event()
-    with _bulk_action_progress(started, "Discarding") as show:
+    with _show_action_progress(started, "Discarding") as show:
         while action.state == "RUNNING":
             before = action
             action = ops.bulk.run_discard_batch(db, action)
             show(action.discarded + action.skipped)
             # A batch makes no progress while other transactions lock the remaining deliveries.
             if action.state == "RUNNING" and action == before:
-                sleeper.wait(_POLL_SECONDS)
+                sleeper.wait(_PROGRESS_POLL_SECONDS)
     return _raise_if_action_failed(action)
 
 
-def _print_discard(action: Discard, *, as_json: bool) -> None:
+def _print_discard_result(action: Discard, *, as_json: bool) -> None:
     if as_json:
-        _print_json(discard_json(action))
+        _print_bulk_action_json(discard_json(action))
     else:
         skipped = f", {action.skipped} skipped" if action.skipped else ""
         click.echo(f"{action.discarded} discarded{skipped}")

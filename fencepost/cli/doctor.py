@@ -17,16 +17,16 @@ import psycopg
 from psycopg import Connection
 
 from fencepost import __version__
-from fencepost.cli.doctor_rights import check_rights
+from fencepost.cli.doctor_rights import check_owners_and_grants
 from fencepost.cli.doctor_sources import check_sources
-from fencepost.cli.findings import Finding
+from fencepost.cli.findings import DoctorFinding
 from fencepost.cli.root import EXIT_CODE_FAILURE, Command
 from fencepost.cli.session import Session, open_connection, settings_for_node
 from fencepost.cli.terminal import json_option, print_json
 from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.reasons import REASONS, ResponsibleParty
 from fencepost.encryption.keyring import Keyring
-from fencepost.encryption.kms import SETTING_NAME_BY_PURPOSE, Purpose
+from fencepost.encryption.kms import SETTING_NAME_BY_PURPOSE, KeyPurpose
 from fencepost.errors import (
     FencepostError,
     InvalidInputError,
@@ -35,12 +35,12 @@ from fencepost.errors import (
     SettingsError,
     UndecryptableError,
 )
-from fencepost.local.postgres import database
+from fencepost.local.postgres import ensure_database_running
 from fencepost.models import MAX_ROWS_COUNTED, WORKER_HEARTBEAT_TIMEOUT, ErrorClass
 from fencepost.settings import Settings
 from fencepost.settings.secrets import has_embedded_database
 from fencepost.store.access import accounts
-from fencepost.store.configuration.keys import DatabaseKeyStore, count_newest_payloads
+from fencepost.store.configuration.keys import DatabaseKeyStore, count_newest_payloads_by_key
 from fencepost.store.connections import is_through_pooler
 from fencepost.store.fleet import (
     REPLICATION_WAIT_SECONDS,
@@ -51,8 +51,8 @@ from fencepost.store.fleet import (
     write_replication_mark,
 )
 from fencepost.store.fleet.membership import replication_slot_name
-from fencepost.store.fleet.moves import list_moves
-from fencepost.store.fleet.nodes import NodeConnections, NodeHealth, Problem
+from fencepost.store.fleet.moves import list_unfinished_moves
+from fencepost.store.fleet.nodes import NodeConnections, NodeHealth, NodeProblemKind
 from fencepost.store.health import diagnoses, mail
 from fencepost.store.installation import checks as database_checks
 from fencepost.store.installation import environment
@@ -63,19 +63,19 @@ from fencepost.store.sending.settlements import read_missing_keys
 from fencepost.store.sending.workers import (
     find_settings_mismatches,
     find_workers_without_key,
-    keyring_for_workers,
+    keyring_with_shared_key,
     list_failing_jobs,
 )
 from fencepost.subscriptions.urls import check_url
 from fencepost.text import format_timestamp
 
 _MAX_CLOCK_SKEW_SECONDS: Final = 5.0
-_STUCK_SECONDS: Final = 60.0
+_QUEUE_STUCK_AFTER_SECONDS: Final = 60.0
 _LONG_TRANSACTION_SECONDS: Final = 600.0
-_MAX_NODE_SKEW_SECONDS: Final = 1.0
+_MAX_NODE_CLOCK_SKEW_SECONDS: Final = 1.0
 _KEY_CHECK_SAMPLE_SIZE: Final = 1000  # check the encryption keys of this many URLs and payloads
 _MIN_POSTGRES_VERSION: Final = 150000
-_MAX_NAMES_SHOWN: Final = 3
+_MAX_NAMES_PER_FINDING: Final = 3
 _REQUIRED_SECRETS: Final = ("keys", "endpoint_keys", "secret_key")
 _MEGABYTE: Final = 1024**2
 
@@ -105,127 +105,132 @@ def doctor_command(ctx: click.Context, *, as_json: bool) -> None:
         ctx.exit(EXIT_CODE_FAILURE)
 
 
-def _run_all_checks() -> Iterator[Finding]:
+def _run_all_checks() -> Iterator[DoctorFinding]:
     try:
         settings = Settings.load(require=_REQUIRED_SECRETS)
     except SettingsError as error:
         for fault in str(error).splitlines():
-            yield Finding("problem", "settings", fault)
+            yield DoctorFinding("problem", "settings", fault)
         return
     yield from check_settings(settings)
     yield from check_openid_provider(settings)
     if settings.is_embedded:
         if not has_embedded_database(settings.home):
-            yield Finding(
+            yield DoctorFinding(
                 "problem", "database", f"there is none in {settings.home} yet", "fencepost up"
             )
             return
         yield from check_secret_file_modes(settings.home)
-    yield from _catch_errors(_examine_databases(settings))
+    yield from _errors_as_findings(_check_all_databases(settings))
 
 
-def _catch_errors(findings: Iterator[Finding]) -> Iterator[Finding]:
+def _errors_as_findings(findings: Iterator[DoctorFinding]) -> Iterator[DoctorFinding]:
     """Yield the findings, and turn an error that aborts the checks into a final finding."""
     try:
         yield from findings
     except SchemaError as error:
-        yield Finding("problem", "schema", str(error))
+        yield DoctorFinding("problem", "schema", str(error))
     except (FencepostError, psycopg.Error) as error:
-        yield Finding("problem", "database", " ".join(str(error).split()))
+        yield DoctorFinding("problem", "database", " ".join(str(error).split()))
 
 
-def _examine_databases(settings: Settings) -> Iterator[Finding]:
-    with database(settings) as resolved, open_connection(resolved, "dashboard") as conn:
+def _check_all_databases(settings: Settings) -> Iterator[DoctorFinding]:
+    with (
+        ensure_database_running(settings) as resolved,
+        open_connection(resolved, "dashboard") as conn,
+    ):
         fleet = Fleet()
-        # Ignore an outdated schema or missing privileges here: _examine_database reports both.
+        # Ignore an outdated schema or missing privileges here: _run_database_checks reports both.
         with suppress(psycopg.errors.UndefinedTable, psycopg.errors.InsufficientPrivilege):
             fleet = read_fleet(conn)
         if not fleet:
-            yield from _examine_database(conn, resolved)
+            yield from _run_database_checks(conn, resolved)
             return
         with closing(Session(conn, resolved, "dashboard")) as db:
-            connections = db.reach()
+            connections = db.connect_to_all_nodes()
             for node in fleet:
-                findings = _catch_errors(
-                    _examine_node(connections, node, settings_for_node(resolved, node))
+                findings = _errors_as_findings(
+                    _run_node_checks(connections, node, settings_for_node(resolved, node))
                 )
                 yield from (replace(finding, node=node.name) for finding in findings)
-            yield from _catch_errors(check_fleet(connections, resolved))
+            yield from _errors_as_findings(check_fleet(connections, resolved))
 
 
-def _examine_node(
+def _run_node_checks(
     connections: NodeConnections, node: Node, settings: Settings
-) -> Iterator[Finding]:
+) -> Iterator[DoctorFinding]:
     if node.name in connections.away:
         fix = f"start it, and check that this login may connect to {node.address}"
-        yield Finding("problem", "database", f"it is away: {connections.away[node.name]}", fix)
+        yield DoctorFinding(
+            "problem", "database", f"it is away: {connections.away[node.name]}", fix
+        )
         return
     conn = connections.conns[node.name]
     # Suggest --all-nodes, because nodes must be migrated in order, the owner last.
     if (current := current_revision(conn) or "") < head_revision():
         message = f"it is at {current}, and this version needs {head_revision()}"
-        yield Finding("problem", "schema", message, "fencepost migrate --all-nodes")
+        yield DoctorFinding("problem", "schema", message, "fencepost migrate --all-nodes")
         return
     if not node.is_here:
         settings = replace(settings, replica_url=None)
-    yield from _examine_database(
+    yield from _run_database_checks(
         conn,
         settings,
         our_slots=[replication_slot_name(each) for each in connections.fleet],
         with_configuration=node.is_here,
         owner=connections.conns.get(connections.fleet.owner.name),
     )
-    yield from check_node(conn, node, connections.fleet)
+    yield from check_node_setup(conn, node, connections.fleet)
 
 
-def _examine_database(
+def _run_database_checks(
     conn: Connection[Any],
     settings: Settings,
     *,
     our_slots: Collection[str] = (),
     with_configuration: bool = True,
     owner: Connection[Any] | None = None,
-) -> Iterator[Finding]:
+) -> Iterator[DoctorFinding]:
     yield from check_database_tls(conn)
     yield from check_postgres_server(conn)
-    yield from check_notify(conn)
+    yield from check_listen_notify(conn)
     yield from check_replication(conn, our_slots)
-    yield from check_replica(settings)
-    yield from check_rights(conn, settings.schema)
+    yield from check_export_replica(settings)
+    yield from check_owners_and_grants(conn, settings.schema)
     check_revision(conn)
     yield from check_schema(conn)
     yield from check_publishing_limits(conn, settings)
-    environments = environment.read_accepted(conn, settings.environment)
-    yield from check_environment(environments)
-    if environments is None or (environments.mismatch and not environments.is_sending):
+    environments = environment.read_accepted_environments(conn, settings.environment)
+    yield from check_environment_name(environments)
+    if environments is None or (environments.mismatch_message and not environments.is_sending):
         # The database may be a clone from another environment. Further checks would only report
         # symptoms of that, and ask for the original database's keys.
         return
-    yield from check_keys(conn, settings, is_detached=environments.is_detached)
+    yield from check_encryption_keys(conn, settings, is_detached=environments.is_detached)
     yield from check_workers_and_queue(conn)
     yield from check_background_jobs(conn)
     yield from check_sources(conn)
     yield from check_header_conventions(conn, settings)
-    yield from check_refused_rows(conn)
+    yield from check_set_aside_rows(conn)
     yield from check_egress(conn)
     yield from check_unsent_mail(conn)
     yield from check_delivery_health(conn, with_pauses=with_configuration, owner=owner)
     if with_configuration:  # the configuration is the same on every node, so check it once
         yield from check_tenant_endpoints(conn, settings)
-        yield from check_certificates(conn)
+        yield from check_client_cert_expiry(conn)
         yield from check_recent_mail_attempt(owner or conn, settings)
-        yield from check_fallback_login(conn, settings)
-    yield from check_storage(conn)
+        yield from check_admin_password_login(conn, settings)
+    yield from check_table_storage(conn)
 
 
 # Settings, server, schema and workers
 
 
-def check_settings(settings: Settings) -> Iterator[Finding]:
+def check_settings(settings: Settings) -> Iterator[DoctorFinding]:
     """Warn about settings that are valid but risky."""
-    yield from (Finding("warning", "settings", warning) for warning in settings.warnings)
+    yield from (DoctorFinding("warning", "settings", warning) for warning in settings.warnings)
     if settings.lease_seconds < settings.deadline_seconds:
-        yield Finding(
+        yield DoctorFinding(
             "warning",
             "lease",
             f"a lease of {settings.lease_seconds:g} s is shorter than an attempt may take"
@@ -233,7 +238,7 @@ def check_settings(settings: Settings) -> Iterator[Finding]:
             f"set FENCEPOST_LEASE_SECONDS to {2 * settings.deadline_seconds:g} or more",
         )
     if not is_loopback(settings.bind.host) and settings.proxy_hops == 0:
-        yield Finding(
+        yield DoctorFinding(
             "warning",
             "dashboard",
             f"it listens on {settings.bind} without a proxy in front: passwords are not encrypted",
@@ -241,7 +246,7 @@ def check_settings(settings: Settings) -> Iterator[Finding]:
         )
     if settings.allow_networks:
         networks = ", ".join(map(str, settings.allow_networks))
-        yield Finding(
+        yield DoctorFinding(
             "warning",
             "endpoints",
             f"subscriptions may reach {networks}, including any internal service there",
@@ -249,7 +254,7 @@ def check_settings(settings: Settings) -> Iterator[Finding]:
         )
     if settings.tenant_allow_networks:
         networks = ", ".join(map(str, settings.tenant_allow_networks))
-        yield Finding(
+        yield DoctorFinding(
             "warning",
             "tenants",
             f"customers can send requests to {networks} and read the answers",
@@ -264,25 +269,27 @@ def is_loopback(host: str) -> bool:
     return host == "localhost"
 
 
-def check_secret_file_modes(home: Path) -> Iterator[Finding]:
+def check_secret_file_modes(home: Path) -> Iterator[DoctorFinding]:
     """Check the file permissions of the generated secrets."""
     exposed = False
     for path in (home / name for name in _REQUIRED_SECRETS):
         with suppress(FileNotFoundError):
             if path.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):
                 exposed = True
-                yield Finding("problem", "keys", f"others can read {path}", f"chmod 600 {path}")
+                yield DoctorFinding(
+                    "problem", "keys", f"others can read {path}", f"chmod 600 {path}"
+                )
     if not exposed:
-        yield Finding("ok", "keys", f"only the owner can read the secrets in {home}")
+        yield DoctorFinding("ok", "keys", f"only the owner can read the secrets in {home}")
 
 
-def check_postgres_server(conn: Connection[Any]) -> Iterator[Finding]:
+def check_postgres_server(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Check the server's version, durability settings, clock and long transactions."""
     before = time.time()
     server = database_checks.read_server_info(conn)
     after = time.time()
     if server.version < _MIN_POSTGRES_VERSION:
-        yield Finding("problem", "database", "it is older than PostgreSQL 15", "upgrade it")
+        yield DoctorFinding("problem", "database", "it is older than PostgreSQL 15", "upgrade it")
     required = {
         "fsync": (server.fsync, "a server crash can corrupt the database"),
         "autovacuum": (server.autovacuum, "the tables will keep growing"),
@@ -290,10 +297,10 @@ def check_postgres_server(conn: Connection[Any]) -> Iterator[Finding]:
     for name, (value, risk) in required.items():
         if value == "off":
             fix = f"set {name} = on in postgresql.conf"
-            yield Finding("problem", "database", f"{name} is off: {risk}", fix)
+            yield DoctorFinding("problem", "database", f"{name} is off: {risk}", fix)
     skew = max(before - server.clock, server.clock - after, 0.0)
     if skew > _MAX_CLOCK_SKEW_SECONDS:
-        yield Finding(
+        yield DoctorFinding(
             "warning",
             "clock",
             f"this machine and the database differ by {format_duration(skew * 1000)}; leases and"
@@ -301,10 +308,10 @@ def check_postgres_server(conn: Connection[Any]) -> Iterator[Finding]:
             "sync both with NTP",
         )
     else:
-        yield Finding("ok", "clock", "this machine and the database agree")
+        yield DoctorFinding("ok", "clock", "this machine and the database agree")
     age = database_checks.oldest_transaction_age(conn)
     if age > _LONG_TRANSACTION_SECONDS:
-        yield Finding(
+        yield DoctorFinding(
             "warning",
             "database",
             f"a transaction has been open for {format_duration(age * 1000)}: it blocks vacuum,"
@@ -312,19 +319,19 @@ def check_postgres_server(conn: Connection[Any]) -> Iterator[Finding]:
             "find it in pg_stat_activity by its xact_start, and end it",
         )
     if not database_checks.can_see_all_transactions(conn):
-        yield Finding(
+        yield DoctorFinding(
             "warning",
             "database",
             "Fencepost cannot see other roles' transactions, so it cannot warn about long ones",
             "GRANT pg_read_all_stats TO fencepost_worker, fencepost_dashboard",
         )
-    yield Finding("ok", "database", f"PostgreSQL {server.version // 10000} is reachable")
+    yield DoctorFinding("ok", "database", f"PostgreSQL {server.version // 10000} is reachable")
 
 
-def check_notify(conn: Connection[Any]) -> Iterator[Finding]:
+def check_listen_notify(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Check that LISTEN/NOTIFY works on this connection."""
     if is_through_pooler(conn):
-        yield Finding(
+        yield DoctorFinding(
             "warning",
             "doorbell",
             "the database is reached through a pooler: workers get no commit notifications and"
@@ -333,12 +340,12 @@ def check_notify(conn: Connection[Any]) -> Iterator[Finding]:
         )
 
 
-def check_publishing_limits(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
+def check_publishing_limits(conn: Connection[Any], settings: Settings) -> Iterator[DoctorFinding]:
     """Compare the publishing limits stored in the database with the local settings."""
     stored = publish.read_settings(conn)
     for name, value in stored._asdict().items():
         if getattr(settings, name) != value:
-            yield Finding(
+            yield DoctorFinding(
                 "warning",
                 "publishing",
                 f"the database holds FENCEPOST_{name.upper()} = {value:d}, the settings here"
@@ -347,12 +354,12 @@ def check_publishing_limits(conn: Connection[Any], settings: Settings) -> Iterat
             )
 
 
-def check_schema(conn: Connection[Any]) -> Iterator[Finding]:
+def check_schema(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Report disabled triggers, and a schema that is compatible but newer than this version."""
     current = current_revision(conn) or ""
     needed = head_revision()
     if current > needed:
-        yield Finding(
+        yield DoctorFinding(
             "warning",
             "schema",
             f"it is at {current}, newer than this version needs ({needed}) but compatible",
@@ -361,52 +368,59 @@ def check_schema(conn: Connection[Any]) -> Iterator[Finding]:
     disabled = database_checks.list_disabled_triggers(conn)
     for trigger in disabled:
         table, _, name = trigger.partition(".")
-        yield Finding(
+        yield DoctorFinding(
             "problem",
             "schema",
             f"the guard {name} on {table} is not always on: illegal states can be written",
             f"ALTER TABLE {table} ENABLE ALWAYS TRIGGER {name}",
         )
     if not disabled:
-        yield Finding("ok", "schema", f"it is at {current}, its guards are on")
+        yield DoctorFinding("ok", "schema", f"it is at {current}, its guards are on")
 
 
-def check_environment(environments: environment.AcceptedEnvironments | None) -> Iterator[Finding]:
+def check_environment_name(
+    environments: environment.AcceptedEnvironments | None,
+) -> Iterator[DoctorFinding]:
     """Check that the database belongs to this environment, and that a copy would not send."""
     if environments is None:
-        yield Finding("problem", "environment", "it is not recorded", "fencepost migrate")
+        yield DoctorFinding("problem", "environment", "it is not recorded", "fencepost migrate")
         return
-    message = f"this database belongs to {environment.format_names(*environments.names or [environments.name])}"
-    if environments.mismatch:
-        yield Finding("problem", "environment", environments.mismatch, environment.MISMATCH_ADVICE)
+    names = environments.names or [environments.name]
+    message = f"this database belongs to {environment.format_names(*names)}"
+    if environments.mismatch_message:
+        yield DoctorFinding(
+            "problem", "environment", environments.mismatch_message, environment.MISMATCH_ADVICE
+        )
     elif "" in environments.names and any(environments.names):
-        yield Finding(
+        yield DoctorFinding(
             "warning",
             "environment",
             f"{message}, so a worker without a name would send from a copy",
             "once all workers have the name: fencepost environment confirm --only",
         )
     else:
-        yield Finding("ok", "environment", message)
+        yield DoctorFinding("ok", "environment", message)
 
 
-def check_background_jobs(conn: Connection[Any]) -> Iterator[Finding]:
+def check_background_jobs(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Report the workers' background jobs that keep failing."""
     for job in list_failing_jobs(conn):
         message = f"the job {job.name!r} keeps failing: {job.error}"
-        yield Finding("problem", "jobs", message, f"see loop.failed in the log of {job.worker_id}")
+        yield DoctorFinding(
+            "problem", "jobs", message, f"see loop.failed in the log of {job.worker_id}"
+        )
 
 
-def check_refused_rows(conn: Connection[Any]) -> Iterator[Finding]:
+def check_set_aside_rows(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Report the deliveries and events that were set aside because the database refused them."""
     for group in read_refused_groups(conn):
-        message = f"{group.summary} (see: fencepost {group.thing} show {group.example})"
-        yield Finding("problem", "set aside", message, group.advice)
+        message = f"{group.summary} (see: fencepost {group.row_kind} show {group.example})"
+        yield DoctorFinding("problem", "set aside", message, group.advice)
 
 
 def check_delivery_health(
     conn: Connection[Any], *, with_pauses: bool = True, owner: Connection[Any] | None = None
-) -> Iterator[Finding]:
+) -> Iterator[DoctorFinding]:
     """Report why deliveries fail or wait. Causes that are not our fault are only warnings."""
     survey = diagnoses.survey_subscription_health(conn, maximum=None)
     totals = diagnoses.count_subscriptions(conn)
@@ -415,9 +429,10 @@ def check_delivery_health(
     for reason, affected in survey.problems_by_reason().items():
         _, problem = affected[0]
         names = ", ".join(
-            f"{each.full_name} is {each.health}" for each, _ in affected[:_MAX_NAMES_SHOWN]
+            f"{each.subscription_full_name} is {each.health}"
+            for each, _ in affected[:_MAX_NAMES_PER_FINDING]
         )
-        unnamed_count = len(affected) - _MAX_NAMES_SHOWN
+        unnamed_count = len(affected) - _MAX_NAMES_PER_FINDING
         others = f", and {unnamed_count:,} more have this" if unnamed_count > 0 else ""
         example_hint = (
             f" (see: fencepost delivery show {problem.example_id})" if problem.example_id else ""
@@ -425,22 +440,22 @@ def check_delivery_health(
         is_ours = reason.whose is ResponsibleParty.SENDER and reason.stops
         message = f"{names}{others}: {problem.detail}{example_hint}"
         advice = reason.operators_advice
-        yield Finding("problem" if is_ours else "warning", "subscriptions", message, advice)
+        yield DoctorFinding("problem" if is_ours else "warning", "subscriptions", message, advice)
     if with_pauses:
         for code in ("paused", "tenant_paused"):
             if count := getattr(totals, code):
                 reason = REASONS[code]
                 verb = "is" if count == 1 else "are"
                 message = f"{count:,} {verb} paused: {reason.detail}"
-                yield Finding("warning", "subscriptions", message, reason.advice)
+                yield DoctorFinding("warning", "subscriptions", message, reason.advice)
     if not survey.found:
-        yield Finding("ok", "subscriptions", "none is failing or late")
+        yield DoctorFinding("ok", "subscriptions", "none is failing or late")
 
 
-def check_header_conventions(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
+def check_header_conventions(conn: Connection[Any], settings: Settings) -> Iterator[DoctorFinding]:
     """Check that all workers use the same header names and conventions as this command."""
     for worker, names in find_settings_mismatches(conn, settings.conventions).items():
-        yield Finding(
+        yield DoctorFinding(
             "problem",
             "workers",
             f"{worker} differs from this command in {', '.join(names)}",
@@ -448,31 +463,31 @@ def check_header_conventions(conn: Connection[Any], settings: Settings) -> Itera
         )
 
 
-def check_workers_and_queue(conn: Connection[Any]) -> Iterator[Finding]:
+def check_workers_and_queue(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Check that workers are alive and that the outbox and leases are not stuck."""
-    workers = database_checks.read_workers(conn)
+    workers = database_checks.read_worker_heartbeats(conn)
     alive = [
         worker
         for worker in workers
         if worker.silent_seconds < WORKER_HEARTBEAT_TIMEOUT.total_seconds()
     ]
     if alive:
-        yield Finding("ok", "workers", f"{len(alive)} alive")
+        yield DoctorFinding("ok", "workers", f"{len(alive)} alive")
     else:
         last = f"; {workers[0].worker_id} was the last" if workers else ""
-        yield Finding(
+        yield DoctorFinding(
             "problem", "workers", f"none is alive: nothing is sent{last}", "fencepost worker"
         )
     for worker in alive:
         if worker.version != __version__:
-            yield Finding(
+            yield DoctorFinding(
                 "warning",
                 "workers",
                 f"{worker.worker_id} runs {worker.version}, this is {__version__}",
                 "restart it once the upgrade is done",
             )
         if abs(worker.clock_ahead or 0) > _MAX_CLOCK_SKEW_SECONDS:
-            yield Finding(
+            yield DoctorFinding(
                 "warning",
                 "clock",
                 f"the clocks of {worker.worker_id} and of the database differ by"
@@ -480,21 +495,22 @@ def check_workers_and_queue(conn: Connection[Any]) -> Iterator[Finding]:
                 "sync both with NTP",
             )
     outbox_age = database_checks.oldest_outbox_event_age(conn)
-    if outbox_age is not None and outbox_age > _STUCK_SECONDS:
+    if outbox_age is not None and outbox_age > _QUEUE_STUCK_AFTER_SECONDS:
         message = f"an event has waited {format_duration(outbox_age * 1000)} for its fan-out"
         if diagnoses.is_awaiting_replication(conn):
             fix = REASONS["node_behind"].advice
         else:
             fix = "start a worker, or check the log of the running one"
-        yield Finding("problem", "outbox", message, fix)
+        yield DoctorFinding("problem", "outbox", message, fix)
     else:
-        yield Finding("ok", "outbox", "no event is stuck")
+        yield DoctorFinding("ok", "outbox", "no event is stuck")
     expired_lease_age = database_checks.oldest_expired_lease_age(conn)
-    if expired_lease_age is not None and expired_lease_age > _STUCK_SECONDS:
-        yield Finding(
+    if expired_lease_age is not None and expired_lease_age > _QUEUE_STUCK_AFTER_SECONDS:
+        yield DoctorFinding(
             "problem",
             "leases",
-            f"a lease expired {format_duration(expired_lease_age * 1000)} ago and has not been reclaimed",
+            f"a lease expired {format_duration(expired_lease_age * 1000)} ago and has not been"
+            " reclaimed",
             "start a worker, or check the log of the running one",
         )
 
@@ -502,80 +518,80 @@ def check_workers_and_queue(conn: Connection[Any]) -> Iterator[Finding]:
 # Keys
 
 
-def check_keys(
+def check_encryption_keys(
     conn: Connection[Any], settings: Settings, *, is_detached: bool = False
-) -> Iterator[Finding]:
+) -> Iterator[DoctorFinding]:
     """Check that the configured keys decrypt the stored data, and report which keys encrypt."""
     key_store = DatabaseKeyStore(settings, "dashboard", is_read_only=True)
     try:
         keyring = settings.keyring(key_store)
         endpoint_keyring = settings.endpoint_keyring(key_store)
     except SettingsError as error:
-        yield Finding("problem", "keys", str(error))
+        yield DoctorFinding("problem", "keys", str(error))
         return
     rings = {"FENCEPOST_KEYS": keyring, "FENCEPOST_ENDPOINT_KEYS": endpoint_keyring}
     problems = [problem for name, ring in rings.items() if (problem := _kms_problem(name, ring))]
     if not problems:
         # After `fencepost environment detach`, a cloned database lacks the original's payload keys.
         if not is_detached:
-            problems += _missing_payload_keys(conn, keyring)
-        problems += _missing_endpoint_keys(conn, endpoint_keyring)
+            problems += _check_payload_keys(conn, keyring)
+        problems += _check_endpoint_keys(conn, endpoint_keyring)
     problems += _check_worker_keys(conn, {"payloads": keyring, "endpoints": endpoint_keyring})
     for waiting in read_missing_keys(conn):
         about = "about " if waiting.count > MAX_ROWS_COUNTED else ""
         since = format_timestamp(waiting.since)
         message = f"{about}{waiting.count:,} deliveries wait for a key since {since}"
-        problems.append(Finding("problem", "keys", message, waiting.why))
+        problems.append(DoctorFinding("problem", "keys", message, waiting.why))
     yield from problems or [
-        Finding("ok", "keys", "endpoints, and pending and recent payloads decrypt")
+        DoctorFinding("ok", "keys", "endpoints, and pending and recent payloads decrypt")
     ]
     for name, ring in rings.items():
         if ring.can_seal:
-            others = ", ".join(key_id for key_id in ring.key_ids if key_id != ring.sealing_id)
+            others = ", ".join(key_id for key_id in ring.key_ids if key_id != ring.sealing_key_id)
             opens = f"; {others} opens, too" if others else ""
-            yield Finding("ok", "keys", f"{name}: {ring.sealing_id} seals{opens}")
+            yield DoctorFinding("ok", "keys", f"{name}: {ring.sealing_key_id} seals{opens}")
 
 
-def _kms_problem(name: str, ring: Keyring) -> Finding | None:
+def _kms_problem(name: str, ring: Keyring) -> DoctorFinding | None:
     if ring.can_seal:
         return None
-    message = f"{name}: {ring.trouble}. New processes will wait; running ones keep their keys"
-    return Finding("problem", "keys", message)
+    message = f"{name}: {ring.kms_error}. New processes will wait; running ones keep their keys"
+    return DoctorFinding("problem", "keys", message)
 
 
 def _check_worker_keys(
-    conn: Connection[Any], rings: Mapping[Purpose, Keyring]
-) -> Iterator[Finding]:
+    conn: Connection[Any], rings: Mapping[KeyPurpose, Keyring]
+) -> Iterator[DoctorFinding]:
     """Check that workers can decrypt what the local keys encrypt."""
     for purpose, ring in rings.items():
         try:
-            keyring_for_workers(conn, ring, purpose)
+            keyring_with_shared_key(conn, ring, purpose)
         except KeyUnavailableError as error:
             message, _, fix = str(error).rpartition(": ")
-            yield Finding("problem", "keys", message, fix)
+            yield DoctorFinding("problem", "keys", message, fix)
         else:
             if lacking := find_workers_without_key(conn, ring, purpose):
-                yield Finding(
+                yield DoctorFinding(
                     "warning",
                     "keys",
-                    f"worker {lacking[0]} lacks key {ring.sealing_id}, which comes first here",
+                    f"worker {lacking[0]} lacks key {ring.sealing_key_id}, which comes first here",
                     f"add it to the {SETTING_NAME_BY_PURPOSE[purpose]} of every worker, and restart"
                     " them",
                 )
 
 
-def _missing_payload_keys(conn: Connection[Any], keyring: Keyring) -> Iterator[Finding]:
-    missing = [key for key in database_checks.list_needed_key_ids(conn) if not keyring.has(key)]
+def _check_payload_keys(conn: Connection[Any], keyring: Keyring) -> Iterator[DoctorFinding]:
+    missing = [key for key in database_checks.list_needed_key_ids(conn) if not keyring.has_key(key)]
     if missing:
-        yield Finding(
+        yield DoctorFinding(
             "problem",
             "keys",
             f"waiting payloads are sealed with keys that are not set: {', '.join(missing)}",
             "append them to FENCEPOST_KEYS",
         )
-    newest = count_newest_payloads(conn, keyring, _KEY_CHECK_SAMPLE_SIZE).keys() - missing
-    if recent_missing := sorted(key for key in newest if key and not keyring.has(key)):
-        yield Finding(
+    newest = count_newest_payloads_by_key(conn, keyring, _KEY_CHECK_SAMPLE_SIZE).keys() - missing
+    if recent_missing := sorted(key for key in newest if key and not keyring.has_key(key)):
+        yield DoctorFinding(
             "warning",
             "keys",
             f"recent payloads are sealed with keys that are not set: {', '.join(recent_missing)}",
@@ -583,19 +599,23 @@ def _missing_payload_keys(conn: Connection[Any], keyring: Keyring) -> Iterator[F
         )
 
 
-def _missing_endpoint_keys(conn: Connection[Any], endpoint_keyring: Keyring) -> Iterator[Finding]:
+def _check_endpoint_keys(
+    conn: Connection[Any], endpoint_keyring: Keyring
+) -> Iterator[DoctorFinding]:
     unreadable = []
     endpoints = database_checks.read_sealed_endpoints(conn, maximum=_KEY_CHECK_SAMPLE_SIZE)
     for endpoint in endpoints:
         try:
-            endpoint_keyring.open(endpoint.endpoint_sealed, context=("endpoint", str(endpoint.id)))
+            endpoint_keyring.unseal(
+                endpoint.endpoint_sealed, context=("endpoint", str(endpoint.id))
+            )
         except (KeyUnavailableError, UndecryptableError):
             unreadable.append(endpoint.name)
     if unreadable:
         more = f" and {len(unreadable) - 1} more" if len(unreadable) > 1 else ""
         if len(endpoints) == _KEY_CHECK_SAMPLE_SIZE:
             more += f" of the oldest {_KEY_CHECK_SAMPLE_SIZE:,}"
-        yield Finding(
+        yield DoctorFinding(
             "problem",
             "keys",
             f"the URL of subscription {unreadable[0]}{more} cannot be decrypted",
@@ -606,7 +626,7 @@ def _missing_endpoint_keys(conn: Connection[Any], endpoint_keyring: Keyring) -> 
 # Single sign-on
 
 
-def check_openid_provider(settings: Settings) -> Iterator[Finding]:
+def check_openid_provider(settings: Settings) -> Iterator[DoctorFinding]:
     """Check that the OpenID provider publishes usable metadata and keys."""
     if not settings.oidc_issuer:
         return
@@ -616,11 +636,11 @@ def check_openid_provider(settings: Settings) -> Iterator[Finding]:
         oidc.check_provider(settings)
     except oidc.ProviderError as error:
         fix = "check FENCEPOST_OIDC_ISSUER and the provider; passwords still work"
-        yield Finding("problem", "single sign-on", f"{settings.oidc_issuer}: {error}", fix)
+        yield DoctorFinding("problem", "single sign-on", f"{settings.oidc_issuer}: {error}", fix)
     else:
-        yield Finding("ok", "single sign-on", f"{settings.oidc_issuer} answers and has keys")
+        yield DoctorFinding("ok", "single sign-on", f"{settings.oidc_issuer} answers and has keys")
     if role := settings.oidc_default_role:
-        yield Finding(
+        yield DoctorFinding(
             "warning",
             "single sign-on",
             f"anyone whom the provider lets in gets the role {role}",
@@ -628,13 +648,15 @@ def check_openid_provider(settings: Settings) -> Iterator[Finding]:
         )
 
 
-def check_fallback_login(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
+def check_admin_password_login(
+    conn: Connection[Any], settings: Settings
+) -> Iterator[DoctorFinding]:
     """Check that an admin can log in while the OpenID provider is down."""
     if settings.oidc_issuer and not any(
         user.role == "admin" and user.issuer is None and user.disabled_at is None
         for user in accounts.list_users(conn)
     ):
-        yield Finding(
+        yield DoctorFinding(
             "warning",
             "single sign-on",
             "no admin has a password, so none can log in while the provider is down",
@@ -645,25 +667,27 @@ def check_fallback_login(conn: Connection[Any], settings: Settings) -> Iterator[
 # Network, storage and replication
 
 
-def check_database_tls(conn: Connection[Any]) -> Iterator[Finding]:
+def check_database_tls(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Check that the connection to a remote database uses verified TLS."""
     host = conn.info.host
     if host.startswith("/") or is_loopback(host):
         return
     fix = "add sslmode=verify-full&sslrootcert=… to FENCEPOST_DATABASE_URL"
     if not conn.pgconn.ssl_in_use:
-        yield Finding("warning", "database", f"the connection to {host} is not encrypted", fix)
+        yield DoctorFinding(
+            "warning", "database", f"the connection to {host} is not encrypted", fix
+        )
     elif conn.info.get_parameters().get("sslmode") != "verify-full":
         message = f"the connection to {host} is encrypted, but the server is not verified"
-        yield Finding("warning", "database", message, fix)
+        yield DoctorFinding("warning", "database", message, fix)
     else:
-        yield Finding("ok", "database", f"the connection to {host} is encrypted and verified")
+        yield DoctorFinding("ok", "database", f"the connection to {host} is encrypted and verified")
 
 
-def check_storage(conn: Connection[Any]) -> Iterator[Finding]:
+def check_table_storage(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Check how the tables are stored: their schema, their encoding and their bloat."""
     if others := database_checks.list_unrelated_tables(conn):
-        yield Finding(
+        yield DoctorFinding(
             "warning",
             "schema",
             f"it is shared with other tables ({', '.join(others)}): the application's generated"
@@ -673,7 +697,7 @@ def check_storage(conn: Connection[Any]) -> Iterator[Finding]:
         )
     encoding = conn.info.parameter_status("server_encoding")
     if encoding not in {"UTF8", "SQL_ASCII"}:
-        yield Finding(
+        yield DoctorFinding(
             "warning",
             "database",
             f"its encoding is {encoding}: names and messages with other characters are refused",
@@ -682,11 +706,11 @@ def check_storage(conn: Connection[Any]) -> Iterator[Finding]:
     yield from _check_bloat(conn)
 
 
-def _check_bloat(conn: Connection[Any]) -> Iterator[Finding]:
+def _check_bloat(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Check for dead rows and oversized indexes."""
     unvacuumed_tables = database_checks.list_under_vacuumed_tables(conn)
     for table in unvacuumed_tables:
-        yield Finding(
+        yield DoctorFinding(
             "warning",
             "bloat",
             f"{table.name} has {table.dead:,} dead rows and {table.live:,} live ones",
@@ -696,7 +720,7 @@ def _check_bloat(conn: Connection[Any]) -> Iterator[Finding]:
     # Index sizes are misleading until dead rows have been vacuumed.
     bloated_indexes = [] if unvacuumed_tables else database_checks.list_bloated_indexes(conn)
     for index in bloated_indexes:
-        yield Finding(
+        yield DoctorFinding(
             "warning",
             "bloat",
             f"the index {index.name} takes {index.bytes // _MEGABYTE:,} MB, at least 80% of it"
@@ -704,21 +728,23 @@ def _check_bloat(conn: Connection[Any]) -> Iterator[Finding]:
             f"REINDEX INDEX CONCURRENTLY {index.name}",
         )
     if not unvacuumed_tables and not bloated_indexes:
-        yield Finding("ok", "bloat", "tables and indexes are not bloated")
+        yield DoctorFinding("ok", "bloat", "tables and indexes are not bloated")
 
 
-def check_replication(conn: Connection[Any], our_slots: Collection[str] = ()) -> Iterator[Finding]:
+def check_replication(
+    conn: Connection[Any], our_slots: Collection[str] = ()
+) -> Iterator[DoctorFinding]:
     """Check that the server is a primary, and that no absent standby blocks commits or pins WAL."""
-    replication = database_checks.read_replication(conn)
+    replication = database_checks.read_replication_status(conn)
     if replication.is_standby:
-        yield Finding(
+        yield DoctorFinding(
             "problem",
             "replication",
             "this is a standby, which is read-only",
             "name every server in FENCEPOST_DATABASE_URL, and add target_session_attrs=read-write",
         )
     if replication.waits_for and not replication.standbys:
-        yield Finding(
+        yield DoctorFinding(
             "problem",
             "replication",
             f"every commit waits for a standby ({replication.waits_for}), and none is connected",
@@ -727,7 +753,7 @@ def check_replication(conn: Connection[Any], our_slots: Collection[str] = ()) ->
     for slot in database_checks.list_stalled_slots(conn):
         if slot.name in our_slots:  # check_fleet reports the slots of the fleet's nodes
             continue
-        yield Finding(
+        yield DoctorFinding(
             "warning",
             "replication",
             f"the slot {slot.name} keeps {slot.bytes // _MEGABYTE:,} MB of WAL but is inactive:"
@@ -736,20 +762,20 @@ def check_replication(conn: Connection[Any], our_slots: Collection[str] = ()) ->
         )
 
 
-def check_replica(settings: Settings) -> Iterator[Finding]:
+def check_export_replica(settings: Settings) -> Iterator[DoctorFinding]:
     """Check that the replica used for exports is a reachable standby."""
     if settings.replica_url is None:
         return
     try:
         with open_connection(settings.with_database_url(settings.replica_url), "dashboard") as conn:
-            is_standby = database_checks.read_replication(conn).is_standby
+            is_standby = database_checks.read_replication_status(conn).is_standby
         fault = None if is_standby else "it is not a standby"
     except FencepostError as error:
         fault = " ".join(str(error).split())
     if fault is None:
-        yield Finding("ok", "replica", "exports are read from a standby")
+        yield DoctorFinding("ok", "replica", "exports are read from a standby")
     else:
-        yield Finding(
+        yield DoctorFinding(
             "warning",
             "replica",
             f"exports are read from the primary: {fault}",
@@ -757,9 +783,9 @@ def check_replica(settings: Settings) -> Iterator[Finding]:
         )
 
 
-def check_tenant_endpoints(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
+def check_tenant_endpoints(conn: Connection[Any], settings: Settings) -> Iterator[DoctorFinding]:
     """Check tenants' endpoints against the URL rules, as far as possible without DNS lookups."""
-    rules = settings.endpoint_rules.of_tenants()
+    rules = settings.endpoint_rules.for_tenant_endpoints()
     refusals = []
     for origin in database_checks.list_tenant_ip_origins(conn):
         try:
@@ -767,7 +793,7 @@ def check_tenant_endpoints(conn: Connection[Any], settings: Settings) -> Iterato
         except InvalidInputError as error:
             refusals.append(f"{origin}: {error}")
     if refusals:
-        yield Finding(
+        yield DoctorFinding(
             "warning",
             "tenants",
             f"nothing is sent to {len(refusals)} of their servers, such as {refusals[0]}",
@@ -775,12 +801,12 @@ def check_tenant_endpoints(conn: Connection[Any], settings: Settings) -> Iterato
         )
 
 
-def check_certificates(conn: Connection[Any]) -> Iterator[Finding]:
+def check_client_cert_expiry(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Warn of client certificates that have expired, or will within 30 days."""
     for name, tenant, expires_at, is_past in database_checks.expiring_certificates(conn):
         owner = name if tenant is None else f"{name} (tenant {tenant})"
         verb = "expired" if is_past else "expires"
-        yield Finding(
+        yield DoctorFinding(
             "warning",
             "certificates",
             f"the client certificate of {owner} {verb} at {format_timestamp(expires_at)}",
@@ -788,24 +814,24 @@ def check_certificates(conn: Connection[Any]) -> Iterator[Finding]:
         )
 
 
-def check_unsent_mail(conn: Connection[Any]) -> Iterator[Finding]:
+def check_unsent_mail(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Warn of e-mail that the mail server has not accepted."""
     count, error = mail.read_failure_summary(conn)
     if count:
         noun_and_verb = "e-mail was" if count == 1 else "e-mails were"
-        yield Finding(
+        yield DoctorFinding(
             "warning",
             "mail",
             f"{count} {noun_and_verb} not sent: {error}",
             "check FENCEPOST_SMTP_URL and the address, then run: fencepost mail test ADDRESS;"
-            f" workers try for {mail.RETRY_PERIOD.days} days, unless the address is unknown",
+            f" workers try for {mail.GIVE_UP_AFTER.days} days, unless the address is unknown",
         )
 
 
-def check_recent_mail_attempt(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
+def check_recent_mail_attempt(conn: Connection[Any], settings: Settings) -> Iterator[DoctorFinding]:
     """Warn if no e-mail was tried lately. Only workers can reach the mail server to test it."""
-    if settings.mail_from and not mail.was_any_attempted(conn):
-        yield Finding(
+    if settings.mail_from and not mail.was_any_mail_attempted(conn):
+        yield DoctorFinding(
             "warning",
             "mail",
             "no e-mail has been tried lately, so it is not known whether the mail server works",
@@ -813,26 +839,26 @@ def check_recent_mail_attempt(conn: Connection[Any], settings: Settings) -> Iter
         )
 
 
-def check_egress(conn: Connection[Any]) -> Iterator[Finding]:
+def check_egress(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Check outbound connectivity, based on the last hour's requests."""
     outcomes = database_checks.count_network_outcomes(conn)
     if any(outcome.error is None for outcome in outcomes):
-        yield Finding("ok", "egress", "receivers answer")
+        yield DoctorFinding("ok", "egress", "receivers answer")
     for outcome in outcomes:
         if outcome.error == ErrorClass.ADDRESS_FORBIDDEN:
             if outcome.is_blocked_for_tenants:
                 setting = "FENCEPOST_TENANT_ALLOW_NETWORKS"
             else:
                 setting = "FENCEPOST_ALLOW_NETWORKS"
-            yield Finding(
+            yield DoctorFinding(
                 "warning",
                 "egress",
-                f"{outcome.deliveries} recent deliveries, such as those of {outcome.subscription}, were"
-                " blocked because the address is not allowed",
+                f"{outcome.deliveries} recent deliveries, such as those of {outcome.subscription},"
+                " were blocked because the address is not allowed",
                 f"use a public address, or add the endpoint's network to {setting}",
             )
         elif outcome.error is not None and all(other.error is not None for other in outcomes):
-            yield Finding(
+            yield DoctorFinding(
                 "problem",
                 "egress",
                 f"no receiver answered within the last hour; {outcome.deliveries} recent deliveries"
@@ -844,29 +870,29 @@ def check_egress(conn: Connection[Any]) -> Iterator[Finding]:
 # Fleets
 
 
-def check_node(conn: Connection[Any], node: Node, fleet: Fleet) -> Iterator[Finding]:
+def check_node_setup(conn: Connection[Any], node: Node, fleet: Fleet) -> Iterator[DoctorFinding]:
     """Check a node's triggers. On the owner, also check tenant moves and the WAL limit."""
     if missing := nodes.missing_triggers(conn, node):
         node_to_rejoin = fleet.nodes[-1] if node.is_owner else node
-        yield Finding(
+        yield DoctorFinding(
             "problem",
             "schema",
             f"triggers are missing or off, so it may accept what it must not: {', '.join(missing)}",
-            _rejoin_advice(node_to_rejoin.name),
+            _advice_to_rejoin_node(node_to_rejoin.name),
         )
     if node.is_owner and database_checks.has_no_wal_retention_limit(conn):
-        yield Finding(
+        yield DoctorFinding(
             "warning",
             "replication",
             "max_slot_wal_keep_size is not set: a node that is away can fill this disk",
             "ALTER SYSTEM SET max_slot_wal_keep_size = '10GB' (what it can spare), and reload",
         )
     if node.is_owner:
-        for move in list_moves(conn):
-            yield Finding("ok" if move.is_running else "problem", "tenants", move.summary)
+        for move in list_unfinished_moves(conn):
+            yield DoctorFinding("ok" if move.is_running else "problem", "tenants", move.summary)
 
 
-def check_fleet(connections: NodeConnections, settings: Settings) -> Iterator[Finding]:
+def check_fleet(connections: NodeConnections, settings: Settings) -> Iterator[DoctorFinding]:
     """Check replication, and compare each node with the owner or else the first reachable node."""
     owner = connections.conns.get(connections.fleet.owner.name)
     mark = None if owner is None else write_replication_mark(owner)
@@ -879,53 +905,55 @@ def check_fleet(connections: NodeConnections, settings: Settings) -> Iterator[Fi
     usable = {name: conn for name, conn in connections.conns.items() if not conn.closed}
     for name, conn in usable.items():
         first, reference = next(iter(usable.items()))
-        findings = _check_shared_keys(conn, reference, settings)
+        findings = _check_node_endpoint_keys(conn, reference, settings)
         if name != first:
             findings = chain(
-                _compare_nodes(conn, reference, first, is_owner=reference is owner), findings
+                _check_nodes_agree(conn, reference, first, is_owner=reference is owner), findings
             )
-        yield from (replace(finding, node=name) for finding in _catch_errors(findings))
+        yield from (replace(finding, node=name) for finding in _errors_as_findings(findings))
 
 
-def _rejoin_advice(name: str) -> str:
+def _advice_to_rejoin_node(name: str) -> str:
     return f"run on the owner: fencepost node join {name} URL"
 
 
-def _check_node_replication(health: NodeHealth, *, is_behind: bool) -> Iterator[Finding]:
+def _check_node_replication(health: NodeHealth, *, is_behind: bool) -> Iterator[DoctorFinding]:
     problems = health.problems
-    fix = _rejoin_advice(health.node.name)
-    if lost := problems.get(Problem.SLOT_LOST):
-        yield Finding("problem", "replication", f"its {lost}, so it gets no changes", fix)
+    fix = _advice_to_rejoin_node(health.node.name)
+    if lost := problems.get(NodeProblemKind.SLOT_LOST):
+        yield DoctorFinding("problem", "replication", f"its {lost}, so it gets no changes", fix)
     elif health.status and health.slot is None:
         age = format_duration((health.status.mark_age or 0) * 1000)
-        yield Finding("warning", "replication", f"without the owner, its copies are {age} old")
+        yield DoctorFinding(
+            "warning", "replication", f"without the owner, its copies are {age} old"
+        )
     elif health.status and is_behind:
         message = f"a change has not reached it within {REPLICATION_WAIT_SECONDS:g} s"
-        yield Finding("problem", "replication", message, f"read its server's log, or {fix}")
+        yield DoctorFinding("problem", "replication", message, f"read its server's log, or {fix}")
     elif health.status:
-        yield Finding("ok", "replication", "its copies are up to date")
-    if held := problems.get(Problem.WAL_HELD):
+        yield DoctorFinding("ok", "replication", "its copies are up to date")
+    if held := problems.get(NodeProblemKind.WAL_HELD):
         fix = f"bring it back, or give it up: fencepost node leave {health.node.name} --lost"
-        yield Finding("warning", "replication", f"it {held}", fix)
+        yield DoctorFinding("warning", "replication", f"it {held}", fix)
 
 
-def _compare_nodes(
+def _check_nodes_agree(
     conn: Connection[Any], other: Connection[Any], name: str, *, is_owner: bool
-) -> Iterator[Finding]:
+) -> Iterator[DoctorFinding]:
     """Compare a node's revision, publishing limits and clock with those of the node ``name``."""
     ours = current_revision(conn) or ""
     theirs = current_revision(other) or ""
     if ours != theirs:
         is_stalling = is_owner and ours < theirs
         risk = ": copies may stall" if is_stalling else ""
-        yield Finding(
+        yield DoctorFinding(
             "problem" if is_stalling else "warning",
             "schema",
             f"it is at {ours}, and node {name} at {theirs}{risk}",
             "fencepost migrate --all-nodes",
         )
     if publish.read_settings(conn) != publish.read_settings(other):
-        yield Finding(
+        yield DoctorFinding(
             "warning",
             "publishing",
             f"its limits differ from those of node {name}, so they accept different events",
@@ -935,8 +963,8 @@ def _compare_nodes(
     clock = database_checks.read_server_info(conn).clock
     after = database_checks.read_server_info(other).clock
     skew = max(before - clock, clock - after)
-    if skew > _MAX_NODE_SKEW_SECONDS:
-        yield Finding(
+    if skew > _MAX_NODE_CLOCK_SKEW_SECONDS:
+        yield DoctorFinding(
             "warning",
             "clock",
             f"it differs from that of node {name} by {format_duration(skew * 1000)}; lists are"
@@ -945,24 +973,24 @@ def _compare_nodes(
         )
 
 
-def _check_shared_keys(
+def _check_node_endpoint_keys(
     conn: Connection[Any], owner: Connection[Any], settings: Settings
-) -> Iterator[Finding]:
+) -> Iterator[DoctorFinding]:
     """Check that a node's workers have the keys with which the owner encrypts endpoints."""
     try:
         ring = settings.endpoint_keyring(DatabaseKeyStore(settings, "dashboard", is_read_only=True))
-        sealing_id = keyring_for_workers(owner, ring, "endpoints").sealing_id
-    except (SettingsError, KeyUnavailableError):  # check_keys has reported this error
+        sealing_id = keyring_with_shared_key(owner, ring, "endpoints").sealing_key_id
+    except (SettingsError, KeyUnavailableError):  # check_encryption_keys has reported this error
         return
     needed = {sealing_id}
     for endpoint in database_checks.read_sealed_endpoints(owner):
         with suppress(KeyUnavailableError, UndecryptableError):
             needed.add(ring.key_id_of(endpoint.endpoint_sealed))
     workers = database_checks.read_worker_key_checksums(conn)
-    for check in ring.checks("endpoints"):
+    for check in ring.key_check_values("endpoints"):
         key_id = check.split(":")[1]
         if key_id in needed and any(check not in checks for checks in workers):
-            yield Finding(
+            yield DoctorFinding(
                 "problem",
                 "keys",
                 f"its workers lack key {key_id}, which seals endpoints: their deliveries wait",

@@ -8,63 +8,65 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.cli.findings import Finding
+from fencepost.cli.findings import DoctorFinding
 from fencepost.store.installation import grants
 from fencepost.store.installation.checks import list_unrelated_tables
 from fencepost.store.installation.grants import Grant
 from fencepost.store.installation.objects import SchemaObject, list_objects
-from fencepost.store.schema import head_revision, revision_from_catalogue
+from fencepost.store.schema import head_revision, revision_from_pg_catalog
 
-_MAX_NAMES_SHOWN: Final = 3
+_MAX_NAMES_PER_FINDING: Final = 3
 _MIGRATE_COMMAND: Final = "fencepost migrate"
 
 
-def check_rights(conn: Connection[Any], schema: str) -> Iterator[Finding]:
+def check_owners_and_grants(conn: Connection[Any], schema: str) -> Iterator[DoctorFinding]:
     """Check owners and grants. Reads only the system catalogue, since our tables may be denied."""
     # Skip the check on any other schema revision: grants.toml describes only the newest.
-    if revision_from_catalogue(conn) != head_revision():
+    if revision_from_pg_catalog(conn) != head_revision():
         return
     objects = list_objects(conn, schema, head_revision())
-    comparison = grants.compare_with_declared(conn, objects)
+    comparison = grants.diff_against_grants_toml(conn, objects)
     differences = list(_report_grant_differences(objects, comparison))
     if not grants.can_assume_tenant_role(conn):
         message = "fencepost_dashboard lacks the role fencepost_tenant, so the portal fails"
-        differences.append(Finding("problem", "rights", message, _MIGRATE_COMMAND))
-    yield from differences or [Finding("ok", "rights", "owners and grants are as declared")]
+        differences.append(DoctorFinding("problem", "rights", message, _MIGRATE_COMMAND))
+    yield from differences or [DoctorFinding("ok", "rights", "owners and grants are as declared")]
     for role in sorted({grant.role for grant in comparison.foreign}):
         granted = [grant for grant in comparison.foreign if grant.role == role]
         is_shared = schema == "public" or bool(list_unrelated_tables(conn))
         yield _direct_grant_finding(role, granted, is_shared=is_shared)
     for role in grants.list_locked_out_readers(conn, objects):
-        yield Finding(
+        yield DoctorFinding(
             "warning",
             "rights",
             f"default privileges let {role} read new tables, but not Fencepost's: a pg_dump of the"
             " whole database fails for it",
             f"if it takes backups: GRANT pg_read_all_data TO {role}",
         )
-    yield from _describe_logins(grants.list_logins(conn, schema, objects))
+    yield from _report_login_privileges(grants.list_logins(conn, schema, objects))
 
 
-def _describe_logins(logins: Sequence[grants.LoginPrivileges]) -> Iterator[Finding]:
+def _report_login_privileges(logins: Sequence[grants.LoginPrivileges]) -> Iterator[DoctorFinding]:
     readers = ", ".join(login.name for login in logins if login.can_read) or "none"
     producers = ", ".join(login.name for login in logins if login.can_publish) or "none"
-    yield Finding("ok", "rights", f"logins besides superusers that can read events: {readers}")
-    yield Finding("ok", "rights", f"logins besides superusers that can publish: {producers}")
+    yield DoctorFinding(
+        "ok", "rights", f"logins besides superusers that can read events: {readers}"
+    )
+    yield DoctorFinding("ok", "rights", f"logins besides superusers that can publish: {producers}")
 
 
 def _report_grant_differences(
     objects: Sequence[SchemaObject], comparison: grants.GrantDiff
-) -> Iterator[Finding]:
+) -> Iterator[DoctorFinding]:
     if absent := grants.list_missing_objects(objects):
         fix = "restore a dump that has both of Fencepost's schemas"
-        yield Finding(
-            "problem", "schema", f"objects are missing: {_format_first_names(absent)}", fix
+        yield DoctorFinding(
+            "problem", "schema", f"objects are missing: {_format_truncated_names(absent)}", fix
         )
-    if misowned := grants.list_with_wrong_owner(objects):
-        owners = _format_first_names(each.owner for each in misowned)
-        names = _format_first_names(each.name for each in misowned)
-        yield Finding(
+    if misowned := grants.list_misowned_objects(objects):
+        owners = _format_truncated_names(each.owner for each in misowned)
+        names = _format_truncated_names(each.name for each in misowned)
+        yield DoctorFinding(
             "problem", "rights", f"{owners}, not fencepost_owner, owns {names}", _MIGRATE_COMMAND
         )
     for verb, differing_grants in (
@@ -73,18 +75,20 @@ def _report_grant_differences(
     ):
         for role in sorted({grant.role for grant in differing_grants}):
             grantee = "every login (PUBLIC)" if role == "PUBLIC" else role
-            names = _format_first_names(
+            names = _format_truncated_names(
                 grant.on.name for grant in differing_grants if grant.role == role
             )
-            yield Finding(
+            yield DoctorFinding(
                 "problem", "rights", f"{grantee} {verb} rights on {names}", _MIGRATE_COMMAND
             )
 
 
-def _direct_grant_finding(role: str, granted: Collection[Grant], *, is_shared: bool) -> Finding:
+def _direct_grant_finding(
+    role: str, granted: Collection[Grant], *, is_shared: bool
+) -> DoctorFinding:
     """Report an administrator's direct grants to a role, with the statements that revoke them."""
     privileges = ", ".join(sorted({grant.privilege for grant in granted}))
-    names = _format_first_names(grant.on.name for grant in granted)
+    names = _format_truncated_names(grant.on.name for grant in granted)
     by_kind = defaultdict(set)
     for grant in granted:
         by_kind[grant.on.grant_keyword].add(grant.on.address)
@@ -93,18 +97,18 @@ def _direct_grant_finding(role: str, granted: Collection[Grant], *, is_shared: b
         for kind, addresses in sorted(by_kind.items())
     )
     message = f"{role} has {privileges} on {names}"
-    return Finding("warning", "rights", message, f"unless that is intended: {statements}")
+    return DoctorFinding("warning", "rights", message, f"unless that is intended: {statements}")
 
 
 def _revoke_target_sql(kind: str, addresses: Collection[str], *, is_shared: bool) -> str:
-    if is_shared or len(addresses) <= _MAX_NAMES_SHOWN:
+    if is_shared or len(addresses) <= _MAX_NAMES_PER_FINDING:
         return f"{kind} {', '.join(sorted(addresses))}"
     schemas = {address.rpartition(".")[0] for address in addresses}
     return f"ALL {kind}S IN SCHEMA {', '.join(sorted(schemas))}"
 
 
-def _format_first_names(names: Iterable[str]) -> str:
+def _format_truncated_names(names: Iterable[str]) -> str:
     sorted_names = sorted(set(names))
-    unnamed_count = len(sorted_names) - _MAX_NAMES_SHOWN
+    unnamed_count = len(sorted_names) - _MAX_NAMES_PER_FINDING
     more = f" and {unnamed_count:,} more" if unnamed_count > 0 else ""
-    return ", ".join(sorted_names[:_MAX_NAMES_SHOWN]) + more
+    return ", ".join(sorted_names[:_MAX_NAMES_PER_FINDING]) + more

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.cli.findings import Finding
+from fencepost.cli.findings import DoctorFinding
 from fencepost.deliveries.explanation import format_duration
 from fencepost.relay.sources import Source, SourceState
 from fencepost.store.relay.sources import list_sources
@@ -15,22 +15,22 @@ from fencepost.store.relay.sources import list_sources
 _MAX_CLOCK_SKEW_SECONDS: Final = 60.0
 
 
-def check_sources(conn: Connection[Any]) -> Iterator[Finding]:
+def check_sources(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Report each source's state, refused rows and clock skew, and sources that share a table."""
     first_source_by_table: dict[tuple[str, str], str] = {}
     for source in list_sources(conn):
         subject = f"source {source.name}"
-        yield _state_finding(subject, source)
+        yield _source_state_finding(subject, source)
         first = first_source_by_table.setdefault((source.address, source.schema), source.name)
         if first != source.name:
-            yield Finding(
+            yield DoctorFinding(
                 "warning",
                 subject,
                 f"it has the same table as source {first}, so events may overtake each other",
                 "remove one of them",
             )
         if source.refused:
-            yield Finding(
+            yield DoctorFinding(
                 "warning",
                 subject,
                 f"refused rows: {source.refused:,}",
@@ -38,7 +38,7 @@ def check_sources(conn: Connection[Any]) -> Iterator[Finding]:
             )
         skew = abs(source.clock_ahead or 0)
         if skew > _MAX_CLOCK_SKEW_SECONDS:
-            yield Finding(
+            yield DoctorFinding(
                 "warning",
                 subject,
                 f"its clock is off by {format_duration(skew * 1000)}: no event is missed, but lists"
@@ -47,12 +47,12 @@ def check_sources(conn: Connection[Any]) -> Iterator[Finding]:
             )
 
 
-def _state_finding(subject: str, source: Source) -> Finding:
+def _source_state_finding(subject: str, source: Source) -> DoctorFinding:
     lag = format_duration(source.lag_seconds * 1000)
     message = f"{source.summary} (backlog {source.backlog_in_words}, lag {lag})"
     if source.state is SourceState.RELAYING:
-        return Finding("ok", subject, message)
+        return DoctorFinding("ok", subject, message)
     is_broken = source.state is SourceState.FAILING or (
-        source.state is SourceState.UNREAD and source.is_late
+        source.state is SourceState.UNREAD and source.is_lagging
     )
-    return Finding("problem" if is_broken else "warning", subject, message, source.advice)
+    return DoctorFinding("problem" if is_broken else "warning", subject, message, source.advice)

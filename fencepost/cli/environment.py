@@ -11,11 +11,11 @@ import click
 from fencepost.cli.root import Group
 from fencepost.cli.session import Session, audit_actor_name, open_session
 from fencepost.cli.terminal import (
-    confirm,
     json_option,
     print_json,
     print_name_value_lines,
     print_status,
+    require_typed_confirmation,
 )
 from fencepost.errors import ConflictError, SchemaError, SettingsError
 from fencepost.store.fleet.membership import revert_to_single_database
@@ -81,7 +81,7 @@ def confirm_command(*, only: bool, yes: bool) -> None:
         if not environments.is_accepted:
             print_status(f"This database belongs to {format_names(*environments.names)}.")
             print_status(str(environment.count_outbound(db.conn)))
-            confirm("send from it to the real endpoints", "send", yes=yes)
+            require_typed_confirmation("send from it to the real endpoints", "send", yes=yes)
         with db.transaction() as conn:
             environment.accept_environment(conn, environments.name, is_only=only)
             _write_audit_log(db, "confirm", environments)
@@ -105,12 +105,14 @@ def detach(*, force: bool, yes: bool) -> None:
         if environments.is_detached and environments.name in environments.names and not force:
             click.echo(f"This copy already belongs to {format_names(environments.name)}.")
             return
-        _require_copy(db, environments, is_forced=force)
+        _require_cloned_database(db, environments, is_forced=force)
         print_status(
             f"The database {db.conn.info.dbname} at {db.conn.info.host} is taken for a copy."
         )
         print_status(str(environment.count_outbound(db.conn)))
-        confirm("remove its subscriptions and send none of that", "detach", yes=yes)
+        require_typed_confirmation(
+            "remove its subscriptions and send none of that", "detach", yes=yes
+        )
 
         def detach_cloned_database() -> None:
             if db.fleet:
@@ -126,30 +128,32 @@ def detach(*, force: bool, yes: bool) -> None:
 
 def _read_environment(db: Session) -> AcceptedEnvironments:
     check_revision(db.conn)
-    if (environments := environment.read_accepted(db.conn, db.settings.environment)) is None:
+    if (
+        environments := environment.read_accepted_environments(db.conn, db.settings.environment)
+    ) is None:
         raise SchemaError(environment.explain_mismatch(db.settings.environment, ()))
     return environments
 
 
-def _require_copy(db: Session, environments: AcceptedEnvironments, *, is_forced: bool) -> None:
+def _require_cloned_database(
+    db: Session, environments: AcceptedEnvironments, *, is_forced: bool
+) -> None:
     if not environments.name:
         raise SettingsError("give the copy a name, such as FENCEPOST_ENVIRONMENT=staging")
     if environments.name in environments.names and not is_forced:
         raise ConflictError(
-            f"this database belongs to {format_names(environments.name)}, so it may be the original; a"
-            " copy"
-            " needs another FENCEPOST_ENVIRONMENT, or --force"
+            f"this database belongs to {format_names(environments.name)}, so it may be the"
+            " original; a copy needs another FENCEPOST_ENVIRONMENT, or --force"
         )
     if environments.is_sending:
         raise ConflictError(
-            f"workers of {format_names(*environments.names)} run on this very database, so it is not a"
-            " copy;"
-            " check FENCEPOST_DATABASE_URL. A heartbeat counts for 30 seconds"
+            f"workers of {format_names(*environments.names)} run on this very database, so it is"
+            " not a copy; check FENCEPOST_DATABASE_URL. A heartbeat counts for 30 seconds"
         )
-    if db.fleet and not db.fleet.here.is_owner:
+    if db.fleet and not db.fleet.this_node.is_owner:
         raise ConflictError(
-            f"this is a copy of node {db.fleet.here.name}, which would follow the real owner; copy"
-            f" node {db.fleet.owner.name} instead"
+            f"this is a copy of node {db.fleet.this_node.name}, which would follow the real owner;"
+            f" copy node {db.fleet.owner.name} instead"
         )
 
 

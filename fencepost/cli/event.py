@@ -18,11 +18,11 @@ from fencepost.cli.filtering import subscription_names
 from fencepost.cli.root import Command, Group
 from fencepost.cli.session import Session, open_session
 from fencepost.cli.terminal import (
-    confirm,
     json_option,
     print_json,
     print_name_value_lines,
     print_table,
+    require_typed_confirmation,
     tenant_option,
     yes_option,
 )
@@ -35,14 +35,14 @@ from fencepost.errors import (
 from fencepost.events import trace_id
 from fencepost.files import TooLargeError, read_at_most
 from fencepost.ndjson import EventEnvelope, parse_event_envelope, parse_event_lines
-from fencepost.publish import NewEvent, Published, publish_sealed_many
+from fencepost.publish import NewEvent, Published, publish_event_batch
 from fencepost.settings import Settings
 from fencepost.shapes.convert import event_json
-from fencepost.store.history.deliveries import list_of_event
+from fencepost.store.history.deliveries import list_event_deliveries
 from fencepost.store.history.events import erase_event, get_event, read_refs, read_schema_finding
-from fencepost.store.sending.bodies import list_filtered_subscriptions
+from fencepost.store.sending.bodies import list_filter_rejections
 
-_MAX_BATCH_LINES: Final = 100_000
+_MAX_NDJSON_LINES: Final = 100_000
 
 
 @click.group("event", cls=Group)
@@ -60,11 +60,11 @@ def show(event_id: UUID, *, as_json: bool) -> None:
     with open_session() as db:
         ops.deliveries.switch_to_event_node(db, event_id)
         event = get_event(db.conn, event_id)
-        deliveries = list_of_event(db.conn, event_id)
+        deliveries = list_event_deliveries(db.conn, event_id)
         names = subscription_names(db, deliveries)
         refs = _read_refs_or_empty(db, event_id)
         finding = read_schema_finding(db.conn, event_id)
-        filtered_out = list_filtered_subscriptions(db.conn, event_id)
+        filtered_out = list_filter_rejections(db.conn, event_id)
     if as_json:
         print_json(
             event_json(event, deliveries, refs=refs, schema_finding=finding, filtered=filtered_out)
@@ -129,14 +129,17 @@ def erase(event_id: UUID, reason: str | None, *, yes: bool, as_json: bool) -> No
     Deliveries and timelines are kept. Pending deliveries end up in the DLQ, and the event can no
     longer be replayed.
     """
-    confirm("erase its payload", str(event_id)[:8], yes=yes)
+    require_typed_confirmation("erase its payload", str(event_id)[:8], yes=yes)
     with open_session() as db:
         ops.deliveries.switch_to_event_node(db, event_id)
-        with db.acting("event.erase", event_id, request_params={"reason": reason}) as (conn, actor):
+        with db.audited_action("event.erase", event_id, request_params={"reason": reason}) as (
+            conn,
+            actor,
+        ):
             event = erase_event(conn, event_id, actor=actor, reason=reason)
-        deliveries = list_of_event(db.conn, event_id)
+        deliveries = list_event_deliveries(db.conn, event_id)
         finding = read_schema_finding(db.conn, event_id)
-        filtered_out = list_filtered_subscriptions(db.conn, event_id)
+        filtered_out = list_filter_rejections(db.conn, event_id)
     if as_json:
         print_json(event_json(event, deliveries, schema_finding=finding, filtered=filtered_out))
     else:
@@ -214,9 +217,9 @@ def publish_command(
             event_type, payload, content_type, idempotency_key, tenant, refs, subscription
         )
 
-        def publish_on_tenant_node(homes: ops.publishing.Homes) -> Published:
-            with db.on(homes[tenant]), db.transaction() as conn:
-                return publish_sealed_many(conn, [event], producer=db.producer())[0]
+        def publish_on_tenant_node(homes: ops.publishing.NodeByTenant) -> Published:
+            with db.on_node(homes[tenant]), db.transaction() as conn:
+                return publish_event_batch(conn, [event], producer=db.producer())[0]
 
         published = ops.publishing.publish_on_tenant_nodes(db, [tenant], publish_on_tenant_node)
     if as_json:
@@ -232,7 +235,7 @@ def _publish_ndjson_batch(file: BinaryIO, envelope: EventEnvelope, *, as_json: b
     except TooLargeError as error:
         message = f"{error}; split it, or raise FENCEPOST_MAX_BATCH_BYTES"
         raise click.BadParameter(message, param_hint="--ndjson") from None
-    entries = parse_event_lines(body, limits.max_payload_bytes, _MAX_BATCH_LINES)
+    entries = parse_event_lines(body, limits.max_payload_bytes, _MAX_NDJSON_LINES)
     if not entries:
         raise click.BadParameter("it is empty; write one event a line", param_hint="--ndjson")
     with open_session(require=("keys",), role="producer") as db:

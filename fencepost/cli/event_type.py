@@ -11,16 +11,20 @@ import click
 from fencepost import operations as ops
 from fencepost import shapes
 from fencepost.catalogue import importing
-from fencepost.catalogue.entries import MAX_MISMATCHES_COUNTED, VALIDATION_MODES, Entry
+from fencepost.catalogue.entries import (
+    MAX_SCHEMA_MISMATCHES_COUNTED,
+    VALIDATION_MODES,
+    EventTypeWithUsage,
+)
 from fencepost.cli.root import Group
 from fencepost.cli.session import open_session, open_snapshot_session
 from fencepost.cli.terminal import (
-    confirm,
     json_option,
     print_json,
     print_name_value_lines,
     print_status,
     print_table,
+    require_typed_confirmation,
     yes_option,
 )
 from fencepost.shapes.convert import catalogue_entry_json, to_shape
@@ -74,13 +78,13 @@ def import_(
           feature: beta-exports
     """  # noqa: D301 - click's mark for a block that it must not wrap
     name = str(getattr(file, "name", ""))
-    contents = importing.read_file(
-        file.read(importing.MAX_BYTES + 1),
+    contents = importing.read_event_types(
+        file.read(importing.MAX_IMPORT_FILE_BYTES + 1),
         validation=validation,
         name_from=name_from,
         path=Path(name) if Path(name).is_file() else None,
     )
-    with open_session() as db, db.acting("event_type.import") as (conn, actor):
+    with open_session() as db, db.audited_action("event_type.import") as (conn, actor):
         result = store.import_event_types(conn, contents, actor=actor, dry_run=dry_run)
     if as_json:
         print_json(to_shape(shapes.Imported, result))
@@ -98,7 +102,7 @@ def import_(
 def list_(*, as_json: bool) -> None:
     """List the described types by group, and then those that were only published."""
     with open_snapshot_session() as db:
-        entries = ops.statistics.run_merged_query(db, store.list_entries)
+        entries = ops.statistics.run_merged_query(db, store.list_catalogue_entries)
     if as_json:
         data = [to_shape(shapes.CatalogueEntry, each) for each in entries]
         print_json({"data": data, "next": None, "prev": None})
@@ -118,7 +122,7 @@ def list_(*, as_json: bool) -> None:
     )
 
 
-def _one_line_summary(entry: Entry) -> str:
+def _one_line_summary(entry: EventTypeWithUsage) -> str:
     marks = {"deprecated": entry.deprecated, "internal": entry.internal}
     marks[f"feature {entry.feature}"] = entry.feature is not None
     mark = "".join(f"({name}) " for name, is_set in marks.items() if is_set)
@@ -131,7 +135,7 @@ def _one_line_summary(entry: Entry) -> str:
 def show(name: str, *, as_json: bool) -> None:
     """Show a type with its example and schema."""
     with open_snapshot_session() as db:
-        entry = store.get_entry(db.conn, name, ops.statistics.make_node_query_runner(db))
+        entry = store.get_catalogue_entry(db.conn, name, ops.statistics.make_node_query_runner(db))
     _print_event_type(entry, as_json=as_json)
     for field, value in (("example", entry.example), ("schema", entry.schema)):
         if value is not None and not as_json:
@@ -160,18 +164,18 @@ def update(name: str, *, as_json: bool, **options: object) -> None:
     fields: dict[str, object] = {key: value for key, value in options.items() if value is not None}
     if options["feature"] == "none":
         fields["feature"] = None
-    with open_session() as db, db.acting("event_type.update", name) as (conn, actor):
+    with open_session() as db, db.audited_action("event_type.update", name) as (conn, actor):
         entry = store.update_event_type(conn, name, fields, actor=actor)
     _print_event_type(entry, as_json=as_json)
 
 
-def _print_event_type(entry: Entry, *, as_json: bool) -> None:
+def _print_event_type(entry: EventTypeWithUsage, *, as_json: bool) -> None:
     if as_json:
         print_json(catalogue_entry_json(entry))
         return
     facts: dict[str, object] = {**to_shape(shapes.CatalogueEntry, entry, description=None)}
-    if entry.mismatches > MAX_MISMATCHES_COUNTED:
-        facts["mismatches"] = f"more than {MAX_MISMATCHES_COUNTED}"
+    if entry.mismatches > MAX_SCHEMA_MISMATCHES_COUNTED:
+        facts["mismatches"] = f"more than {MAX_SCHEMA_MISMATCHES_COUNTED}"
     print_name_value_lines(
         {name.replace("_", " "): value for name, value in facts.items() if value != ""}
     )
@@ -186,7 +190,7 @@ def remove(name: str, *, yes: bool) -> None:
     """Forget a type's description. Its events are still accepted and delivered."""
     with open_snapshot_session() as db:
         store.check_removable(store.get_event_type(db.conn, name))
-    confirm("remove it from the catalogue", name, yes=yes)
-    with open_session() as db, db.acting("event_type.remove", name) as (conn, actor):
+    require_typed_confirmation("remove it from the catalogue", name, yes=yes)
+    with open_session() as db, db.audited_action("event_type.remove", name) as (conn, actor):
         store.remove_event_type(conn, name, actor=actor)
     click.echo(f"{name} is removed from the catalogue.")

@@ -17,7 +17,12 @@ from fencepost.cli.terminal import (
     print_status,
     print_table_with_tenants,
 )
-from fencepost.deliveries.filters import PARAMETERS, CursorCodec, DeliveryFilter, Parameter
+from fencepost.deliveries.filters import (
+    FILTER_PARAMETERS,
+    CursorCodec,
+    DeliveryFilter,
+    FilterParameter,
+)
 from fencepost.deliveries.states import WAITING, State
 from fencepost.errors import InvalidInputError, NotFoundError
 from fencepost.events import EVERY_TENANT
@@ -32,12 +37,12 @@ _CHOICES_BY_FILTER: Final = {
 }
 
 
-def _option_flags(parameter: Parameter) -> tuple[str, ...]:
+def _flags_for_filter(parameter: FilterParameter) -> tuple[str, ...]:
     return parameter.flags or (f"--{parameter.name.replace('_', '-')}",)
 
 
-def _make_filter_option(parameter: Parameter) -> Callable[[Any], Any]:
-    flag, *aliases = _option_flags(parameter)
+def _make_filter_option(parameter: FilterParameter) -> Callable[[Any], Any]:
+    flag, *aliases = _flags_for_filter(parameter)
     choices = _CHOICES_BY_FILTER.get(parameter.name)
     text = parameter.help[0].upper() + parameter.help[1:]
     if choices:
@@ -63,12 +68,14 @@ def _make_filter_option(parameter: Parameter) -> Callable[[Any], Any]:
 all_nodes_option = click.option(
     "--all-nodes", is_flag=True, help="Cover every node of a fleet, not only this one."
 )
-filter_options = combine_options(*map(_make_filter_option, PARAMETERS.values()), all_nodes_option)
-dlq_options = combine_options(
-    *(_make_filter_option(each) for each in PARAMETERS.values() if each.is_for_dlq),
+filter_options = combine_options(
+    *map(_make_filter_option, FILTER_PARAMETERS.values()), all_nodes_option
+)
+dlq_filter_options = combine_options(
+    *(_make_filter_option(each) for each in FILTER_PARAMETERS.values() if each.is_for_dlq),
     all_nodes_option,
 )
-page_options = combine_options(
+pagination_options = combine_options(
     click.option("--limit", type=click.IntRange(1, 200), default=50, help="Rows per page."),
     click.option("--after", metavar="CURSOR", help="Show the page after this cursor."),
     click.option("--before", metavar="CURSOR", help="Show the page before this cursor."),
@@ -90,18 +97,22 @@ def read_delivery_filter(
     """
     subs = [find_subscription(db.conn, text, *options["tenant"]) for text in options["sub"]]
     params: dict[str, list[str]] = {}
-    for name, parameter in PARAMETERS.items():
+    for name, parameter in FILTER_PARAMETERS.items():
         value: Any
         if name == "sub":
             value = tuple(sub.id for sub in subs)
         else:
             value = options.get(parameter.filter_field_name)
-        if texts := parameter.write(value):
+        if texts := parameter.format_value(value):
             params[name] = texts
     try:
         scope = DeliveryFilter.from_params(params)
     except InvalidInputError as error:
-        hint = _option_flags(PARAMETERS[error.field])[0] if error.field in PARAMETERS else None
+        hint = (
+            _flags_for_filter(FILTER_PARAMETERS[error.field])[0]
+            if error.field in FILTER_PARAMETERS
+            else None
+        )
         raise click.BadParameter(str(error), param_hint=hint) from error
     _check_tenants_exist(db, scope.tenant, is_strict=is_strict)
     choose_nodes_to_query(
@@ -130,7 +141,7 @@ def choose_nodes_to_query(db: Session, tenants: Collection[str | None], *, all_n
     named_tenants = [each for each in tenants if each and each != EVERY_TENANT]
     nodes = [node for tenant in named_tenants for node in db.nodes(tenant)]
     if not named_tenants or len(named_tenants) < len(tenants):
-        nodes.append(db.fleet.here)
+        nodes.append(db.fleet.this_node)
         if others := [node.name for node in db.fleet if node not in nodes]:
             print_status(
                 f"This leaves out node {', '.join(others)}. To cover all, add --all-nodes."
@@ -145,7 +156,7 @@ def subscription_names(db: Session, deliveries: Iterable[Delivery]) -> dict[UUID
 
 
 def print_deliveries(db: Session, scope: DeliveryFilter, options: Mapping[str, Any]) -> None:
-    """Print the page that ``page_options`` and ``json_option`` ask for, and the next cursor."""
+    """Print the requested page, as a table or JSON, and the next page's cursor."""
     after = options["after"]
     before = options["before"]
     if after is not None and before is not None:
@@ -156,13 +167,13 @@ def print_deliveries(db: Session, scope: DeliveryFilter, options: Mapping[str, A
         db,
         scope,
         limit=options["limit"],
-        after=cursors.read(after, scope=fingerprint, field="after"),
-        before=cursors.read(before, scope=fingerprint, field="before"),
+        after=cursors.decode(after, scope=fingerprint, field="after"),
+        before=cursors.decode(before, scope=fingerprint, field="before"),
     )
-    next_cursor = cursors.write(page.next, scope=fingerprint)
-    references = partial(ops.deliveries.read_references, db, scope, page.rows)
+    next_cursor = cursors.encode(page.next, scope=fingerprint)
+    references = partial(ops.deliveries.read_event_references, db, scope, page.rows)
     if options["as_json"]:
-        previous_cursor = cursors.write(page.prev, scope=fingerprint)
+        previous_cursor = cursors.encode(page.prev, scope=fingerprint)
         objects = [dict(delivery_json(row)) for row in page.rows]
         if options["with_references"]:
             for each, refs in zip(objects, references(), strict=True):
@@ -171,12 +182,12 @@ def print_deliveries(db: Session, scope: DeliveryFilter, options: Mapping[str, A
         return
     names = subscription_names(db, page.rows)
     columns: tuple[str, ...]
-    if scope.is_by_entry:
+    if scope.is_sorted_by_dlq_time:
         columns = (*_COMMON_TABLE_COLUMNS, "reason", "entered")
     else:
         columns = ("state", *_COMMON_TABLE_COLUMNS, "due", "updated")
     rows = [
-        _delivery_table_row(row, names[row.subscription_id], is_dlq=scope.is_by_entry)
+        _delivery_table_row(row, names[row.subscription_id], is_dlq=scope.is_sorted_by_dlq_time)
         for row in page.rows
     ]
     tenants = [row.tenant for row in page.rows]

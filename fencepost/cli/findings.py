@@ -7,7 +7,7 @@ from typing import Literal
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class DoctorFinding:
     """The result of a check. ``mend`` is the suggested fix; field names are the JSON keys."""
 
     level: Literal["ok", "warning", "problem"]

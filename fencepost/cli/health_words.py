@@ -14,10 +14,10 @@ def health_label(subject: Subscription | Tenant, diagnosis: Diagnosis | None) ->
         return "removing" if subject.state == "removing" else "removed"
     if diagnosis is None:
         return "unknown"
-    return "off" if diagnosis.is_off else diagnosis.health
+    return "off" if diagnosis.is_turned_off else diagnosis.health
 
 
-def with_readable_health(
+def format_health_fields(
     facts: Mapping[str, object], diagnosis: Diagnosis | None
 ) -> dict[str, object]:
     """Prepare an API object for display: health replaces state, and problems become text."""
@@ -26,5 +26,5 @@ def with_readable_health(
     problems = "; ".join(
         f"{each.detail} ({each.reason.operators_advice})" for each in diagnosis.problems
     )
-    health = "off" if diagnosis.is_off else diagnosis.health
+    health = "off" if diagnosis.is_turned_off else diagnosis.health
     return {**facts, "state": None, "health": health, "problems": problems or None}

@@ -20,13 +20,17 @@ from fencepost.cli.terminal import (
 )
 from fencepost.events import check_tenant
 from fencepost.health.incidents import Incident
-from fencepost.health.story import MAX_DELIVERIES_COUNTED, headline, timeline
+from fencepost.health.story import (
+    MAX_DELIVERIES_COUNTED,
+    build_incident_timeline,
+    incident_headline,
+)
 from fencepost.shapes.convert import detailed_incident_json, incident_json, sent_missing_events_json
 from fencepost.store.configuration.subscriptions import find_subscription, get_subscription
 from fencepost.store.health.incidents import IncidentFilter
 
 _ID_ARGUMENT = click.argument("incident_id", metavar="ID", type=click.UUID)
-_EXAMPLE_ID = "01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f"
+_EXAMPLE_INCIDENT_ID = "01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f"
 
 
 @click.group("incident", cls=Group)
@@ -76,7 +80,7 @@ def _format_cause(incident: Incident) -> str:
     return f"{incident.status} {incident.cause}" if incident.status else incident.cause
 
 
-@incident_command.command("show", examples=(f"fencepost incident show {_EXAMPLE_ID}",))
+@incident_command.command("show", examples=(f"fencepost incident show {_EXAMPLE_INCIDENT_ID}",))
 @_ID_ARGUMENT
 @json_option
 def show(incident_id: UUID, *, as_json: bool) -> None:
@@ -86,7 +90,7 @@ def show(incident_id: UUID, *, as_json: bool) -> None:
     if as_json:
         print_json(detailed_incident_json(report, for_customer=False))
         return
-    click.echo(f"{format_cell(headline(report, for_customer=False))}.\n")
+    click.echo(f"{format_cell(incident_headline(report, for_customer=False))}.\n")
     counts: dict[str, object] = {}
     for name, count in report.account._asdict().items():
         counts[name] = f"over {MAX_DELIVERIES_COUNTED}" if count > MAX_DELIVERIES_COUNTED else count
@@ -96,13 +100,13 @@ def show(incident_id: UUID, *, as_json: bool) -> None:
     click.echo()
     rows = [
         (entry.at, f"{entry.summary}. {entry.detail or ''}".strip())
-        for entry in timeline(report, for_customer=False)
+        for entry in build_incident_timeline(report, for_customer=False)
     ]
     print_table(("time", "what happened"), rows)
 
 
 @incident_command.command(
-    "send-missing", examples=(f"fencepost incident send-missing {_EXAMPLE_ID}",)
+    "send-missing", examples=(f"fencepost incident send-missing {_EXAMPLE_INCIDENT_ID}",)
 )
 @_ID_ARGUMENT
 @json_option

@@ -17,17 +17,17 @@ from fencepost.cli.session import Session, audit_actor_name, open_session
 from fencepost.cli.terminal import json_option, print_json, print_table, show_progress
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import SETTING_NAME_BY_PURPOSE
-from fencepost.encryption.transfer import Recipient
+from fencepost.encryption.transfer import RecipientPublicKey
 from fencepost.errors import ConflictError, KeyUnavailableError
 from fencepost.store.configuration.keys import (
-    FINGERPRINT_DATA_KIND,
+    IDEMPOTENCY_MAC_DATA_KIND,
     REWRAPPABLE_DATA_KINDS,
     DatabaseKeyStore,
     SealedDataKind,
     count_rows_by_key,
     is_rotation_complete,
     record_rotation_complete,
-    rewrap,
+    rewrap_in_batches,
 )
 from fencepost.store.fleet import REPLICATION_WAIT_SECONDS, write_replication_mark
 from fencepost.store.fleet.nodes import NodeConnections, read_resident_tenants
@@ -35,7 +35,7 @@ from fencepost.store.history.audit import log_action
 from fencepost.store.sending.workers import find_workers_without_key
 
 _REQUIRED_SECRETS: Final = ("keys", "endpoint_keys")
-_Conns = Sequence[Connection[Any]]
+_Connections = Sequence[Connection[Any]]
 
 
 @click.group(
@@ -62,7 +62,7 @@ def keys_command() -> None:
 @keys_command.command("generate", examples=("fencepost keys generate",))
 def generate() -> None:
     """Print a new key as `id:base64key`, without storing it."""
-    click.echo(Keyring.generate())
+    click.echo(Keyring.generate_key_setting())
 
 
 @keys_command.command("public", examples=("fencepost keys public",))
@@ -72,7 +72,7 @@ def public() -> None:
     It is derived from the current endpoint key, and is no secret.
     """
     with open_session(require=("endpoint_keys",)) as db:
-        click.echo(Recipient.of(db.endpoint_keyring))
+        click.echo(RecipientPublicKey.from_keyring(db.endpoint_keyring))
 
 
 @keys_command.command("list", examples=("fencepost keys list", "fencepost keys list --json"))
@@ -94,14 +94,14 @@ def list_keys(*, as_json: bool) -> None:
             for line in _key_table_rows(conns, setting, ring)
         ]
         for setting, ring in rings.items():
-            if ring.trouble is not None:
-                click.echo(f"fencepost: {setting}: {ring.trouble}", err=True)
+            if ring.kms_error is not None:
+                click.echo(f"fencepost: {setting}: {ring.kms_error}", err=True)
     if as_json:
         print_json({"data": [asdict(line) for line in lines]})
         return
     print_table(
         ("setting", "key", "role", "wraps"),
-        [(line.setting, line.key, line.role, _format_counts(line.wraps)) for line in lines],
+        [(line.setting, line.key, line.role, _format_row_counts(line.wraps)) for line in lines],
     )
 
 
@@ -121,7 +121,7 @@ def rotate(*, as_json: bool) -> None:
     rewrapped_counts: dict[str, int] = {}
     with _connect_to_all_nodes() as (db, conns, reached):
         rings = _keyrings_by_setting(db)
-        _require_workers_keys(conns, rings)
+        _require_workers_have_keys(conns, rings)
         counts = {
             kind: _count_rows_by_key(conns, kind, rings[kind.setting])
             for kind in REWRAPPABLE_DATA_KINDS
@@ -132,7 +132,7 @@ def rotate(*, as_json: bool) -> None:
                 ring,
                 [counts[kind] for kind in REWRAPPABLE_DATA_KINDS if kind.setting == setting],
             )
-        active_key_ids = {setting: ring.sealing_id for setting, ring in rings.items()}
+        active_key_ids = {setting: ring.sealing_key_id for setting, ring in rings.items()}
         # Every node must have the new keys before any row is rewrapped with them.
         _wait_for_replication(db, reached)
         log_action(
@@ -162,7 +162,7 @@ def rotate(*, as_json: bool) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class _KeyRow:
+class _KeyTableRow:
     """A row of ``keys list``."""
 
     setting: str
@@ -172,14 +172,14 @@ class _KeyRow:
 
 
 @contextmanager
-def _connect_to_all_nodes() -> Iterator[tuple[Session, _Conns, NodeConnections]]:
+def _connect_to_all_nodes() -> Iterator[tuple[Session, _Connections, NodeConnections]]:
     """Yield a session on the owner, and a connection to every database, the owner's first.
 
     Raises if a tenant moves, since its rows could then be missed on both nodes.
     """
     with open_session(require=_REQUIRED_SECRETS, role="owner") as db:
-        reached = db.reach()
-        db.use_owner()
+        reached = db.connect_to_all_nodes()
+        db.switch_to_owner()
         reached.require_all_reachable("it may need any of the keys")
         before = _read_tenant_node_pairs(reached)
         yield db, list(reached.conns.values()) or [db.conn], reached
@@ -200,13 +200,13 @@ def _read_tenant_node_pairs(connections: NodeConnections) -> set[tuple[str, str]
     return homes
 
 
-def _require_workers_keys(conns: _Conns, rings: Mapping[str, Keyring]) -> None:
+def _require_workers_have_keys(conns: _Connections, rings: Mapping[str, Keyring]) -> None:
     for purpose, setting in SETTING_NAME_BY_PURPOSE.items():
         for conn in conns:
             if lacking := find_workers_without_key(conn, rings[setting], purpose):
                 raise ConflictError(
-                    f"worker {lacking[0]} lacks key {rings[setting].sealing_id}, so it could not"
-                    f" send what is rewrapped; add that key to its {setting} and restart it"
+                    f"worker {lacking[0]} lacks key {rings[setting].sealing_key_id}, so it could"
+                    f" not send what is rewrapped; add that key to its {setting} and restart it"
                 )
 
 
@@ -221,7 +221,9 @@ def _wait_for_replication(db: Session, connections: NodeConnections) -> None:
         )
 
 
-def _count_rows_by_key(conns: _Conns, kind: SealedDataKind, ring: Keyring) -> Counter[str | None]:
+def _count_rows_by_key(
+    conns: _Connections, kind: SealedDataKind, ring: Keyring
+) -> Counter[str | None]:
     """Count rows by key on all nodes. For replicated rows, take the highest count, not the sum."""
     counts: Counter[str | None] = Counter()
     for conn in conns:
@@ -238,50 +240,54 @@ def _keyrings_by_setting(db: Session, *, is_for_looking: bool = False) -> dict[s
     }
 
 
-def _key_table_rows(conns: _Conns, setting: str, ring: Keyring) -> Iterator[_KeyRow]:
+def _key_table_rows(conns: _Connections, setting: str, ring: Keyring) -> Iterator[_KeyTableRow]:
     """Yield a setting's keys in order, then the keys that are in use but not configured."""
     kinds = [
-        kind for kind in (*REWRAPPABLE_DATA_KINDS, FINGERPRINT_DATA_KIND) if kind.setting == setting
+        kind
+        for kind in (*REWRAPPABLE_DATA_KINDS, IDEMPOTENCY_MAC_DATA_KIND)
+        if kind.setting == setting
     ]
     counts = {kind.name: _count_rows_by_key(conns, kind, ring) for kind in kinds}
     used = {key for of_kind in counts.values() for key in of_kind}
-    sealing_id = ring.sealing_id if ring.can_seal else None
+    sealing_id = ring.sealing_key_id if ring.can_seal else None
     used_ids = sorted(key for key in used if key is not None)
     for key in dict.fromkeys((*ring.key_ids, *used_ids)):
-        role: Literal["seals", "opens", "missing"] = "opens" if ring.has(key) else "missing"
+        role: Literal["seals", "opens", "missing"] = "opens" if ring.has_key(key) else "missing"
         if key == sealing_id:
             role = "seals"
-        yield _KeyRow(setting, key, role, _counts_for_key(counts, key))
+        yield _KeyTableRow(setting, key, role, _row_counts_for_key(counts, key))
     if None in used:
-        yield _KeyRow(setting, "?", "damaged", _counts_for_key(counts, None))
+        yield _KeyTableRow(setting, "?", "damaged", _row_counts_for_key(counts, None))
 
 
-def _counts_for_key(counts: Mapping[str, Counter[str | None]], key: str | None) -> dict[str, int]:
+def _row_counts_for_key(
+    counts: Mapping[str, Counter[str | None]], key: str | None
+) -> dict[str, int]:
     return {what: of_kind[key] for what, of_kind in counts.items() if of_kind[key]}
 
 
-def _format_counts(wraps: Mapping[str, int]) -> list[str]:
+def _format_row_counts(wraps: Mapping[str, int]) -> list[str]:
     return [f"{count} {what}" for what, count in wraps.items()]
 
 
 def _renew_kms_key(db: Session, ring: Keyring, counts: Iterable[Counter[str | None]]) -> None:
     """Create a new key if KMS holds the active key, unless resuming an interrupted rotation."""
-    if ring.wrapped is None or not ring.is_kms_first:
+    if ring.wrapped is None or not ring.seals_with_kms_key:
         return
-    current = ring.sealing_id
+    current = ring.sealing_key_id
     is_complete = all(of_kind.keys() <= {current} for of_kind in counts)
     if is_complete or is_rotation_complete(db.conn, current):
-        ring.wrapped.renew()
+        ring.wrapped.rotate_sealing_key()
 
 
 def _rewrap_rows(
-    conns: _Conns, ring: Keyring, kind: SealedDataKind, total: int, failures: Counter[str]
+    conns: _Connections, ring: Keyring, kind: SealedDataKind, total: int, failures: Counter[str]
 ) -> int:
     if not total:
         return 0
     rewrapped_count = processed_count = 0
     with show_progress(f"Rewrapping {kind.name}", total) as show:
-        for batch in chain.from_iterable(rewrap(conn, ring, kind) for conn in conns):
+        for batch in chain.from_iterable(rewrap_in_batches(conn, ring, kind) for conn in conns):
             failures.update(batch.failures)
             rewrapped_count += batch.done
             processed_count += batch.done + batch.failures.total()

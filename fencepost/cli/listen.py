@@ -31,17 +31,17 @@ from fencepost.models import AttemptResult, ErrorClass
 from fencepost.shapes.convert import format_rfc3339
 from fencepost.subscriptions import chat, signing, templates
 from fencepost.subscriptions.headers import check_headers
-from fencepost.subscriptions.urls import parse_developer_url
+from fencepost.subscriptions.urls import parse_unrestricted_url
 from fencepost.text import escape_to_one_line, mask_url
-from fencepost.worker.transport.forwarding import forward
+from fencepost.worker.transport.forwarding import forward_request
 
-POLL_SECONDS: Final = 0.5
-RETRY_SECONDS: Final = 2.0
-DEFAULT_DEADLINE_SECONDS: Final = 15.0
-_NO_ACCESS_MESSAGE: Final = "the token is unknown, expired or revoked; pass another with --token"
-_REFUSED_MESSAGE: Final = "connection refused; is the server running?"
-_MAX_SHOWN_LINES = 10
-_MAX_SHOWN_CHARACTERS = 1000
+EVENT_POLL_SECONDS: Final = 0.5
+RECONNECT_WAIT_SECONDS: Final = 2.0
+DEFAULT_REQUEST_SECONDS: Final = 15.0
+_UNAUTHORIZED_MESSAGE: Final = "the token is unknown, expired or revoked; pass another with --token"
+_CONNECTION_REFUSED_MESSAGE: Final = "connection refused; is the server running?"
+_MAX_RESPONSE_LINES_SHOWN = 10
+_MAX_RESPONSE_CHARS_SHOWN = 1000
 
 _PROXY_HEADER_PATTERN: Final = re.compile(
     r"host|cookie|forwarded|x-forwarded-[\w-]+", re.IGNORECASE
@@ -49,7 +49,9 @@ _PROXY_HEADER_PATTERN: Final = re.compile(
 """Headers that subscriptions may not set, but that a server built to run behind a proxy needs."""
 
 
-def _read_url(_ctx: click.Context, _option: click.Parameter, text: str | None) -> str | None:
+def _parse_url_option(
+    _ctx: click.Context, _option: click.Parameter, text: str | None
+) -> str | None:
     if text is None:
         return None
     url = text.strip()
@@ -59,12 +61,16 @@ def _read_url(_ctx: click.Context, _option: click.Parameter, text: str | None) -
         url = f"http://{url}"
     with suppress(ValueError):
         parts = urlsplit(url)
-        if parts.scheme in {"http", "https"} and parts.port != 0 and parse_developer_url(url).host:
+        if (
+            parts.scheme in {"http", "https"}
+            and parts.port != 0
+            and parse_unrestricted_url(url).host
+        ):
             return url
     raise click.BadParameter("expected a URL such as http://localhost:3000/hooks")
 
 
-def _read_headers(
+def _parse_header_options(
     _ctx: click.Context, _option: click.Parameter, lines: tuple[str, ...]
 ) -> dict[str, str]:
     if not all(":" in line for line in lines):
@@ -89,7 +95,7 @@ def _read_headers(
         "fencepost listen --print-secret",
     ),
 )
-@click.option("--forward-to", metavar="URL", callback=_read_url, help="Your own server.")
+@click.option("--forward-to", metavar="URL", callback=_parse_url_option, help="Your own server.")
 @click.option("--subscription", metavar="NAME|ID", help="Forward what this subscription gets.")
 @tenant_option("Forward this tenant's events, or with * everyone's. A bound token implies it.")
 @click.option("--event-type", "types", metavar="GLOB", multiple=True, help="Only these types.")
@@ -99,7 +105,7 @@ def _read_headers(
     show_envvar=True,
     required=True,
     metavar="URL",
-    callback=_read_url,
+    callback=_parse_url_option,
     help="The dashboard.",
 )
 @click.option(
@@ -116,7 +122,7 @@ def _read_headers(
     "headers",
     metavar="'NAME: VALUE'",
     multiple=True,
-    callback=_read_headers,
+    callback=_parse_header_options,
     help="Add a header to each request.",
 )
 @click.option(
@@ -124,7 +130,7 @@ def _read_headers(
     metavar="SECONDS",
     type=click.FloatRange(0.1, 86_400),
     help="Wait this long for a response."
-    f"  [default: the subscription's, or {DEFAULT_DEADLINE_SECONDS:g}]",
+    f"  [default: the subscription's, or {DEFAULT_REQUEST_SECONDS:g}]",
 )
 @click.option("--skip-verify", is_flag=True, help="Accept any TLS certificate from your server.")
 @click.option("--json", "as_json", is_flag=True, help="Print a line of JSON for each event.")
@@ -158,7 +164,7 @@ def listen_command(
         client = Fencepost(url, token, retries=0)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--token") from None
-    forwarder = Forwarder(
+    forwarder = EventForwarder(
         forward_to or "", token.strip(), secret, headers, deadline, not skip_verify, as_json
     )
     with client, suppress(KeyboardInterrupt):
@@ -169,31 +175,31 @@ def listen_command(
             else:
                 # Let SIGINT stop the listener: a shell starts background jobs with SIGINT ignored.
                 signal.signal(signal.SIGINT, signal.default_int_handler)
-                _listen(client, request, first_poll, forwarder)
+                _forward_events_forever(client, request, first_poll, forwarder)
         except (ApiError, NoAnswerError) as error:
             raise click.ClickException(f"{mask_url(url)}: {_describe_error(error)}") from None
         except json.JSONDecodeError:
             raise click.ClickException(f"{mask_url(url)} is not Fencepost; check --url") from None
 
 
-def _listen(
+def _forward_events_forever(
     client: Fencepost,
     request: shapes.ListenRequest,
     first_poll: shapes.PollResult,
-    forwarder: Forwarder,
+    forwarder: EventForwarder,
 ) -> None:
     printed_key = forwarder.verification_key(first_poll)
     _print_ready_message(first_poll, forwarder)
-    for poll in _poll_forever(client, request, first_poll):
+    for poll in _poll_events_forever(client, request, first_poll):
         key = forwarder.verification_key(poll)
         if key != printed_key:
             printed_key = key
             print_status(f"The signature scheme changed. Verify with {printed_key}")
         for event in poll["data"]:
-            forwarder.handle(event, poll)
+            forwarder.forward_and_print(event, poll)
 
 
-def _print_ready_message(first_poll: shapes.PollResult, forwarder: Forwarder) -> None:
+def _print_ready_message(first_poll: shapes.PollResult, forwarder: EventForwarder) -> None:
     sub = first_poll["subscription"]
     tenant = first_poll["tenant"]
     if sub:
@@ -218,7 +224,7 @@ def _print_ready_message(first_poll: shapes.PollResult, forwarder: Forwarder) ->
     print_status(f"Ready. Verify signatures with {key_hint} (Ctrl-C to quit)")
 
 
-def _poll_forever(
+def _poll_events_forever(
     client: Fencepost, request: shapes.ListenRequest, poll: shapes.PollResult
 ) -> Iterator[shapes.PollResult]:
     """Poll the API for new events forever. After an outage, resume from the last cursor."""
@@ -243,7 +249,7 @@ def _poll_forever(
             if description != last_error:
                 last_error = description
                 print_status(f"Waiting for Fencepost: {last_error}")
-            threading.Event().wait(RETRY_SECONDS)
+            threading.Event().wait(RECONNECT_WAIT_SECONDS)
             continue
         if last_error:
             last_error = None
@@ -251,7 +257,7 @@ def _poll_forever(
         request["cursor"] = poll["cursor"]
         yield poll
         if not poll["data"]:
-            threading.Event().wait(POLL_SECONDS)
+            threading.Event().wait(EVENT_POLL_SECONDS)
 
 
 def _is_temporary_error(error: ApiError) -> bool:
@@ -266,18 +272,18 @@ def _is_temporary_error(error: ApiError) -> bool:
 def _describe_error(error: ApiError | NoAnswerError) -> str:
     if isinstance(error, ApiError):
         if error.status == HTTPStatus.UNAUTHORIZED:
-            return _NO_ACCESS_MESSAGE
+            return _UNAUTHORIZED_MESSAGE
         return escape_to_one_line(str(error))
     inner: BaseException = error
     while cause := inner.__cause__ or inner.__context__:
         inner = cause
     if isinstance(inner, ConnectionRefusedError):
-        return _REFUSED_MESSAGE
+        return _CONNECTION_REFUSED_MESSAGE
     return escape_to_one_line(str(inner) or type(inner).__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Forwarder:
+class EventForwarder:
     """Signs and sends requests one at a time, and prints the outcome of each."""
 
     url: str
@@ -291,9 +297,9 @@ class Forwarder:
     def verification_key(self, poll: shapes.PollResult) -> str:
         """Return the secret or public key that the receiver verifies signatures with."""
         scheme = _read_signature_settings(poll).scheme
-        return signing.verification_key(self._secret(scheme), scheme)
+        return signing.verification_key(self._signing_secret(scheme), scheme)
 
-    def _secret(self, scheme: str) -> str:
+    def _signing_secret(self, scheme: str) -> str:
         if self.secret is not None:
             try:
                 return signing.check_secret(self.secret, scheme)
@@ -303,14 +309,14 @@ class Forwarder:
         key = hmac.digest(self.token.encode(), f"fencepost.listen.{prefix}".encode(), "sha256")
         return prefix + base64.b64encode(key).decode()
 
-    def handle(self, event: shapes.HeardEvent, poll: shapes.PollResult) -> None:
+    def forward_and_print(self, event: shapes.HeardEvent, poll: shapes.PollResult) -> None:
         """Forward an event if it has a body to send, and print its outcome."""
         at = datetime.now(UTC)
         reply = None
         outcome = str(event["outcome"])
         message = event["message"]
         if event["body"] is not None:
-            reply = self._send(event, base64.b64decode(event["body"]["body_base64"]), poll)
+            reply = self._sign_and_send(event, base64.b64decode(event["body"]["body_base64"]), poll)
             is_success, message = _classify_response(reply, poll["subscription"])
             outcome = "delivered" if is_success else "failed"
         text = reply.body.decode(errors="replace") if reply and outcome == "failed" else None
@@ -328,19 +334,19 @@ class Forwarder:
             # Keep the control character DEL away from the terminal, by escaping it in the JSON.
             click.echo(json.dumps(line).replace("\x7f", "\\u007f"))
         else:
-            _print_outcome(at, line)
+            _print_forwarding_outcome(at, line)
 
-    def _send(
+    def _sign_and_send(
         self, event: shapes.HeardEvent, body: bytes, poll: shapes.PollResult
     ) -> AttemptResult:
         sub = poll["subscription"]
         signature = _read_signature_settings(poll)
         now = int(time.time())
-        secrets = [self._secret(signature.scheme)]
+        secrets = [self._signing_secret(signature.scheme)]
         signed = signature.sign(secrets, message_id=event["event_id"], timestamp=now, body=body)
         # Use defaults for the response fields that a Fencepost 0.4.0 server does not return.
         options: Mapping[str, Any] = sub or poll.get("signature", {})
-        templated = templates.render(
+        templated = templates.render_headers(
             options.get("header_templates", ()),
             event.get("header_parts", {}),
             timestamp=now,
@@ -353,9 +359,9 @@ class Forwarder:
             "webhook-timestamp": str(now),
             **dict(signed),
         }
-        deadline = self.deadline or (sub and sub["deadline_seconds"]) or DEFAULT_DEADLINE_SECONDS
+        deadline = self.deadline or (sub and sub["deadline_seconds"]) or DEFAULT_REQUEST_SECONDS
         statuses = sub["success_statuses"] if sub else ()
-        reply = forward(
+        reply = forward_request(
             self.url,
             headers,
             body,
@@ -367,12 +373,12 @@ class Forwarder:
         if reply.error is ErrorClass.TIMEOUT and REQUEST_UNREAD_MESSAGE not in str(reply.message):
             reply.message = f"no response within {deadline:g} s"
         elif reply.error is ErrorClass.CONNECT and "refused" in str(reply.message):
-            reply.message = _REFUSED_MESSAGE
+            reply.message = _CONNECTION_REFUSED_MESSAGE
         return reply
 
 
-def _read_signature_settings(poll: shapes.PollResult) -> signing.Signature:
-    return signing.read_signature(poll["subscription"] or poll.get("signature", {}))
+def _read_signature_settings(poll: shapes.PollResult) -> signing.SignatureFormat:
+    return signing.signature_from_fields(poll["subscription"] or poll.get("signature", {}))
 
 
 def _classify_response(
@@ -393,7 +399,7 @@ def _classify_response(
     return objection is None, objection or reply.message
 
 
-def _print_outcome(at: datetime, line: Mapping[str, Any]) -> None:
+def _print_forwarding_outcome(at: datetime, line: Mapping[str, Any]) -> None:
     outcome = line["outcome"]
     message = line["message"]
     if outcome == "filtered":
@@ -409,8 +415,8 @@ def _print_outcome(at: datetime, line: Mapping[str, Any]) -> None:
     ]
     click.echo("  ".join(filter(None, parts)))
     text = (line["response"] or "").strip()
-    response_lines = text[:_MAX_SHOWN_CHARACTERS].splitlines()
-    if len(text) > _MAX_SHOWN_CHARACTERS or len(response_lines) > _MAX_SHOWN_LINES:
-        response_lines[_MAX_SHOWN_LINES:] = ["..."]
+    response_lines = text[:_MAX_RESPONSE_CHARS_SHOWN].splitlines()
+    if len(text) > _MAX_RESPONSE_CHARS_SHOWN or len(response_lines) > _MAX_RESPONSE_LINES_SHOWN:
+        response_lines[_MAX_RESPONSE_LINES_SHOWN:] = ["..."]
     for response_line in response_lines:
         click.echo(f"    {escape_to_one_line(response_line)}")

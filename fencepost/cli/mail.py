@@ -13,7 +13,7 @@ from fencepost.cli.root import Group
 from fencepost.cli.session import open_session
 from fencepost.health.messages import NOT_SENT_YET_MESSAGE
 
-_POLL_SECONDS: Final = 0.2
+_MAIL_STATUS_POLL_SECONDS: Final = 0.2
 
 
 @click.group("mail", cls=Group)
@@ -40,7 +40,7 @@ def test(address: str, wait: float) -> None:
     with open_session() as db:
         message = ops.mail.queue_test_mail(db, address)
         while message.state == "waiting" and time.monotonic() < deadline:
-            threading.Event().wait(_POLL_SECONDS)
+            threading.Event().wait(_MAIL_STATUS_POLL_SECONDS)
             message = ops.mail.read_test_mail_status(db, message.id)
     if message.state != "sent":
         raise click.ClickException(message.last_error or NOT_SENT_YET_MESSAGE)

@@ -14,7 +14,7 @@ from fencepost.cli.root import Command
 from fencepost.cli.session import Session, open_connection, settings_for_node
 from fencepost.cli.terminal import print_status
 from fencepost.errors import DatabaseUnavailableError, FencepostError, SchemaError, SettingsError
-from fencepost.local.postgres import database
+from fencepost.local.postgres import ensure_database_running
 from fencepost.settings import Settings
 from fencepost.store.fleet import Fleet
 from fencepost.store.installation import environment
@@ -46,16 +46,16 @@ def migrate_command(*, all_nodes: bool, despite_subscribers: bool) -> None:
 
     The database user must own the database, and may need CREATEROLE the first time.
     """
-    with database(Settings.load(program="migrate")) as settings:
+    with ensure_database_running(Settings.load(program="migrate")) as settings:
         fleet, revisions, away = _read_fleet_revisions(settings, is_required=all_nodes)
         if all_nodes and fleet:
             _migrate_all_nodes(settings, fleet, away, despite_subscribers=despite_subscribers)
             return
-        revision = prepare(settings, despite_subscribers=despite_subscribers)
+        revision = migrate_and_store_settings(settings, despite_subscribers=despite_subscribers)
     click.echo(f"The schema {settings.schema} is at {revision}.")
     for name, node_revision in revisions.items():
-        if name != fleet.here.name and node_revision < revision:
-            risk = ", and its copies may stall" if fleet.here.is_owner else ""
+        if name != fleet.this_node.name and node_revision < revision:
+            risk = ", and its copies may stall" if fleet.this_node.is_owner else ""
             print_status(
                 f"Node {name} is still at {node_revision}{risk}; run: fencepost migrate --all-nodes"
             )
@@ -73,7 +73,7 @@ def _read_fleet_revisions(
             open_connection(settings, "owner") as conn,
             closing(Session(conn, settings, "owner")) as db,
         ):
-            connections = db.reach()
+            connections = db.connect_to_all_nodes()
             revisions = {
                 name: current_revision(each) or "" for name, each in connections.conns.items()
             }
@@ -89,7 +89,7 @@ def _migrate_all_nodes(
     settings: Settings, fleet: Fleet, away: Mapping[str, str], *, despite_subscribers: bool
 ) -> None:
     """Migrate the owner last, since a node cannot replicate a column that it lacks."""
-    if not fleet.here.is_owner and fleet.owner.name not in away:
+    if not fleet.this_node.is_owner and fleet.owner.name not in away:
         # Read the list of nodes from the owner, since this node's replica of the list may be stale.
         settings = settings_for_node(settings, fleet.owner)
         fleet, _, away = _read_fleet_revisions(settings, is_required=True)
@@ -97,7 +97,7 @@ def _migrate_all_nodes(
         try:
             if node.name in away:
                 raise DatabaseUnavailableError(away[node.name])
-            revision = prepare(
+            revision = migrate_and_store_settings(
                 settings_for_node(settings, node), despite_subscribers=despite_subscribers
             )
         except FencepostError as error:
@@ -108,7 +108,7 @@ def _migrate_all_nodes(
         click.echo(f"Node {node.name}: the schema {settings.schema} is at {revision}.")
 
 
-def prepare(settings: Settings, *, despite_subscribers: bool = False) -> str:
+def migrate_and_store_settings(settings: Settings, *, despite_subscribers: bool = False) -> str:
     """Migrate, store the publishing limits and the environment, and return the schema revision."""
     if settings.database_url is None:
         raise ValueError("migrating needs a database URL")
@@ -119,7 +119,7 @@ def prepare(settings: Settings, *, despite_subscribers: bool = False) -> str:
         say=print_status,
     )
     with open_connection(settings, "owner") as conn, conn.transaction():
-        publish.store_settings(
+        publish.save_publish_settings(
             conn,
             require_sealed=settings.require_sealed,
             max_payload_bytes=settings.max_payload_bytes,
@@ -130,7 +130,7 @@ def prepare(settings: Settings, *, despite_subscribers: bool = False) -> str:
 
 
 def _record_environment(conn: Connection[Any], name: str) -> None:
-    before = environment.read_accepted(conn, name)
+    before = environment.read_accepted_environments(conn, name)
     names = environment.register_if_accepted(conn, name)
     if name not in names:
         print_status(

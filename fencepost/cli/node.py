@@ -10,18 +10,18 @@ import psycopg
 from fencepost.cli.root import Group
 from fencepost.cli.session import audit_actor_name, open_session
 from fencepost.cli.terminal import (
-    confirm,
     json_option,
     print_json,
     print_status,
     print_table,
+    require_typed_confirmation,
     yes_option,
 )
 from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import SettingsError
 from fencepost.settings import Settings
 from fencepost.store.fleet import membership, url_with_address
-from fencepost.store.fleet.nodes import NodeHealth, Status
+from fencepost.store.fleet.nodes import NodeHealth, NodeStatus
 
 
 def _check_database_url(text: str) -> str:
@@ -86,7 +86,7 @@ def join(name: str, url: str, replication_url: str | None, **options: str | None
     joining_node = membership.JoiningNode(
         name, url_with_address(owner_url, url), owner_url, replication_url, **options
     )
-    keeps_all_wal = membership.join(joining_node, in_schema=schema, actor=audit_actor_name())
+    keeps_all_wal = membership.join_fleet(joining_node, in_schema=schema, actor=audit_actor_name())
     click.echo(
         f"Node {name} is in the fleet, and its copies are up to date."
         " If it has no workers yet, start some."
@@ -105,7 +105,7 @@ def list_nodes(*, as_json: bool) -> None:
     The exit status is 0 whatever their state. For a check that fails, use: fencepost doctor
     """
     with open_session() as db:
-        connections = db.reach()
+        connections = db.connect_to_all_nodes()
         nodes = connections.read_health()
     if as_json:
         print_json([_node_as_json(one) for one in nodes])
@@ -124,16 +124,23 @@ def _node_table_row(health: NodeHealth) -> tuple[object, ...]:
     role = "owner" if node.is_owner else "copy"
     identity_cells = node.name, role, node.address
     if status is None:
-        return *identity_cells, None, None, None, None, health.verdict
+        return *identity_cells, None, None, None, None, health.problem_summary
     last_copied = (
         None if status.mark_age is None else f"{format_duration(status.mark_age * 1000)} ago"
     )
     tenants = f"{status.tenants} ({status.moves} moving)" if status.moves else status.tenants
-    return *identity_cells, status.revision, status.workers, tenants, last_copied, health.verdict
+    return (
+        *identity_cells,
+        status.revision,
+        status.workers,
+        tenants,
+        last_copied,
+        health.problem_summary,
+    )
 
 
 def _node_as_json(health: NodeHealth) -> dict[str, object]:
-    unknown = dict.fromkeys(field.name for field in fields(Status))
+    unknown = dict.fromkeys(field.name for field in fields(NodeStatus))
     status = asdict(health.status) if health.status else unknown
     return {
         "name": health.node.name,
@@ -142,7 +149,7 @@ def _node_as_json(health: NodeHealth) -> dict[str, object]:
         **status,
         "slot": health.slot and asdict(health.slot),
         "problems": list(health.problems),
-        "verdict": health.verdict,
+        "verdict": health.problem_summary,
     }
 
 
@@ -169,8 +176,8 @@ def leave(name: str, url: str | None, *, is_lost: bool, yes: bool) -> None:
     """
     owner_url, schema = _owner_url_and_schema()
     if is_lost:
-        confirm("give up everything that is stored on it", name, yes=yes)
-    tenants = membership.leave(
+        require_typed_confirmation("give up everything that is stored on it", name, yes=yes)
+    tenants = membership.leave_fleet(
         name,
         owner_url=owner_url,
         url=url and url_with_address(owner_url, url),

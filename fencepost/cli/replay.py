@@ -54,7 +54,7 @@ def explain_auto_pause(replay: Replay) -> str:
     )
 
 
-def _add_control_command(verb: bulk.Move, summary: str) -> None:
+def _add_state_change_command(verb: bulk.ActionCommand, summary: str) -> None:
     example = f"fencepost replay {verb} 01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f"
 
     @replay_command.command(verb, help=summary, examples=(example,))
@@ -69,6 +69,6 @@ def _add_control_command(verb: bulk.Move, summary: str) -> None:
             click.echo(f"replay {replay.id}: {replay.state}, {replay.remaining} not sent")
 
 
-_add_control_command("pause", "Pause a replay. What it has already queued is still sent.")
-_add_control_command("resume", "Resume a replay, also one that has paused itself.")
-_add_control_command("cancel", "End a replay. What it has not reached stays where it is.")
+_add_state_change_command("pause", "Pause a replay. What it has already queued is still sent.")
+_add_state_change_command("resume", "Resume a replay, also one that has paused itself.")
+_add_state_change_command("cancel", "End a replay. What it has not reached stays where it is.")

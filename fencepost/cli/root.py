@@ -16,7 +16,7 @@ from fencepost.cli.blank_options import refuse_blank_options
 from fencepost.errors import FencepostError, InvalidInputError, SettingsError
 from fencepost.systemd import ServiceNotifier
 
-_NULL_HANDLER: Final = logging.NullHandler()
+_NULL_LOG_HANDLER: Final = logging.NullHandler()
 
 COMMANDS: Final = {
     "demo": ("demo", "Run a demo with sample receivers and traffic."),
@@ -120,7 +120,7 @@ class RootGroup(Group):
         options["standalone_mode"] = False
         # Silence psycopg's log. After Ctrl-C it warns of a failed rollback, which is harmless: the
         # server rolls back when the connection closes.
-        logging.getLogger("psycopg").addHandler(_NULL_HANDLER)
+        logging.getLogger("psycopg").addHandler(_NULL_LOG_HANDLER)
         try:
             sys.exit(super().main(*args, **options) or 0)
         except click.exceptions.NoArgsIsHelpError as error:
@@ -144,7 +144,9 @@ class RootGroup(Group):
 
 
 def _exit_with_error(message: str, status: int) -> NoReturn:
-    ServiceNotifier().fail("\n".join(f"fencepost: {line}" for line in message.splitlines()))
+    ServiceNotifier().report_fatal_error(
+        "\n".join(f"fencepost: {line}" for line in message.splitlines())
+    )
     sys.exit(status)
 
 

@@ -22,14 +22,14 @@ import click
 from psycopg import Connection
 
 from fencepost.access.accounts import hash_random_password
-from fencepost.cli.migrate import prepare
+from fencepost.cli.migrate import migrate_and_store_settings
 from fencepost.cli.root import Command
 from fencepost.cli.session import Session, audit_actor_name, open_connection
 from fencepost.cli.terminal import print_status
 from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import ConflictError, FencepostError, NotFoundError, SettingsError
 from fencepost.local import practice
-from fencepost.local.postgres import EmbeddedServer, database
+from fencepost.local.postgres import EmbeddedServer, ensure_database_running
 from fencepost.local.processes import Program, StopSignal, Supervisor, describe_exit, module_argv
 from fencepost.resources import resource_path
 from fencepost.settings import Settings
@@ -43,19 +43,19 @@ from fencepost.store.access.accounts import (
 )
 from fencepost.store.access.logins import LOGIN_LINK_LIFETIME
 from fencepost.store.fleet import read_fleet
-from fencepost.store.installation.checks import read_workers
-from fencepost.subscriptions.options import MAX_DEADLINE_SECONDS
+from fencepost.store.installation.checks import read_worker_heartbeats
+from fencepost.subscriptions.options import MAX_ATTEMPT_DEADLINE_SECONDS
 
-DRAIN_MARGIN_SECONDS: Final = 30.0
+SHUTDOWN_GRACE_SECONDS: Final = 30.0
 """At shutdown, a process is killed this long after the latest possible request deadline."""
 
-_START_TIMEOUT_SECONDS: Final = 60.0
-_POLL_SECONDS: Final = 0.1
+_SERVICE_START_TIMEOUT_SECONDS: Final = 60.0
+_READINESS_POLL_SECONDS: Final = 0.1
 ADMIN_USERNAME: Final = "admin"
-_TOKEN_LIFETIME: Final = timedelta(days=1)
+_PRINTED_API_TOKEN_LIFETIME: Final = timedelta(days=1)
 
 
-class StartError(FencepostError):
+class ServiceStartError(FencepostError):
     """The dashboard or the worker failed to start, so all services were stopped."""
 
 
@@ -83,7 +83,7 @@ def dashboard_url(settings: Settings) -> str:
     return f"http://[{host}]:{bind.port}" if ":" in host else f"http://{host}:{bind.port}"
 
 
-def pasteable_command(command: str, environ: Mapping[str, str]) -> str:
+def format_shell_command(command: str, environ: Mapping[str, str]) -> str:
     """Return ``fencepost <command>`` in a form that works in another shell in this directory."""
     program = sys.argv[0]
     if Path(program).name != "fencepost":
@@ -104,13 +104,13 @@ def run_services(
 ) -> Iterator[RunningServices | None]:
     """Run the database, the dashboard and a worker for the duration of the block.
 
-    Output goes to files in ``logs`` if given. ``seed_database`` runs while the dashboard and the worker
-    are starting. Yields None if a signal interrupts the startup.
+    Output goes to files in ``logs`` if given. ``seed_database`` runs while the dashboard and the
+    worker are starting. Yields None if a signal interrupts the startup.
     """
     configured = Settings.load(environ, require=("keys", "endpoint_keys", "secret_key"))
     _check_address_free(configured)
-    with StopSignal() as stop, database(configured) as settings:
-        prepare(settings)
+    with StopSignal() as stop, ensure_database_running(configured) as settings:
+        migrate_and_store_settings(settings)
         if logs is not None:
             logs.mkdir(mode=0o700, parents=True, exist_ok=True)
         programs = [
@@ -119,22 +119,22 @@ def run_services(
         ]
         supervisor = Supervisor(programs, say=print_status)
         with ExitStack() as started:
-            started.callback(_stop_gracefully, supervisor, stop, settings)
+            started.callback(_stop_services_gracefully, supervisor, stop, settings)
             services = RunningServices(settings, supervisor, stop, logs, started.close)
             is_ready = _start_services(services, seed_database)
             yield services if is_ready else None
 
 
-def _drain_timeout_seconds(settings: Settings) -> float:
-    # A subscription can set its own deadline, up to MAX_DEADLINE_SECONDS.
-    return settings.deadline_seconds + MAX_DEADLINE_SECONDS + DRAIN_MARGIN_SECONDS
+def _shutdown_timeout_seconds(settings: Settings) -> float:
+    # A subscription can set its own deadline, up to MAX_ATTEMPT_DEADLINE_SECONDS.
+    return settings.deadline_seconds + MAX_ATTEMPT_DEADLINE_SECONDS + SHUTDOWN_GRACE_SECONDS
 
 
-def _stop_gracefully(supervisor: Supervisor, stop: StopSignal, settings: Settings) -> None:
+def _stop_services_gracefully(supervisor: Supervisor, stop: StopSignal, settings: Settings) -> None:
     print_status(
         "Stopping; waiting for requests in flight. Press Ctrl-C again to exit immediately."
     )
-    supervisor.stop(_drain_timeout_seconds(settings), is_urgent=lambda: stop.is_urgent)
+    supervisor.stop(_shutdown_timeout_seconds(settings), is_urgent=lambda: stop.was_signalled_twice)
 
 
 def supervise_services(
@@ -143,7 +143,7 @@ def supervise_services(
     on_interval: Callable[[], None] = lambda: None,
     interval_seconds: float = 0.25,
 ) -> None:
-    """Restart dead processes and call ``on_interval`` each ``interval_seconds`` seconds, until a signal arrives."""
+    """Restart dead processes and call ``on_interval`` periodically, until a signal arrives."""
     while not services.stop.wait(interval_seconds):
         services.supervisor.restart_exited()
         on_interval()
@@ -168,25 +168,25 @@ def _start_services(services: RunningServices, seed_database: Callable[[Settings
     """Start the dashboard and worker and wait until they are ready. Return False on a signal."""
     waited = 0.0
     with open_connection(services.settings, "dashboard") as conn:
-        old_worker_ids = {worker.worker_id for worker in read_workers(conn)}
+        old_worker_ids = {worker.worker_id for worker in read_worker_heartbeats(conn)}
         services.supervisor.start()
         seed_database(services.settings)
         while not (
             _is_dashboard_ready(services.settings) and _has_new_worker(conn, old_worker_ids)
         ):
-            for name, status in services.supervisor.dead:
+            for name, status in services.supervisor.exited_programs:
                 log_hint = "see its output above"
                 if services.logs is not None:
                     log = services.logs / f"{name}.log"
                     print_status(_read_log_tail(log))
                     log_hint = f"see {log}"
-                raise StartError(f"{name} {describe_exit(status)}; {log_hint}")
-            if waited >= _START_TIMEOUT_SECONDS:
-                raise StartError(
-                    f"dashboard and worker are not ready after {_START_TIMEOUT_SECONDS:g} s"
+                raise ServiceStartError(f"{name} {describe_exit(status)}; {log_hint}")
+            if waited >= _SERVICE_START_TIMEOUT_SECONDS:
+                raise ServiceStartError(
+                    f"dashboard and worker are not ready after {_SERVICE_START_TIMEOUT_SECONDS:g} s"
                 )
-            waited += _POLL_SECONDS
-            if services.stop.wait(_POLL_SECONDS):
+            waited += _READINESS_POLL_SECONDS
+            if services.stop.wait(_READINESS_POLL_SECONDS):
                 return False
     return True
 
@@ -198,7 +198,7 @@ def _read_log_tail(log: Path) -> str:
 
 
 def _has_new_worker(conn: Connection[Any], old_worker_ids: set[str]) -> bool:
-    return any(worker.worker_id not in old_worker_ids for worker in read_workers(conn))
+    return any(worker.worker_id not in old_worker_ids for worker in read_worker_heartbeats(conn))
 
 
 def _is_dashboard_ready(settings: Settings) -> bool:
@@ -240,7 +240,7 @@ def up_command(*, show_logs: bool | None) -> None:
     settings = Settings.load(os.environ)
     logs = None if show_logs else settings.home / "logs"
     _check_address_free(settings)
-    with _with_practice_receiver(settings) as environ, run_services(environ, logs=logs) as services:
+    with _run_practice_receiver(settings) as environ, run_services(environ, logs=logs) as services:
         if services is None:
             return
         print_login_details(services, token_name="up")  # noqa: S106 - its name, not its text
@@ -251,7 +251,7 @@ def up_command(*, show_logs: bool | None) -> None:
 
 
 @contextmanager
-def _with_practice_receiver(settings: Settings) -> Iterator[Mapping[str, str]]:
+def _run_practice_receiver(settings: Settings) -> Iterator[Mapping[str, str]]:
     """Run the practice receiver, and yield the environment that lets workers reach it."""
     name = "FENCEPOST_PRACTICE_PORT"
     is_off = name in os.environ and not settings.practice_port
@@ -297,7 +297,7 @@ def worker_command(processes: int, transport: str | None, name: str | None) -> N
         plan = {
             "argv": argv,
             "overrides": [metrics_port_environ(settings, index) for index in range(processes)],
-            "patience": _drain_timeout_seconds(settings),
+            "patience": _shutdown_timeout_seconds(settings),
             "log_format": settings.log_format,
         }
         argv = module_argv("fencepost.local.workers", json.dumps(plan))
@@ -343,7 +343,7 @@ def print_login_details(
         fleet = read_fleet(conn)
         # Only the fleet's owner issues credentials. A token issued on another node would revoke
         # the token that the owner printed at its start.
-        if fleet and not fleet.here.is_owner:
+        if fleet and not fleet.this_node.is_owner:
             click.echo(
                 f"\nDashboard  {services.url}\n"
                 f"Log in     with a password, or run on node {fleet.owner.name}:"
@@ -373,7 +373,9 @@ def _print_new_credentials(
         for old in list_tokens(conn):
             if old.name == token_name and old.tenant is None and old.revoked_at is None:
                 revoke_token(conn, old.id, actor=actor)
-        _, token = create_token(conn, token_name, role="admin", life=_TOKEN_LIFETIME, actor=actor)
+        _, token = create_token(
+            conn, token_name, role="admin", life=_PRINTED_API_TOKEN_LIFETIME, actor=actor
+        )
     life = format_duration(LOGIN_LINK_LIFETIME.total_seconds() * 1000)
     query = f"?next={quote(landing_path)}" if landing_path else ""
     link_command = f"user link {ADMIN_USERNAME} --base-url {shlex.quote(url)}"
@@ -381,7 +383,7 @@ def _print_new_credentials(
     click.echo(
         f"\nDashboard  {url}\n"
         f"Log in     {url}/login/{link}{query}  (once, within {life})\n"
-        f"New link   {pasteable_command(link_command, os.environ)}\n"
+        f"New link   {format_shell_command(link_command, os.environ)}\n"
         f"API token  {token}  (for a day, or until the next start){database_line}"
     )
 

@@ -25,20 +25,20 @@ from fencepost.cli.terminal import print_status
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import (
     ConflictError,
-    NodeAwayError,
+    NodeUnreachableError,
     NotFoundError,
     SettingsError,
 )
 from fencepost.events import EVERY_TENANT
-from fencepost.local.postgres import database
+from fencepost.local.postgres import ensure_database_running
 from fencepost.operations.context import Caller, Context
 from fencepost.publish import Producer
 from fencepost.settings import Settings
-from fencepost.settings.secrets import has_embedded_database, wrong_home_advice
+from fencepost.settings.secrets import has_embedded_database, wrong_home_folder_advice
 from fencepost.store.configuration.keys import DatabaseKeyStore
-from fencepost.store.connections import Role, connect, is_outage, translate_database_errors
+from fencepost.store.connections import DatabaseRole, connect, is_outage, translate_database_errors
 from fencepost.store.fleet import Fleet, Node, edits, nodes_of_tenant, read_fleet
-from fencepost.store.fleet.nodes import NodeConnections, reach
+from fencepost.store.fleet.nodes import NodeConnections, open_node_connections
 from fencepost.store.sending.workers import find_settings_mismatches
 
 T = TypeVar("T")
@@ -54,22 +54,22 @@ class Session(Context):
     All connections are in autocommit mode, use ``role``, and have no statement timeout.
     """
 
-    def __init__(self, conn: Connection[Any], settings: Settings, role: Role) -> None:
+    def __init__(self, conn: Connection[Any], settings: Settings, role: DatabaseRole) -> None:
         self.role = role
         self._settings = settings
-        self._here = conn
+        self._local_conn = conn
         self._node: Node | None = None
         # A producer gets an empty fleet, since its database role cannot read the list of nodes.
         self._fleet: Fleet | None = Fleet() if role == "producer" else None
-        self._covered: Sequence[Node] | None = None
-        self._others: dict[str, Connection[Any]] = {}
-        self._away: dict[str, str] = {}  # the error of each unreachable node, by name
-        self._missing: set[str] = set()
-        self._open = ExitStack()
+        self._selected_nodes: Sequence[Node] | None = None
+        self._conns_by_node: dict[str, Connection[Any]] = {}
+        self._errors_by_node: dict[str, str] = {}  # the error of each unreachable node, by name
+        self._skipped_node_names: set[str] = set()
+        self._exit_stack = ExitStack()
 
     def close(self) -> None:
         """Close the connections to the other nodes."""
-        self._open.close()
+        self._exit_stack.close()
 
     @property
     def caller(self) -> Caller:
@@ -93,7 +93,7 @@ class Session(Context):
 
     @property
     def conn(self) -> Connection[Any]:
-        return self._here if self._node is None else self._connection(self._node)
+        return self._local_conn if self._node is None else self._connection_to_node(self._node)
 
     @contextmanager
     def transaction(self, *, timeout: str | None = None) -> Iterator[Connection[Any]]:
@@ -102,7 +102,7 @@ class Session(Context):
             yield conn
 
     @contextmanager
-    def snapshot(self) -> Iterator[None]:
+    def snapshot_transaction(self) -> Iterator[None]:
         """Make all reads of the current node consistent with each other."""
         with self.transaction() as conn:
             conn.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
@@ -111,9 +111,9 @@ class Session(Context):
     @contextmanager
     def transaction_on_nodes(self) -> Iterator[None]:
         """Run the block in a transaction on each node. RollbackError rolls them all back."""
-        self._connect(self.nodes())
+        self._connect_to_nodes(self.nodes())
         with suppress(RollbackError), ExitStack() as stack:
-            for conn in (self._here, *self._others.values()):
+            for conn in (self._local_conn, *self._conns_by_node.values()):
                 stack.enter_context(conn.transaction())
             try:
                 yield
@@ -124,7 +124,7 @@ class Session(Context):
     @property
     def fleet(self) -> Fleet:
         if self._fleet is None:
-            self._fleet = read_fleet(self._here)
+            self._fleet = read_fleet(self._local_conn)
         return self._fleet
 
     def refresh_fleet(self) -> Fleet:
@@ -133,72 +133,74 @@ class Session(Context):
         return self.fleet
 
     @property
-    def node(self) -> Node | None:
+    def current_node(self) -> Node | None:
         if self._node:
             return self._node
-        return self.fleet.here if self.fleet else None
+        return self.fleet.this_node if self.fleet else None
 
     @property
-    def missing(self) -> set[str]:
-        return self._missing
+    def unreachable_node_names(self) -> set[str]:
+        return self._skipped_node_names
 
     def limit_to_nodes(self, nodes: Iterable[Node]) -> None:
         """Restrict the session's fleet-wide queries to the given nodes."""
-        self._covered = list(dict.fromkeys(nodes))
+        self._selected_nodes = list(dict.fromkeys(nodes))
 
     def nodes(self, tenant: str | None = None) -> Sequence[Node]:
         if self.fleet and tenant and tenant != EVERY_TENANT:
             return nodes_of_tenant(self.conn, self.fleet, tenant)
-        return self._covered or self.fleet.nodes
+        return self._selected_nodes or self.fleet.nodes
 
-    def each(
+    def run_on_each_node(
         self, work: Callable[[Connection[Any]], T], among: Sequence[Node] | None = None
     ) -> list[T]:
         among = self.nodes() if among is None else among
-        self._connect(among)
+        self._connect_to_nodes(among)
         results = []
         visited: Sequence[Node | None] = among or (None,)
         for node in visited:
-            with suppress(NodeAwayError), self.on(node), self.transaction() as conn:
+            with suppress(NodeUnreachableError), self.on_node(node), self.transaction() as conn:
                 results.append(work(conn))
-        absent = [node.name for node in among if node.name in self._away]
-        self._missing.update(absent)
+        absent = [node.name for node in among if node.name in self._errors_by_node]
+        self._skipped_node_names.update(absent)
         if not results:
-            raise self.node_away(*absent)
+            raise self.node_unreachable_error(*absent)
         return results
 
     @contextmanager
-    def on(self, node: Node | None) -> Iterator[None]:
+    def on_node(self, node: Node | None) -> Iterator[None]:
         previous_node = self._node
-        self.use(node)
+        self.switch_to_node(node)
         try:
             yield
         except psycopg.Error as error:
             if node is None or node.is_here or not is_outage(error):
                 raise
-            self._away[node.name] = " ".join(str(error).split())
-            raise self.node_away(node.name) from error
+            self._errors_by_node[node.name] = " ".join(str(error).split())
+            raise self.node_unreachable_error(node.name) from error
         finally:
             self._node = previous_node
 
-    def use(self, node: Node | None) -> None:
+    def switch_to_node(self, node: Node | None) -> None:
         if node is not None:
-            self._connection(node)
+            self._connection_to_node(node)
             self._node = node
 
-    def lender(self) -> edits.Lend:
-        return self._lend
+    def connection_provider(self) -> edits.NodeConnector:
+        return self._provide_node_connection
 
-    def _lend(self, node: Node) -> AbstractContextManager[Connection[Any]]:
+    def _provide_node_connection(self, node: Node) -> AbstractContextManager[Connection[Any]]:
         if self.role == "producer":
             return open_connection(settings_for_node(self._settings, node), "dashboard")
-        return nullcontext(self._connection(node))
+        return nullcontext(self._connection_to_node(node))
 
-    def node_away(self, *names: str) -> NodeAwayError:
-        why = self._away.get(names[0], "")
-        return NodeAwayError(f"this needs node {' and '.join(names)}, which is away. {why}".strip())
+    def node_unreachable_error(self, *names: str) -> NodeUnreachableError:
+        why = self._errors_by_node.get(names[0], "")
+        return NodeUnreachableError(
+            f"this needs node {' and '.join(names)}, which is away. {why}".strip()
+        )
 
-    def report_lag(self, outcome: edits.PropagationResult) -> None:
+    def report_lagging_nodes(self, outcome: edits.EditPropagationResult) -> None:
         for name in outcome.behind:
             if name in outcome.not_in_force:
                 effect = "so it is not in force there"
@@ -208,43 +210,51 @@ class Session(Context):
                 f"Node {name} does not have this change yet, {effect}; see: fencepost node list"
             )
 
-    def reach(self) -> NodeConnections:
+    def connect_to_all_nodes(self) -> NodeConnections:
         """Connect to every node, for the commands that manage the fleet itself."""
-        self._connect(self.fleet)
-        reachable_nodes = (node for node in self.fleet if node.name not in self._away)
-        away = {node.name: self._away[node.name] for node in self.fleet if node.name in self._away}
+        self._connect_to_nodes(self.fleet)
+        reachable_nodes = (node for node in self.fleet if node.name not in self._errors_by_node)
+        away = {
+            node.name: self._errors_by_node[node.name]
+            for node in self.fleet
+            if node.name in self._errors_by_node
+        }
         return NodeConnections(
-            self.fleet, {node.name: self._connection(node) for node in reachable_nodes}, away
+            self.fleet,
+            {node.name: self._connection_to_node(node) for node in reachable_nodes},
+            away,
         )
 
-    def _connection(self, node: Node) -> Connection[Any]:
-        self._connect([node])
-        if node.name in self._away:
-            raise self.node_away(node.name)
-        return self._here if node.is_here else self._others[node.name]
+    def _connection_to_node(self, node: Node) -> Connection[Any]:
+        self._connect_to_nodes([node])
+        if node.name in self._errors_by_node:
+            raise self.node_unreachable_error(node.name)
+        return self._local_conn if node.is_here else self._conns_by_node[node.name]
 
-    def _connect(self, nodes: Iterable[Node]) -> None:
+    def _connect_to_nodes(self, nodes: Iterable[Node]) -> None:
         """Connect to each given node, unless it is already connected or known to be unreachable."""
 
         def open_node_connection(node: Node) -> Connection[Any]:
             return open_connection(settings_for_node(self._settings, node), self.role)
 
-        tried = self._others.keys() | self._away
+        tried = self._conns_by_node.keys() | self._errors_by_node
         untried_nodes = tuple(node for node in nodes if not node.is_here and node.name not in tried)
         if untried_nodes:
-            opening = reach(
+            opening = open_node_connections(
                 Fleet(untried_nodes),
-                self._here,
+                self._local_conn,
                 open_node_connection,
                 is_producer=self.role == "producer",
             )
-            connections = self._open.enter_context(opening)
-            self._others |= connections.conns
-            self._away |= connections.away
+            connections = self._exit_stack.enter_context(opening)
+            self._conns_by_node |= connections.conns
+            self._errors_by_node |= connections.away
 
 
 @contextmanager
-def open_session(*, require: Collection[str] = (), role: Role = "dashboard") -> Iterator[Session]:
+def open_session(
+    *, require: Collection[str] = (), role: DatabaseRole = "dashboard"
+) -> Iterator[Session]:
     """Load the settings, including those in ``require``, and connect.
 
     An embedded database that is not running is started for the duration of the block. At its end,
@@ -253,13 +263,13 @@ def open_session(*, require: Collection[str] = (), role: Role = "dashboard") -> 
     settings = Settings.load(require=require, program="command")
     require_database(settings)
     with (
-        database(settings) as resolved,
+        ensure_database_running(settings) as resolved,
         translate_database_errors(),
         open_connection(resolved, role) as conn,
         closing(Session(conn, resolved, role)) as db,
     ):
         yield db
-        for name in sorted(db.missing):
+        for name in sorted(db.unreachable_node_names):
             print_status(f"Node {name} is away, so this leaves it out.")
 
 
@@ -267,16 +277,17 @@ def require_database(settings: Settings) -> None:
     """Raise if the embedded database does not exist, rather than create one in a wrong folder."""
     if settings.is_embedded and not has_embedded_database(settings.home):
         raise NotFoundError(
-            f"there is no database in {settings.home} yet; {wrong_home_advice(settings.home)};"
-            " if your settings are in a FILE: export FENCEPOST_CONFIG=FILE;"
-            " otherwise set FENCEPOST_DATABASE_URL to yours, or start one with: fencepost up"
+            f"there is no database in {settings.home} yet;"
+            f" {wrong_home_folder_advice(settings.home)}; if your settings are in a FILE: export"
+            " FENCEPOST_CONFIG=FILE; otherwise set FENCEPOST_DATABASE_URL to yours, or start one"
+            " with: fencepost up"
         )
 
 
-def require_header_prefix(db: Session) -> None:
+def require_same_header_prefix(db: Session) -> None:
     """Raise SettingsError if a worker has a custom header prefix but this shell does not."""
     conventions = db.settings.conventions
-    if conventions.has_own_name:
+    if conventions.has_custom_header_prefix:
         return
     for worker, names in find_settings_mismatches(db.conn, conventions).items():
         if "FENCEPOST_HEADER_PREFIX" in names:
@@ -289,11 +300,11 @@ def require_header_prefix(db: Session) -> None:
 @contextmanager
 def open_snapshot_session(*, require: Collection[str] = ()) -> Iterator[Session]:
     """Like ``open_session``, but all reads of the current node see one snapshot."""
-    with open_session(require=require) as db, db.snapshot():
+    with open_session(require=require) as db, db.snapshot_transaction():
         yield db
 
 
-def open_connection(settings: Settings, role: Role) -> Connection[Any]:
+def open_connection(settings: Settings, role: DatabaseRole) -> Connection[Any]:
     """Connect to a running database as ``role``, in autocommit mode."""
     if settings.database_url is None:
         raise ValueError("a session needs a database URL")

@@ -17,30 +17,30 @@ from fencepost.cli.root import Group
 from fencepost.cli.session import open_session
 from fencepost.cli.terminal import (
     combine_options,
-    confirm,
     json_option,
     print_json,
     print_status,
     print_table,
     print_table_with_tenants,
+    require_typed_confirmation,
     yes_option,
 )
 from fencepost.deliveries.explanation import format_duration
-from fencepost.operations.configuration.reading import read_text
+from fencepost.operations.configuration.reading import read_referenced_file
 from fencepost.relay.rows import RefusalCode
 from fencepost.relay.sources import MAX_ROW_RETENTION_SECONDS, SourceSpec, SourceState
 from fencepost.settings import values
 from fencepost.shapes import convert
 from fencepost.store.lists import read_database_time
 from fencepost.store.relay.outbox import SourceError, create_table_sql
-from fencepost.store.relay.refusals import RowSelection
+from fencepost.store.relay.refusals import RefusedRowSelection
 
 _NAME_ARGUMENT = click.argument("name")
 _REFUSAL_CODE_CHOICE = click.Choice([*map(str, RefusalCode)])
 _EXAMPLE_URL = "postgresql://relay:secret@db.internal/billing"
 _EXAMPLE_ROW_ID = "01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f"
 
-_settings_options = combine_options(
+_source_settings_options = combine_options(
     click.option(
         "--url-file",
         type=click.Path(dir_okay=False, allow_dash=True),
@@ -55,7 +55,7 @@ _settings_options = combine_options(
     ),
     click.option("--no-check", is_flag=True, help="Do not try the connection from this machine."),
 )
-_choice_options = combine_options(
+_row_selection_options = combine_options(
     _NAME_ARGUMENT,
     click.argument("ids", metavar="[ID]...", nargs=-1, type=click.UUID),
     click.option("--code", type=_REFUSAL_CODE_CHOICE, help="All rows with this code."),
@@ -91,7 +91,7 @@ def sql(schema: str | None) -> None:
 )
 @_NAME_ARGUMENT
 @click.argument("url", required=False)
-@_settings_options
+@_source_settings_options
 def add(
     name: str,
     url: str | None,
@@ -101,7 +101,7 @@ def add(
     **fields: Any,  # noqa: ANN401
 ) -> None:
     """Add a source. Its login needs SELECT, UPDATE and DELETE on that table, and nothing else."""
-    url = _read_url(url, url_file)
+    url = _read_url_or_url_file(url, url_file)
     if url is None:
         raise click.UsageError("give the URL, or --url-file")
     spec = ops.sources.parse_source_spec({"name": name, "url": url, **fields})
@@ -114,7 +114,7 @@ def add(
 @source_command.command("edit", examples=("fencepost source edit billing --keep-seconds 600",))
 @_NAME_ARGUMENT
 @click.option("--url", help="The new URL.")
-@_settings_options
+@_source_settings_options
 def edit(
     name: str,
     url: str | None,
@@ -124,7 +124,7 @@ def edit(
     **fields: Any,  # noqa: ANN401
 ) -> None:
     """Change a source's URL, its schema, or how long it keeps rows."""
-    options = {"url": _read_url(url, url_file), **fields}
+    options = {"url": _read_url_or_url_file(url, url_file), **fields}
     changes = {field: value for field, value in options.items() if value is not None}
     if not changes:
         raise click.UsageError("give at least one option to change")
@@ -136,13 +136,13 @@ def edit(
     click.echo(f"Changed source {name}.")
 
 
-def _read_url(url: str | None, file: str | None) -> str | None:
+def _read_url_or_url_file(url: str | None, file: str | None) -> str | None:
     if file is None:
         return url
     if url is not None:
         raise click.UsageError("give the URL or --url-file, not both")
     try:
-        return sys.stdin.read().strip() if file == "-" else read_text(Path(file))
+        return sys.stdin.read().strip() if file == "-" else read_referenced_file(Path(file))
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--url-file") from None
 
@@ -206,7 +206,7 @@ def remove(name: str, *, yes: bool) -> None:
         source = ops.sources.get(db, name)
         if source.state is not SourceState.RELAYING:
             print_status(f"Source {name} may have rows that were not relayed: {source.summary}.")
-        confirm("remove this source", name, yes=yes)
+        require_typed_confirmation("remove this source", name, yes=yes)
         ops.sources.remove(db, name)
     click.echo(f"Removed source {name}.")
 
@@ -280,7 +280,7 @@ def _as_text_or_base64(
         "fencepost source retry billing --code too_large",
     ),
 )
-@_choice_options
+@_row_selection_options
 def retry(name: str, ids: tuple[UUID, ...], code: str | None, *, is_all: bool) -> None:
     """Try refused rows again, as after raising a limit. Those that still fail stay refused."""
     count = _retry_or_discard_rows(
@@ -292,7 +292,7 @@ def retry(name: str, ids: tuple[UUID, ...], code: str | None, *, is_all: bool) -
 @source_command.command(
     "discard", examples=(f"fencepost source discard billing {_EXAMPLE_ROW_ID} --yes",)
 )
-@_choice_options
+@_row_selection_options
 @yes_option
 def discard(name: str, ids: tuple[UUID, ...], code: str | None, *, is_all: bool, yes: bool) -> None:
     """Delete refused rows for good."""
@@ -308,12 +308,14 @@ def discard(name: str, ids: tuple[UUID, ...], code: str | None, *, is_all: bool,
 def _retry_or_discard_rows(
     name: str,
     verb: Literal["retry", "discard"],
-    selection: RowSelection,
+    selection: RefusedRowSelection,
     *,
     is_confirmed: bool = True,
 ) -> int:
     with open_session() as db:
         ops.sources.get(db, name)
         bounded_selection = replace(selection, until=read_database_time(db.conn))
-        confirm("delete these rows, which exist nowhere else", verb, yes=is_confirmed)
+        require_typed_confirmation(
+            "delete these rows, which exist nowhere else", verb, yes=is_confirmed
+        )
         return ops.sources.retry_or_discard_rows(db, name, verb, bounded_selection)

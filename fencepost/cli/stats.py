@@ -25,7 +25,7 @@ from fencepost.events import check_tenant
 from fencepost.shapes.convert import stats_json
 from fencepost.stats.figures import Stats
 from fencepost.store.configuration.subscriptions import find_subscription
-from fencepost.store.statistics.figures import add_up_stats, resolve_time_window
+from fencepost.store.statistics.figures import resolve_time_window, sum_stats_across_nodes
 
 _COUNT_FIELD_BY_LABEL: Final = {
     "attempts": "attempts",
@@ -73,16 +73,16 @@ def stats_command(
     with open_snapshot_session() as db:
         run_on_nodes = ops.statistics.make_node_query_runner(db, tenant)
         sub = None if subscription is None else find_subscription(db.conn, subscription, tenant).id
-        stats = add_up_stats(
+        stats = sum_stats_across_nodes(
             run_on_nodes, resolve_time_window(db.conn, window.since, window.until), sub, tenant
         )
     if as_json:
         print_json(stats_json(stats, tenant=tenant))
     else:
-        _print(stats)
+        _print_stats(stats)
 
 
-def _print(stats: Stats) -> None:
+def _print_stats(stats: Stats) -> None:
     states = ", ".join(f"{count} {state}" for state, count in stats.states.items() if count)
     figures = stats.figures
     reasons = ", ".join(
@@ -100,10 +100,10 @@ def _print(stats: Stats) -> None:
             "dead letters": reasons or None,
         }
     )
-    if segments := figures.percentiles():
+    if segments := figures.segment_percentiles():
         waits = [
             replace(one, kind=f"waiting for {one.kind}")
-            for one in figures.waits()
+            for one in figures.wait_percentiles()
             if one.kind != WaitReason.PAUSED  # the segment "held" already shows paused time
         ]
         click.echo()

@@ -20,29 +20,33 @@ from fencepost.cli.session import (
     Session,
     open_session,
     open_snapshot_session,
-    require_header_prefix,
+    require_same_header_prefix,
 )
 from fencepost.cli.subscription_fields import (
     expression_options,
-    field_options,
-    read_fields,
+    fields_from_options,
     read_text_or_file,
-    secret_options,
-    warn_of_types_and_filters,
+    signing_secret_options,
+    subscription_field_options,
+    warn_of_bad_types_or_filters,
 )
 from fencepost.cli.terminal import (
     combine_options,
-    confirm,
     json_option,
     print_json,
     print_name_value_lines,
     print_status,
     print_table,
     print_table_with_tenants,
+    require_typed_confirmation,
     tenant_option,
     yes_option,
 )
-from fencepost.cli.waiting import print_resumed_message, waiting_option, wants_discard
+from fencepost.cli.waiting import (
+    ask_to_discard_backlog,
+    print_resumed_message,
+    send_or_discard_option,
+)
 from fencepost.errors import ConflictError, SettingsError
 from fencepost.models import CERTIFICATE_WARNING_PERIOD, Subscription
 from fencepost.shapes.convert import expression_trial_json, subscription_json
@@ -51,9 +55,9 @@ from fencepost.store.configuration.snapshot import all_subscriptions
 from fencepost.store.configuration.subscriptions import revoke_old_secrets, unseal_urls
 from fencepost.store.configuration.typos import unknown_type_warnings
 from fencepost.store.history.deliveries import count_by_state
-from fencepost.store.sending.bodies import DEFAULT_TRIAL_EVENTS, MAX_TRIAL_EVENTS
+from fencepost.store.sending.bodies import DEFAULT_SAMPLE_EVENTS, MAX_SAMPLE_EVENTS
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.credentials import MASK
+from fencepost.subscriptions.credentials import MASKED_VALUE
 from fencepost.subscriptions.options import SubscriptionOptions
 from fencepost.subscriptions.spec import WRITABLE_FIELDS
 from fencepost.text import format_timestamp
@@ -90,8 +94,8 @@ subscription_command.add_command(backfill)
 @click.argument("name")
 @click.argument("url", callback=read_text_or_file)
 @tenant_option("Send this tenant's events, or all with '*'. Default: events without a tenant.")
-@field_options
-@secret_options
+@subscription_field_options
+@signing_secret_options
 @click.option(
     "--if-missing",
     is_flag=True,
@@ -104,23 +108,23 @@ def add(*, if_missing: bool, as_json: bool, **options: object) -> None:
     URL, or the one in @FILE, receives the events published from now on. Prints the signing secret.
     A second subscription with the same tenant, name and URL is rejected.
     """
-    fields = read_fields(options)
+    fields = fields_from_options(options)
     with open_session(require=("endpoint_keys",)) as db:
-        require_header_prefix(db)
+        require_same_header_prefix(db)
         try:
             added, secret = ops.subscriptions.add(
                 db,
                 fields,
                 if_exists="keep" if if_missing else "refuse",
-                review=lambda terms, _: warn_of_types_and_filters(db, [terms]),
+                review=lambda terms, _: warn_of_bad_types_or_filters(db, [terms]),
             )
-        except ops.subscriptions.DuplicateError as error:
+        except ops.subscriptions.DuplicateSubscriptionError as error:
             raise ConflictError(
                 f"{error.existing.name!r} already exists with this URL; a second one would send"
                 f" events twice. Change it with `fencepost subscription edit {error.existing.id}`,"
                 " or pass --if-missing to keep it."
             ) from None
-        json_object = _as_json(db, added) if as_json else {}
+        json_object = _subscription_as_json(db, added) if as_json else {}
     if secret is None:
         _print_already_exists(added, json_object)
         return
@@ -147,7 +151,7 @@ def add(*, if_missing: bool, as_json: bool, **options: object) -> None:
 @click.option("--name", help="A new name.")
 @click.option("--url", metavar="URL|@FILE", callback=read_text_or_file, help="A new URL.")
 @click.option("--set-tenant", metavar="ID", help="Assign it to a tenant, if it has none.")
-@field_options
+@subscription_field_options
 @click.option("--remove-header", metavar="NAME", multiple=True, help="Stop sending this header.")
 @click.option(
     "--clear",
@@ -171,7 +175,7 @@ def edit(
     --event-type and the statuses replace their whole list. --header and the OAuth2 options keep
     the other headers and OAuth2 values.
     """
-    fields = read_fields({**options, "tenant": set_tenant})
+    fields = fields_from_options({**options, "tenant": set_tenant})
     cleared = {name.replace("-", "_").replace("oauth2_", "oauth2.") for name in clear}
     for name in sorted(cleared):
         # Skip a subfield, such as oauth2.scope, if its parent field is cleared too.
@@ -182,7 +186,7 @@ def edit(
 
     def warn_of_changed_fields(terms: SubscriptionOptions, _old: Subscription | None) -> None:
         if fields.keys() & {"event_types", "filter", "transform"}:
-            warn_of_types_and_filters(db, [terms])
+            warn_of_bad_types_or_filters(db, [terms])
 
     with open_session(require=("endpoint_keys",)) as db:
         old = store.find_subscription(db.conn, which, tenant)
@@ -190,7 +194,7 @@ def edit(
         sub = ops.subscriptions.update(
             db, old.id, fields, merge=merge, review=warn_of_changed_fields
         )
-        json_object = _as_json(db, sub) if as_json else {}
+        json_object = _subscription_as_json(db, sub) if as_json else {}
     if as_json:
         print_json(json_object)
     else:
@@ -234,9 +238,9 @@ def _merge_headers(
             message = f"its headers are: {', '.join(old.header_names) or 'none'}"
             raise click.BadParameter(message, param_hint="--remove-header")
     dropped_names = {name.lower() for name in (*new_headers, *removed)}
-    return {name: MASK for name in old.header_names if name.lower() not in dropped_names} | dict(
-        new_headers
-    )
+    return {
+        name: MASKED_VALUE for name in old.header_names if name.lower() not in dropped_names
+    } | dict(new_headers)
 
 
 @subscription_command.command(
@@ -251,8 +255,8 @@ def _merge_headers(
 @expression_options
 @click.option(
     "--limit",
-    type=click.IntRange(1, MAX_TRIAL_EVENTS),
-    default=DEFAULT_TRIAL_EVENTS,
+    type=click.IntRange(1, MAX_SAMPLE_EVENTS),
+    default=DEFAULT_SAMPLE_EVENTS,
     help="How many events to try.",
 )
 @json_option
@@ -263,7 +267,7 @@ def try_(
 
     Options replace those of SUBSCRIPTION. The results reveal payloads, so this is audited.
     """
-    fields = read_fields(options)
+    fields = fields_from_options(options)
     with open_session(require=("keys",)) as db:
         if which is not None:
             sub = store.find_subscription(db.conn, which, tenant)
@@ -300,9 +304,9 @@ def _warn_certificate_expiry(subs: Iterable[Subscription]) -> None:
             )
 
 
-def _as_json(db: Session, sub: Subscription) -> Mapping[str, object]:
+def _subscription_as_json(db: Session, sub: Subscription) -> Mapping[str, object]:
     """Return the subscription as the API shows it, with its URL masked since scripts log output."""
-    diagnosis = ops.health.try_read_listed_health(db, [sub]).get(sub.id)
+    diagnosis = ops.health.read_health_or_empty(db, [sub]).get(sub.id)
     warnings = unknown_type_warnings(db.conn, sub.event_types)
     return {**subscription_json(sub, diagnosis=diagnosis), "warnings": list(warnings.values())}
 
@@ -325,7 +329,7 @@ def list_(*, tenant: str | None, with_removed: bool, as_json: bool) -> None:
     """List subscriptions, newest first."""
     with open_session() as db:
         subs = all_subscriptions(db.conn, tenant=tenant, with_removed=with_removed)
-        healths = ops.health.try_read_listed_health(db, subs)
+        healths = ops.health.read_health_or_empty(db, subs)
     _warn_certificate_expiry(subs)
     if as_json:
         data = [subscription_json(sub, diagnosis=healths.get(sub.id)) for sub in subs]
@@ -370,11 +374,13 @@ def show(which: str, tenant: str | None, *, as_json: bool) -> None:
     """
     with open_snapshot_session() as db:
         sub = store.find_subscription(db.conn, which, tenant)
-        parts = db.each(lambda conn: Counter(count_by_state(conn, sub.id)), db.nodes(sub.tenant))
+        parts = db.run_on_each_node(
+            lambda conn: Counter(count_by_state(conn, sub.id)), db.nodes(sub.tenant)
+        )
         counts = {state: sum(part[state] for part in parts) for state in parts[0]}
         url = _unmasked_url(db, sub.id)
         public_keys = [key for key, _ in store.list_public_keys(db.conn, sub.id)]
-        diagnosis = ops.health.try_read_listed_health(db, [sub]).get(sub.id)
+        diagnosis = ops.health.read_health_or_empty(db, [sub]).get(sub.id)
     _warn_certificate_expiry([sub])
     json_object = subscription_json(sub, url=url, diagnosis=diagnosis)
     if as_json:
@@ -382,7 +388,7 @@ def show(which: str, tenant: str | None, *, as_json: bool) -> None:
         more = {"deliveries": deliveries, "public_keys": public_keys}
         print_json({**json_object, **more})
         return
-    facts = health_words.with_readable_health(json_object, diagnosis) | _terminal_fields(
+    facts = health_words.format_health_fields(json_object, diagnosis) | _fields_for_terminal(
         sub, public_keys
     )
     print_name_value_lines({name.replace("_", " "): value for name, value in facts.items()})
@@ -390,7 +396,7 @@ def show(which: str, tenant: str | None, *, as_json: bool) -> None:
     click.echo(f"deliveries: {', '.join(states) or 'none'}")
 
 
-def _terminal_fields(sub: Subscription, public_keys: list[str]) -> dict[str, object]:
+def _fields_for_terminal(sub: Subscription, public_keys: list[str]) -> dict[str, object]:
     """Return the fields that the terminal shows differently from the JSON."""
     oauth2 = [f"{name}={value}" for name, value in (sub.oauth2 or {}).items() if value]
     facts: dict[str, object] = {
@@ -426,7 +432,7 @@ def pause(which: str, tenant: str | None, reason: str | None) -> None:
     """Hold a subscription's deliveries until it is resumed."""
     with open_session() as db:
         sub = store.find_subscription(db.conn, which, tenant)
-        with db.acting("subscription.pause", sub.id, request_params={"reason": reason}) as (
+        with db.audited_action("subscription.pause", sub.id, request_params={"reason": reason}) as (
             conn,
             actor,
         ):
@@ -445,11 +451,11 @@ def turn_off(which: str, tenant: str | None, reason: str | None) -> None:
     """Give a subscription no events until it is resumed. None wait for it meanwhile."""
     with open_session() as db:
         sub = store.find_subscription(db.conn, which, tenant)
-        with db.acting("subscription.pause", sub.id, request_params={"reason": reason}) as (
+        with db.audited_action("subscription.pause", sub.id, request_params={"reason": reason}) as (
             conn,
             actor,
         ):
-            off = store.turn_off(conn, sub.id, reason=reason, actor=actor)
+            off = store.turn_off_subscription(conn, sub.id, reason=reason, actor=actor)
     click.echo(f"{off.name} is off: {off.paused_reason}. It gets no events.")
 
 
@@ -461,13 +467,13 @@ def turn_off(which: str, tenant: str | None, reason: str | None) -> None:
     ),
 )
 @_SUBSCRIPTION_ARGUMENT
-@waiting_option
+@send_or_discard_option
 def resume(which: str, tenant: str | None, waiting: str | None) -> None:
     """Resume a subscription that is paused or off."""
     with open_session() as db:
         sub = store.find_subscription(db.conn, which, tenant)
         scope = ops.pauses.subscription_backlog_filter(sub.id)
-        discard = sub.state == "paused" and wants_discard(db, scope, waiting)
+        discard = sub.state == "paused" and ask_to_discard_backlog(db, scope, waiting)
         resumed = ops.pauses.resume_subscription(db, sub.id, discard=discard, patience=math.inf)
     print_resumed_message(resumed.name, has_discarded=discard)
     if sub.off_at:
@@ -491,7 +497,7 @@ def resume(which: str, tenant: str | None, waiting: str | None) -> None:
     default=signing.DEFAULT_ROTATION_OVERLAP.total_seconds() / 3600,
     help="How long the old secret stays valid.",
 )
-@secret_options
+@signing_secret_options
 @json_option
 def rotate(
     which: str, tenant: str | None, overlap_hours: float, *, as_json: bool, **options: str | None
@@ -504,9 +510,12 @@ def rotate(
     with open_session(require=("endpoint_keys",)) as db:
         sub = store.find_subscription(db.conn, which, tenant)
         sub, secret = ops.subscriptions.rotate_secret(
-            db, sub.id, timedelta(hours=overlap_hours), secret=read_fields(options).get("secret")
+            db,
+            sub.id,
+            timedelta(hours=overlap_hours),
+            secret=fields_from_options(options).get("secret"),
         )
-        json_object = _as_json(db, sub) if as_json else {}
+        json_object = _subscription_as_json(db, sub) if as_json else {}
     if as_json:
         print_json({**json_object, "secret": secret})
     else:
@@ -526,7 +535,7 @@ def reveal(which: str, tenant: str | None) -> None:
     """Print the signing secret, or the public key for ed25519. This is audited."""
     with open_session(require=("endpoint_keys",)) as db:
         sub = store.find_subscription(db.conn, which, tenant)
-        with db.acting("subscription.reveal_secret", sub.id) as (conn, actor):
+        with db.audited_action("subscription.reveal_secret", sub.id) as (conn, actor):
             _, secret = store.reveal_secret(conn, db.endpoint_keyring, sub.id, actor=actor)
             stops_at = store.read_old_secrets_expiry(conn, sub.id)
     click.echo(secret)
@@ -547,7 +556,7 @@ def revoke(which: str, tenant: str | None) -> None:
     """Immediately revoke all signing secrets but the newest."""
     with open_session() as db:
         sub = store.find_subscription(db.conn, which, tenant)
-        with db.acting("subscription.revoke_secret", sub.id) as (conn, actor):
+        with db.audited_action("subscription.revoke_secret", sub.id) as (conn, actor):
             revoked_count = revoke_old_secrets(conn, sub.id, actor=actor)
     noun = "secret" if revoked_count == 1 else "secrets"
     click.echo(f"Revoked {revoked_count} older {noun} of {sub.name}.")
@@ -568,7 +577,7 @@ def test(which: str, tenant: str | None, event_type: str | None, *, as_json: boo
     """
     with open_session(require=("keys",)) as db:
         sub = store.find_subscription(db.conn, which, tenant)
-        require_header_prefix(db)
+        require_same_header_prefix(db)
         event_id = ops.subscriptions.send_test_event(db, sub.id, event_type)
     if as_json:
         print_json({"id": str(event_id), "duplicate": False})
@@ -586,7 +595,7 @@ def remove(which: str, tenant: str | None, *, yes: bool) -> None:
     """
     with open_session() as db:
         sub = store.find_subscription(db.conn, which, tenant)
-        confirm(f"remove it ({sub.endpoint_masked})", sub.name, yes=yes)
-        with db.acting("subscription.remove", sub.id) as (conn, actor):
+        require_typed_confirmation(f"remove it ({sub.endpoint_masked})", sub.name, yes=yes)
+        with db.audited_action("subscription.remove", sub.id) as (conn, actor):
             removed = store.remove_subscription(conn, sub.id, actor=actor)
     click.echo(f"{removed.name} is removed.")

@@ -13,7 +13,7 @@ import click
 from fencepost import operations as ops
 from fencepost.cli.session import Session
 from fencepost.cli.terminal import F, combine_options, print_status
-from fencepost.errors import NodeAwayError, SettingsError
+from fencepost.errors import NodeUnreachableError, SettingsError
 from fencepost.files import read_at_most
 from fencepost.settings.table import decode_text_file
 from fencepost.store.configuration.typos import unknown_type_warnings
@@ -36,9 +36,9 @@ from fencepost.subscriptions.options import (
     SubscriptionOptions,
 )
 
-_BINARY_FILE_TYPE: Final = click.File("rb")
+_BINARY_FILE_OPTION_TYPE: Final = click.File("rb")
 # A command tests the expressions of at most this many subscriptions: each test scans recent events.
-_MAX_EXPRESSION_TRIALS: Final = 20
+_MAX_SUBSCRIPTIONS_TO_TRY: Final = 20
 
 
 def read_text_or_file(_ctx: click.Context, option: click.Parameter, text: str | None) -> str | None:
@@ -120,7 +120,7 @@ def _make_secret_options(flag: str, description: str) -> Callable[[F], F]:
     return combine_options(
         click.option(
             f"{flag}-file",
-            type=_BINARY_FILE_TYPE,
+            type=_BINARY_FILE_OPTION_TYPE,
             callback=read_file_option,
             help=f"File with {description}.",
         ),
@@ -160,7 +160,7 @@ def _make_field_option(option: Option) -> Callable[[F], F]:
     return click.option(flag, option.name, help=text, **settings)
 
 
-secret_options = _make_secret_options("--secret", "the signing secret to use")
+signing_secret_options = _make_secret_options("--secret", "the signing secret to use")
 expression_options = combine_options(
     *(
         _make_field_option(OPTIONS[name])
@@ -173,7 +173,7 @@ signature_options = combine_options(
         for name in (*signing.SIGNATURE_FIELDS, "header_templates", "http_method", "retry_preset")
     )
 )
-field_options = combine_options(
+subscription_field_options = combine_options(
     *map(_make_field_option, OPTIONS.values()),
     click.option(
         "--header",
@@ -209,7 +209,7 @@ field_options = combine_options(
     ),
     click.option(
         "--client-certificate",
-        type=_BINARY_FILE_TYPE,
+        type=_BINARY_FILE_OPTION_TYPE,
         callback=read_file_option,
         help="PEM file with a TLS client certificate, and perhaps its key.",
     ),
@@ -217,7 +217,7 @@ field_options = combine_options(
 )
 
 
-def read_fields(options: Mapping[str, Any]) -> dict[str, Any]:
+def fields_from_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Turn the options that were given into fields, as the API names them."""
     fields: dict[str, Any] = {}
     for option, value in options.items():
@@ -238,7 +238,7 @@ def read_fields(options: Mapping[str, Any]) -> dict[str, Any]:
     return fields
 
 
-def warn_of_types_and_filters(db: Session, all_terms: Iterable[SubscriptionOptions]) -> None:
+def warn_of_bad_types_or_filters(db: Session, all_terms: Iterable[SubscriptionOptions]) -> None:
     """Warn about unknown event types, and about expressions that fail on recent events.
 
     Only counts are shown, so this reveals no payload.
@@ -250,15 +250,15 @@ def warn_of_types_and_filters(db: Session, all_terms: Iterable[SubscriptionOptio
     to_try = [terms for terms in all_terms if terms.filter or terms.transform]
     if not to_try:
         return
-    for terms in to_try[:_MAX_EXPRESSION_TRIALS]:
+    for terms in to_try[:_MAX_SUBSCRIPTIONS_TO_TRY]:
         try:
-            trials = ops.subscriptions.try_on_recent_events(db, terms)
+            trials = ops.subscriptions.try_expressions_on_events(db, terms)
         except SettingsError:
             print_status(
                 "Warning: without FENCEPOST_KEYS, expressions are not tried on recent events."
             )
             return
-        except NodeAwayError:
+        except NodeUnreachableError:
             continue
         outcomes = Counter(trial.outcome for trial in trials)
         for purpose in ("filter", "transform"):
@@ -268,8 +268,8 @@ def warn_of_types_and_filters(db: Session, all_terms: Iterable[SubscriptionOptio
                     " recent events; such events go to the DLQ. See why with"
                     " `fencepost subscription try`."
                 )
-    if len(to_try) > _MAX_EXPRESSION_TRIALS:
+    if len(to_try) > _MAX_SUBSCRIPTIONS_TO_TRY:
         print_status(
-            f"Only the first {_MAX_EXPRESSION_TRIALS} subscriptions' expressions were tried on"
+            f"Only the first {_MAX_SUBSCRIPTIONS_TO_TRY} subscriptions' expressions were tried on"
             " recent events."
         )

@@ -14,20 +14,20 @@ import click
 
 from fencepost.cli.root import Group
 from fencepost.cli.subscription_fields import (
-    read_fields,
+    fields_from_options,
     read_file_option,
-    secret_options,
     signature_options,
+    signing_secret_options,
 )
 from fencepost.cli.terminal import combine_options, print_status
-from fencepost.client.svix import Svix, SvixError
-from fencepost.encryption.transfer import Recipient
+from fencepost.client.svix import SvixClient, SvixError
+from fencepost.encryption.transfer import RecipientPublicKey
 from fencepost.errors import SettingsError
 from fencepost.files import TooLargeError, read_at_most
 from fencepost.operations.configuration.reading import NOT_IMPORTED_SECTION
 from fencepost.operations.switching import table
-from fencepost.operations.switching.draft import Draft
-from fencepost.operations.switching.svix import ImportOptions, read_svix
+from fencepost.operations.switching.draft import ConfigFileDraft
+from fencepost.operations.switching.svix import ImportOptions, import_from_svix
 from fencepost.settings import Settings
 from fencepost.subscriptions import templates
 from fencepost.subscriptions.conventions import check_signature_fields
@@ -35,9 +35,9 @@ from fencepost.subscriptions.options import OPTIONS
 from fencepost.subscriptions.signing import SIGNATURE_FIELDS
 from fencepost.text import escape_to_one_line
 
-EXIT_CODE_INCOMPLETE: Final = 3
-_MAX_SKIPPED_SHOWN: Final = 20
-_PROGRESS_EVERY_ENDPOINTS: Final = 1000
+EXIT_CODE_PARTIAL_IMPORT: Final = 3
+_MAX_SKIPPED_ENTRIES_SHOWN: Final = 20
+_ENDPOINTS_PER_PROGRESS_LINE: Final = 1000
 
 _output_options = combine_options(
     click.option(
@@ -58,7 +58,7 @@ _output_options = combine_options(
         "--seal-for",
         "recipient",
         metavar="KEY",
-        callback=lambda _ctx, _option, key: key and Recipient.parse(key.strip()),
+        callback=lambda _ctx, _option, key: key and RecipientPublicKey.parse(key.strip()),
         help="Encrypt its secrets for the installation whose `fencepost keys public` this is.",
     ),
 )
@@ -103,7 +103,7 @@ def svix(
     token: str,
     ignored: tuple[str, ...],
     output: str,
-    recipient: Recipient | None,
+    recipient: RecipientPublicKey | None,
     *,
     channels_as_refs: bool,
     disabled_as_off: bool,
@@ -111,15 +111,15 @@ def svix(
 ) -> None:
     """Read the event types, applications and endpoints of a running Svix."""
     _check_output_path(output, force=force)
-    draft = Draft(Settings.load(program="command"), disabled_as_off=disabled_as_off)
+    draft = ConfigFileDraft(Settings.load(program="command"), disabled_as_off=disabled_as_off)
 
     def on_progress(count: int) -> None:
-        if count % _PROGRESS_EVERY_ENDPOINTS == 0:
+        if count % _ENDPOINTS_PER_PROGRESS_LINE == 0:
             print_status(f"Read {count:,} endpoints so far.")
 
     try:
-        with closing(Svix(url, token)) as server:
-            read_svix(
+        with closing(SvixClient(url, token)) as server:
+            import_from_svix(
                 server, draft, ImportOptions(channels_as_refs, ignored), on_progress=on_progress
             )
     except SvixError as error:
@@ -163,14 +163,14 @@ def _parse_column_mapping(
 )
 @click.option("--blank-means-all", is_flag=True, help="A row without event types gets all.")
 @signature_options
-@secret_options
+@signing_secret_options
 @_output_options
 def csv(
     file: BinaryIO,
     columns: dict[str, str],
     ignored: tuple[str, ...],
     output: str,
-    recipient: Recipient | None,
+    recipient: RecipientPublicKey | None,
     *,
     blank_means_all: bool,
     disabled_as_off: bool,
@@ -185,9 +185,9 @@ def csv(
     """
     _check_output_path(output, force=force)
     settings = Settings.load(program="command")
-    option_fields = read_fields(options)
+    option_fields = fields_from_options(options)
     signature_fields = {
-        name: OPTIONS[name].read(option_fields[name])
+        name: OPTIONS[name].validate_or_default(option_fields[name])
         for name in SIGNATURE_FIELDS
         if name in option_fields
     }
@@ -198,10 +198,10 @@ def csv(
     check_signature_fields(signature, lines)
     fields = {"retry_preset": settings.conventions.retry_preset, **option_fields, **signature}
     fields["header_templates"] = list(lines) or None
-    draft = Draft(settings, disabled_as_off=disabled_as_off)
+    draft = ConfigFileDraft(settings, disabled_as_off=disabled_as_off)
     try:
         data = read_at_most(file, table.MAX_FILE_BYTES)
-        table.read_table(
+        table.import_from_table(
             data, draft, table.ImportOptions(columns, fields, blank_means_all, ignored)
         )
     except (SettingsError, TooLargeError) as error:
@@ -221,17 +221,19 @@ def _check_output_path(output: str, *, force: bool) -> None:
         raise click.UsageError(f"cannot write {output}; check its folder")
 
 
-def _write_file_and_summary(draft: Draft, output: str, recipient: Recipient | None) -> None:
+def _write_file_and_summary(
+    draft: ConfigFileDraft, output: str, recipient: RecipientPublicKey | None
+) -> None:
     left_out = draft.sections[NOT_IMPORTED_SECTION]
     if not any(draft.sections.values()):
         raise click.ClickException("there is nothing to import. Nothing was written.")
     seal = recipient.seal if recipient else None
-    _write(draft.write(seal), output)
+    _write_output_file(draft.yaml_chunks(seal), output)
     for signature, count in draft.signatures.most_common():
-        print_status(f"{count:,} will be signed as {signature.in_words()}.")
+        print_status(f"{count:,} will be signed as {signature.describe()}.")
     for note, count in (+draft.notes).items():
         print_status(escape_to_one_line(f"{note[0].upper()}{note[1:]}: {count:,}."))
-    for entry in left_out[:_MAX_SKIPPED_SHOWN]:
+    for entry in left_out[:_MAX_SKIPPED_ENTRIES_SHOWN]:
         tenant_note = f" (tenant {entry['tenant']})" if entry.get("tenant") else ""
         print_status(escape_to_one_line(f"Left out {entry['from']}{tenant_note}: {entry['why']}"))
     kinds = {"subscriptions": "endpoints", "event_types": "event types"}
@@ -242,10 +244,10 @@ def _write_file_and_summary(draft: Draft, output: str, recipient: Recipient | No
         print_status(
             f"Left out: {len(left_out):,}, all listed in the file under {NOT_IMPORTED_SECTION}."
         )
-        raise click.exceptions.Exit(EXIT_CODE_INCOMPLETE)
+        raise click.exceptions.Exit(EXIT_CODE_PARTIAL_IMPORT)
 
 
-def _write(chunks: Iterable[bytes], output: str) -> None:
+def _write_output_file(chunks: Iterable[bytes], output: str) -> None:
     """Write to stdout, or atomically to a file that only its owner can read."""
     if output == "-":
         sys.stdout.buffer.writelines(chunks)

@@ -13,22 +13,30 @@ import psycopg
 from psycopg import Connection
 
 from fencepost import operations as ops
-from fencepost.access.accounts import MAX_LINK_SECONDS, PORTAL_LINK_SECONDS, SESSION_SECONDS
+from fencepost.access.accounts import (
+    DEFAULT_PORTAL_LINK_SECONDS,
+    MAX_PORTAL_LINK_SECONDS,
+    SESSION_LIFETIME_SECONDS,
+)
 from fencepost.cli import health_words
 from fencepost.cli.root import Group
 from fencepost.cli.session import audit_actor_name as actor_name
 from fencepost.cli.session import open_session, open_snapshot_session
 from fencepost.cli.terminal import (
     combine_options,
-    confirm,
     json_option,
     print_json,
     print_name_value_lines,
     print_status,
     print_table,
+    require_typed_confirmation,
     yes_option,
 )
-from fencepost.cli.waiting import print_resumed_message, waiting_option, wants_discard
+from fencepost.cli.waiting import (
+    ask_to_discard_backlog,
+    print_resumed_message,
+    send_or_discard_option,
+)
 from fencepost.errors import (
     ConflictError,
     FencepostError,
@@ -49,9 +57,11 @@ from fencepost.store.configuration.subscriptions import list_subscriptions
 from fencepost.store.connections import translate_database_errors
 from fencepost.store.fleet import moves
 
-_MAX_ERASE_BATCHES: Final = 20  # batches that `tenant remove` erases itself; workers do the rest
+_MAX_INLINE_ERASE_BATCHES: Final = (
+    20  # batches that `tenant remove` erases itself; workers do the rest
+)
 _NO_LIMIT_KEYWORD: Final = "none"
-_PROGRESS_SECONDS: Final = 5
+_PROGRESS_INTERVAL_SECONDS: Final = 5
 
 
 def _parse_limit(text: str) -> float | str:
@@ -113,9 +123,9 @@ def tenant_command() -> None:
 def list_(*, with_removed: bool, as_json: bool) -> None:
     """List tenants by id."""
     with open_session() as db:
-        tenants = _list_all(db.conn, with_removed=with_removed)
+        tenants = _list_all_tenants(db.conn, with_removed=with_removed)
         tenants = [ops.tenants.with_erasure_status(db, each) for each in tenants]
-        healths = ops.health.of_tenants(db, tenants)
+        healths = ops.health.read_tenant_health(db, tenants)
     if as_json:
         data = [tenant_json(each, healths.get(each.id)) for each in tenants]
         print_json({"data": data, "next": None, "prev": None})
@@ -133,7 +143,7 @@ def list_(*, with_removed: bool, as_json: bool) -> None:
     print_table(columns, [row[: len(columns)] for row in rows])
 
 
-def _list_all(conn: Connection[Any], *, with_removed: bool) -> list[Tenant]:
+def _list_all_tenants(conn: Connection[Any], *, with_removed: bool) -> list[Tenant]:
     page = store.list_tenants(conn, limit=1000, with_removed=with_removed)
     tenants = list(page.rows)
     while page.next is not None:
@@ -149,18 +159,18 @@ def show(tenant: str, *, as_json: bool) -> None:
     """Show a tenant's endpoints, backlog and failures, or how far its removal is."""
     with open_snapshot_session() as db:
         record = ops.tenants.read(db, tenant)
-        for each in moves.list_moves(db.conn, tenant):
+        for each in moves.list_unfinished_moves(db.conn, tenant):
             print_status(each.summary)
         activity = ops.tenants.read_activity(db, record)
-        diagnosis = ops.health.of_tenants(db, [record]).get(tenant)
+        diagnosis = ops.health.read_tenant_health(db, [record]).get(tenant)
         facts = detailed_tenant_json(record, activity, diagnosis)
         subs = list_subscriptions(db.conn, tenant=tenant)
-        healths = ops.health.try_read_listed_health(db, subs.rows)
+        healths = ops.health.read_health_or_empty(db, subs.rows)
     if as_json:
         print_json(facts)
         return
     capped: dict[object, str] = {MAX_ROWS_COUNTED + 1: f"more than {MAX_ROWS_COUNTED}"}
-    display_fields = _format_for_display(facts, diagnosis)
+    display_fields = _format_tenant_fields(facts, diagnosis)
     print_name_value_lines(
         {name.replace("_", " "): capped.get(value, value) for name, value in display_fields.items()}
     )
@@ -189,9 +199,9 @@ def create(tenant: str, node: str | None, *, as_json: bool, **limits: object) ->
     Only a removed tenant needs this before it can have events and subscriptions.
     """
     with open_session() as db:
-        created = ops.tenants.create(db, tenant, _given_options(limits), node=node)
+        created = ops.tenants.create(db, tenant, _changes_from_options(limits), node=node)
         _warn_of_unknown_features(db.conn, limits)
-        diagnosis = ops.health.of_tenants(db, [created]).get(tenant)
+        diagnosis = ops.health.read_tenant_health(db, [created]).get(tenant)
     _print_tenant(created, diagnosis, as_json=as_json)
 
 
@@ -203,14 +213,16 @@ def update(tenant: str, *, as_json: bool, **limits: object) -> None:
     The tenant need not have an event or a subscription yet.
     """
     with open_session() as db:
-        with db.acting("tenant.update", tenant, request_params=_given_options(limits)) as (
+        with db.audited_action(
+            "tenant.update", tenant, request_params=_changes_from_options(limits)
+        ) as (
             conn,
             actor,
         ):
             _warn_if_tenant_is_new(conn, tenant)
-            updated = store.update_tenant(conn, tenant, _given_options(limits), actor=actor)
+            updated = store.update_tenant(conn, tenant, _changes_from_options(limits), actor=actor)
         _warn_of_unknown_features(db.conn, limits)
-        diagnosis = ops.health.of_tenants(db, [updated]).get(tenant)
+        diagnosis = ops.health.read_tenant_health(db, [updated]).get(tenant)
     _print_tenant(updated, diagnosis, as_json=as_json)
 
 
@@ -227,7 +239,7 @@ def _warn_of_unknown_features(conn: Connection[Any], limits: Mapping[str, Any]) 
             print_status(f"warning: no event type names the feature {name}")
 
 
-def _given_options(limits: Mapping[str, object]) -> dict[str, object]:
+def _changes_from_options(limits: Mapping[str, object]) -> dict[str, object]:
     changes: dict[str, object] = {}
     for name, value in limits.items():
         if value in (_NO_LIMIT_KEYWORD, (_NO_LIMIT_KEYWORD,)):
@@ -237,9 +249,9 @@ def _given_options(limits: Mapping[str, object]) -> dict[str, object]:
     return changes
 
 
-def _format_for_display(facts: Mapping[str, Any], diagnosis: Diagnosis | None) -> dict[str, Any]:
+def _format_tenant_fields(facts: Mapping[str, Any], diagnosis: Diagnosis | None) -> dict[str, Any]:
     lists = {name: ", ".join(facts[name]) or None for name in ("contacts", "features")}
-    return health_words.with_readable_health({**facts, **lists}, diagnosis)
+    return health_words.format_health_fields({**facts, **lists}, diagnosis)
 
 
 def _print_tenant(tenant: Tenant, diagnosis: Diagnosis | None, *, as_json: bool) -> None:
@@ -247,7 +259,7 @@ def _print_tenant(tenant: Tenant, diagnosis: Diagnosis | None, *, as_json: bool)
     if as_json:
         print_json(facts)
     else:
-        display_fields = _format_for_display(facts, diagnosis)
+        display_fields = _format_tenant_fields(facts, diagnosis)
         print_name_value_lines(
             {name.replace("_", " "): value for name, value in display_fields.items()}
         )
@@ -263,7 +275,10 @@ def pause(tenant: str, reason: str | None) -> None:
     """
     with (
         open_session() as db,
-        db.acting("tenant.pause", tenant, request_params={"reason": reason}) as (conn, actor),
+        db.audited_action("tenant.pause", tenant, request_params={"reason": reason}) as (
+            conn,
+            actor,
+        ),
     ):
         paused = store.pause_tenant(conn, tenant, reason=reason, actor=actor)
     click.echo(f"{tenant} is paused: {paused.paused_reason}. Its deliveries are held.")
@@ -271,12 +286,14 @@ def pause(tenant: str, reason: str | None) -> None:
 
 @tenant_command.command("resume", examples=("fencepost tenant resume acme",))
 @_TENANT_ARGUMENT
-@waiting_option
+@send_or_discard_option
 def resume(tenant: str, waiting: str | None) -> None:
     """Resume a tenant."""
     with open_session() as db:
         is_paused = store.get_tenant(db.conn, tenant).state == "paused"
-        discard = is_paused and wants_discard(db, ops.pauses.tenant_backlog_filter(tenant), waiting)
+        discard = is_paused and ask_to_discard_backlog(
+            db, ops.pauses.tenant_backlog_filter(tenant), waiting
+        )
         ops.pauses.resume_tenant(db, tenant, discard=discard, patience=math.inf)
     print_resumed_message(tenant, has_discarded=discard)
 
@@ -290,15 +307,15 @@ def resume(tenant: str, waiting: str | None) -> None:
 @click.option("--read-only", is_flag=True, help="Allow no changes, and show no secrets.")
 @click.option(
     "--expires-in",
-    type=click.IntRange(1, MAX_LINK_SECONDS),
-    default=PORTAL_LINK_SECONDS,
+    type=click.IntRange(1, MAX_PORTAL_LINK_SECONDS),
+    default=DEFAULT_PORTAL_LINK_SECONDS,
     metavar="SECONDS",
     help="How long the link can be used.",
 )
 @click.option(
     "--session-expires-in",
-    type=click.IntRange(1, SESSION_SECONDS),
-    default=SESSION_SECONDS,
+    type=click.IntRange(1, SESSION_LIFETIME_SECONDS),
+    default=SESSION_LIFETIME_SECONDS,
     metavar="SECONDS",
     help="How long its login lasts.",
 )
@@ -310,7 +327,7 @@ def link(tenant: str, **terms: Any) -> None:  # noqa: ANN401  # the options abov
     """
     with (
         open_session() as db,
-        db.acting("tenant.portal_link", tenant, request_params=terms) as (conn, actor),
+        db.audited_action("tenant.portal_link", tenant, request_params=terms) as (conn, actor),
     ):
         portal_link = accounts.make_portal_link(
             conn,
@@ -327,7 +344,7 @@ def link(tenant: str, **terms: Any) -> None:  # noqa: ANN401  # the options abov
 @combine_options(_TENANT_ARGUMENT, _USER_OPTION)
 def end_sessions(tenant: str, user: str | None) -> None:
     """End the portal sessions and unused links of a tenant, or of one of its users."""
-    with open_session() as db, db.acting("tenant.end_sessions", tenant) as (conn, actor):
+    with open_session() as db, db.audited_action("tenant.end_sessions", tenant) as (conn, actor):
         store.get_tenant(conn, tenant)
         ended_count = accounts.end_portal_sessions(conn, tenant, user=user, actor=actor)
     click.echo(f"Sessions and unused links ended: {ended_count}.")
@@ -345,8 +362,8 @@ def remove(tenant: str, *, yes: bool) -> None:
     """
     with open_session() as db:
         store.check_removable(db.conn, tenant)
-        confirm("remove it and erase its data", tenant.strip(), yes=yes)
-        removed = ops.tenants.remove(db, tenant, batches=_MAX_ERASE_BATCHES)
+        require_typed_confirmation("remove it and erase its data", tenant.strip(), yes=yes)
+        removed = ops.tenants.remove(db, tenant, batches=_MAX_INLINE_ERASE_BATCHES)
     click.echo(f"{tenant} is removed.")
     if removed.erased_at is None:
         print_status(
@@ -382,14 +399,14 @@ def move(tenants: Sequence[str], to: str, file: BinaryIO | None, all_from: str |
         raise click.UsageError("--all-from and --to name the same node")
     ids = list(tenants)
     if file:
-        ids += _read_ids(file)
+        ids += _read_tenant_ids(file)
     settings = Settings.load(program="migrate")
     if settings.database_url is None:
         raise SettingsError("FENCEPOST_DATABASE_URL: is not set; only a fleet has nodes")
     mover = moves.TenantMover(settings.database_url, in_schema=settings.schema, actor=actor_name())
     with closing(mover), translate_database_errors():
-        mover.fleet.named(to)
-        _require_tenants(mover, ids)
+        mover.fleet.get_node(to)
+        _require_tenants_exist(mover, ids)
         if all_from is not None:
             ids += _list_tenants_on_node(mover, all_from)
         unmoved_tenants = [
@@ -401,10 +418,10 @@ def move(tenants: Sequence[str], to: str, file: BinaryIO | None, all_from: str |
         raise ConflictError(f"tenants not moved: {len(unmoved_tenants):,}; run this again for them")
 
 
-def _require_tenants(mover: moves.TenantMover, ids: Sequence[str]) -> None:
+def _require_tenants_exist(mover: moves.TenantMover, ids: Sequence[str]) -> None:
     for tenant in ids:
         try:
-            store.get_tenant(mover.owner, tenant)
+            store.get_tenant(mover.owner_connection, tenant)
         except NotFoundError as error:
             raise NotFoundError(
                 f"{error} Nothing was moved. Place a new one with `tenant create --node`."
@@ -413,13 +430,21 @@ def _require_tenants(mover: moves.TenantMover, ids: Sequence[str]) -> None:
 
 def _list_tenants_on_node(mover: moves.TenantMover, node: str) -> list[str]:
     """Return the tenants that are leaving a node, then those that live on it."""
-    mover.fleet.named(node)
-    leaving = [each.tenant for each in moves.list_moves(mover.owner) if each.source == node]
-    staying = [each.id for each in _list_all(mover.owner, with_removed=True) if each.node == node]
+    mover.fleet.get_node(node)
+    leaving = [
+        each.tenant
+        for each in moves.list_unfinished_moves(mover.owner_connection)
+        if each.source == node
+    ]
+    staying = [
+        each.id
+        for each in _list_all_tenants(mover.owner_connection, with_removed=True)
+        if each.node == node
+    ]
     return leaving + staying
 
 
-def _read_ids(file: BinaryIO) -> list[str]:
+def _read_tenant_ids(file: BinaryIO) -> list[str]:
     try:
         text = decode_text_file(read_at_most(file, 32 * 2**20))
         return [line.strip() for line in text.split("\n") if line.strip()]
@@ -432,7 +457,7 @@ def _interrupted_move_error(
 ) -> click.ClickException:
     if is_unfinished:
         return click.ClickException(f"interrupted while moving {tenant}")
-    home = store.get_tenant(mover.owner, tenant).node or mover.fleet.owner.name
+    home = store.get_tenant(mover.owner_connection, tenant).node or mover.fleet.owner.name
     return click.ClickException(
         f"interrupted; {tenant} lives on node {home}, and nothing is left unfinished"
     )
@@ -443,15 +468,15 @@ def _move_tenant(mover: moves.TenantMover, tenant: str, to: str) -> bool:
     transfer = None
     shown_at = time.monotonic()
     try:
-        for transfer in mover.move(tenant, to):
-            if time.monotonic() - shown_at > _PROGRESS_SECONDS:
+        for transfer in mover.move_tenant(tenant, to):
+            if time.monotonic() - shown_at > _PROGRESS_INTERVAL_SECONDS:
                 shown_at = time.monotonic()
                 print_status(f"{tenant}: {transfer.phase}; events so far: {transfer.events:,}")
     except (FencepostError, KeyboardInterrupt) as error:
         if isinstance(error, ConflictError):
             print_status(f"{tenant}: {error}")
         try:
-            is_unfinished = bool(moves.list_moves(mover.owner, tenant))
+            is_unfinished = bool(moves.list_unfinished_moves(mover.owner_connection, tenant))
         except (FencepostError, psycopg.Error):
             is_unfinished = True
         if is_unfinished:

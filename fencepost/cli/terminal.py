@@ -16,9 +16,11 @@ import click
 from fencepost.text import escape_keeping_lines, escape_to_one_line, format_timestamp
 
 F = TypeVar("F", bound=Callable[..., Any])
-Show = Callable[[int], None]  # a progress callback; takes the number of items done so far
+ProgressCallback = Callable[
+    [int], None
+]  # a progress callback; takes the number of items done so far
 
-_PROGRESS_SECONDS: Final = 5.0  # without a terminal, print a progress line this often
+_PROGRESS_INTERVAL_SECONDS: Final = 5.0  # without a terminal, print a progress line this often
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 yes_option = click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
@@ -116,7 +118,7 @@ def print_status(line: str) -> None:
     click.echo(line, err=True)
 
 
-def confirm(action: str, answer: str, *, yes: bool, hint: str = "") -> None:
+def require_typed_confirmation(action: str, answer: str, *, yes: bool, hint: str = "") -> None:
     """Require the user to type ``answer`` before an irreversible action, unless ``yes`` is set."""
     if yes:
         return
@@ -128,10 +130,10 @@ def confirm(action: str, answer: str, *, yes: bool, hint: str = "") -> None:
 
 
 @contextmanager
-def show_progress(label: str, total: int) -> Iterator[Show]:
+def show_progress(label: str, total: int) -> Iterator[ProgressCallback]:
     """Show progress from 0 to ``total``, which may be an estimate, on stderr."""
     if not sys.stderr.isatty():
-        yield _plain_text_progress(label, total)
+        yield _make_progress_printer(label, total)
         return
     from rich.console import Console
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
@@ -142,13 +144,13 @@ def show_progress(label: str, total: int) -> Iterator[Show]:
         yield lambda done: bar.update(task, completed=done, total=max(done, total))
 
 
-def _plain_text_progress(label: str, total: int) -> Show:
+def _make_progress_printer(label: str, total: int) -> ProgressCallback:
     printed_at = time.monotonic()
 
     def print_progress(done: int) -> None:
         nonlocal printed_at
         now = time.monotonic()
-        if done != total and now - printed_at < _PROGRESS_SECONDS:
+        if done != total and now - printed_at < _PROGRESS_INTERVAL_SECONDS:
             return
         printed_at = now
         of_total = "" if done > total else f" of {total}"

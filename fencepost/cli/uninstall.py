@@ -10,14 +10,14 @@ from psycopg import Connection
 
 from fencepost.cli.root import Command
 from fencepost.cli.session import open_connection, require_database
-from fencepost.cli.terminal import confirm
+from fencepost.cli.terminal import require_typed_confirmation
 from fencepost.errors import ConflictError, SchemaError
-from fencepost.local.postgres import database
+from fencepost.local.postgres import ensure_database_running
 from fencepost.settings import Settings
 from fencepost.store.connections import views_of
 from fencepost.store.fleet import read_fleet
 from fencepost.store.installation import ddl, uninstall
-from fencepost.store.installation.grants import list_with_wrong_owner
+from fencepost.store.installation.grants import list_misowned_objects
 from fencepost.store.installation.objects import SchemaObject, list_objects
 from fencepost.store.schema import (
     RIGHTS_LOST_MESSAGE,
@@ -44,7 +44,7 @@ def uninstall_command(*, dry_run: bool, force: bool, yes: bool) -> None:
     """
     loaded = Settings.load(program="migrate")
     require_database(loaded)
-    with database(loaded) as settings:
+    with ensure_database_running(loaded) as settings:
         schema = settings.schema
         with open_connection(settings, "owner") as conn:
             objects = _list_objects_to_drop(conn, schema)
@@ -52,11 +52,11 @@ def uninstall_command(*, dry_run: bool, force: bool, yes: bool) -> None:
             if dry_run:
                 return
             if not force:
-                uninstall.require_unused(conn, schema)
+                uninstall.require_installation_unused(conn, schema)
             name = conn.info.dbname
-        confirm("drop all of this", name, yes=yes)
+        require_typed_confirmation("drop all of this", name, yes=yes)
         with locked_admin_connection(
-            settings.database_url or "", schema, ddl.LOCK_RETRY_PERIOD
+            settings.database_url or "", schema, ddl.LOCK_RETRY_TIMEOUT
         ) as conn:
             conn.execute("SET ROLE fencepost_owner")
             uninstall.drop_objects(
@@ -69,7 +69,7 @@ def uninstall_command(*, dry_run: bool, force: bool, yes: bool) -> None:
 def _list_objects_to_drop(conn: Connection[Any], schema: str) -> list[SchemaObject]:
     check_revision(conn)
     objects = list_objects(conn, schema, head_revision())
-    if list_with_wrong_owner(objects):
+    if list_misowned_objects(objects):
         raise SchemaError(RIGHTS_LOST_MESSAGE)
     if read_fleet(conn):
         raise ConflictError("this database is a node of a fleet; first run: fencepost node leave")

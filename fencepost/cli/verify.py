@@ -21,7 +21,7 @@ from fencepost.store.connections import translate_database_errors
 from fencepost.store.fleet import read_fleet
 from fencepost.store.fleet.nodes import NodeConnections
 from fencepost.store.fleet.verify import FLEET_INVARIANTS, verify_fleet
-from fencepost.store.history.verify import RULES, Fault, VerificationResult, verify
+from fencepost.store.history.verify import RULES, Fault, VerificationResult, verify_database
 from fencepost.store.lists import read_database_time
 from fencepost.store.schema import check_revision
 from fencepost.text import format_timestamp
@@ -78,26 +78,26 @@ def verify_command(
         fleet = read_fleet(db.conn)
         nodes = []
         if node is not None:
-            db.use(fleet.named(node))
+            db.switch_to_node(fleet.get_node(node))
             result = VerificationResult("all", {})
             nodes = [node]
             result.add_node_result(node, check(db.conn, node))
         elif fleet:
-            result, nodes = _verify_nodes(db.reach(), check)
+            result, nodes = _verify_nodes(db.connect_to_all_nodes(), check)
             # Every fleet rule except "nodes" compares with the owner, so it needs the owner.
             has_owner = fleet.owner.name in nodes
             rules |= FLEET_INVARIANTS if has_owner else {"nodes": FLEET_INVARIANTS["nodes"]}
         else:
             result = check(db.conn, None)
     if as_json:
-        report = _as_json(result, rules, start)
+        report = _result_as_json(result, rules, start)
         if fleet:
             report["nodes"] = nodes
         print_json(report)
     else:
-        _print(result, rules)
+        _print_rule_results(result, rules)
         node_list = f" Nodes: {', '.join(nodes)}." if nodes else ""
-        click.echo(_describe_coverage(result, start) + node_list)
+        click.echo(_describe_rows_checked(result, start) + node_list)
     if result.broken:
         ctx.exit(EXIT_CODE_FAILURE)
 
@@ -109,7 +109,7 @@ def _verify_node(
     where = f" on node {node}" if node else ""
     if node:
         check_revision(conn)
-    return verify(
+    return verify_database(
         conn,
         since=since,
         maximum=maximum,
@@ -132,13 +132,13 @@ def _verify_nodes(
             checked[name] = conn
         except (DatabaseUnavailableError, SchemaError) as error:
             away[name] = str(error)
-    result.add(Fault("nodes", {"node": name, "error": why}) for name, why in away.items())
+    result.add_faults(Fault("nodes", {"node": name, "error": why}) for name, why in away.items())
     if connections.fleet.owner.name in checked:
-        result.add(verify_fleet(NodeConnections(connections.fleet, checked, away)))
+        result.add_faults(verify_fleet(NodeConnections(connections.fleet, checked, away)))
     return result, list(checked)
 
 
-def _print(result: VerificationResult, rules: Mapping[str, str]) -> None:
+def _print_rule_results(result: VerificationResult, rules: Mapping[str, str]) -> None:
     width = max(map(len, rules))
     for rule, description in rules.items():
         broken = result.broken[rule]
@@ -152,7 +152,7 @@ def _print(result: VerificationResult, rules: Mapping[str, str]) -> None:
             click.echo(" " * 8 + f"and {broken - _MAX_VIOLATIONS_PRINTED:,} more")
 
 
-def _describe_coverage(result: VerificationResult, since: datetime | None) -> str:
+def _describe_rows_checked(result: VerificationResult, since: datetime | None) -> str:
     counts = " and ".join(f"{result.judged[what]:,} {what}" for what in result.there)
     if since is not None:
         return f"Checked {counts} created or changed since {format_timestamp(since)}."
@@ -162,7 +162,7 @@ def _describe_coverage(result: VerificationResult, since: datetime | None) -> st
     return f"Checked a sample of {counts}, out of about {totals}; --all checks everything."
 
 
-def _as_json(
+def _result_as_json(
     result: VerificationResult, rules: Mapping[str, str], since: datetime | None
 ) -> dict[str, object]:
     return {

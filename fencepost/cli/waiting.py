@@ -14,14 +14,14 @@ from fencepost.store.lists import read_database_time
 
 _SEND_OR_DISCARD = click.Choice(["send", "discard"])
 
-waiting_option = click.option(
+send_or_discard_option = click.option(
     "--waiting",
     type=_SEND_OR_DISCARD,
     help="What to do with the events that have waited. A terminal asks; otherwise they are sent.",
 )
 
 
-def wants_discard(db: Session, scope: DeliveryFilter, choice: str | None) -> bool:
+def ask_to_discard_backlog(db: Session, scope: DeliveryFilter, choice: str | None) -> bool:
     """Print a summary of the held deliveries, and return whether the user wants them discarded."""
     waiting = ops.pauses.count_waiting_deliveries(db, scope)
     if not waiting.number:

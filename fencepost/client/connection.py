@@ -22,25 +22,25 @@ from urllib3.exceptions import NewConnectionError
 from fencepost import __version__
 from fencepost.deliveries.retry import RetryPolicy, parse_retry_after
 from fencepost.errors import FencepostError, InvalidInputError
-from fencepost.events import JSON_CONTENT_TYPE, encode, id_as_text, with_ids_as_text
+from fencepost.events import JSON_CONTENT_TYPE, encode_payload, id_as_text, with_ids_as_text
 from fencepost.publish import uuid7
 from fencepost.shapes import NODES_AWAY, NOT_IN_FORCE
 from fencepost.trust.adapter import SystemTrustAdapter
 
 Shape = TypeVar("Shape")
 
-PREFIX: Final = "/api/v1"
+API_PATH_PREFIX: Final = "/api/v1"
 
-_CONNECT_READ_SECONDS: Final = (5.0, 30.0)  # timeouts for connecting and for each read
+_TIMEOUTS_SECONDS: Final = (5.0, 30.0)  # timeouts for connecting and for each read
 _LOOPBACK_HOST_PATTERN: Final = re.compile(r"(.+\.)?localhost|127(\.\d+){3}|::1")
 _MAX_PAGE_SIZE: Final = 100
 _MAX_RETRY_WAIT: Final = timedelta(minutes=1)
 _RETRYABLE_STATUSES: Final = frozenset({429, 502, 503, 504})
-_NOT_PROCESSED_STATUSES: Final = frozenset({429, 503})
-_IDEMPOTENT_PARAMETER: Final = "idempotent"
+_NO_EFFECT_HTTP_STATUSES: Final = frozenset({429, 503})
+_IDEMPOTENT_QUERY_PARAM: Final = "idempotent"
 
 
-class Connection:
+class ApiConnection:
     """An authenticated session with one server. See ``Fencepost`` for the arguments."""
 
     def __init__(self, url: str, token: str, *, retries: int) -> None:
@@ -54,14 +54,14 @@ class Connection:
         self._session = requests.Session()
         self._session.mount("https://", SystemTrustAdapter())
         # Pass the token as auth, not as a header, so that a .netrc entry cannot override it.
-        self._session.auth = self._authorize
+        self._session.auth = self._add_bearer_token
         self._session.headers["User-Agent"] = f"fencepost-client/{__version__}"
 
     def close(self) -> None:
         """Close pooled connections."""
         self._session.close()
 
-    def send(
+    def send_with_retries(
         self,
         method: str,
         path: str,
@@ -74,45 +74,47 @@ class Connection:
         A creating call is sent with ``?idempotent=true``. A server too old to honour the
         idempotency key rejects that unknown parameter, so a retry never takes effect twice.
         """
-        is_safe_to_retry = is_creating or method == "GET" or path.startswith(f"{PREFIX}/events")
+        is_safe_to_retry = (
+            is_creating or method == "GET" or path.startswith(f"{API_PATH_PREFIX}/events")
+        )
         request_options = (
-            {**options, "params": {_IDEMPOTENT_PARAMETER: "true"}} if is_creating else options
+            {**options, "params": {_IDEMPOTENT_QUERY_PARAM: "true"}} if is_creating else options
         )
         attempt = 1
         while True:
             is_last = attempt == self._policy.max_attempts
             retry_after = None
             try:
-                response = self._request(method, path, request_options)
+                response = self._send_once(method, path, request_options)
             except requests.RequestException as error:
                 is_in_doubt = not _failed_to_connect(error)
                 if is_last or (is_in_doubt and not is_safe_to_retry):
                     raise NoAnswerError(f"{method} {path}: {error}") from error
             else:
                 if response.ok and not response.is_redirect:
-                    _warn_if_incomplete(method, path, response)
+                    _warn_if_nodes_missed(method, path, response)
                     return response
-                api_error = error_of(response)
+                api_error = error_from_response(response)
                 retry_statuses = (
-                    _RETRYABLE_STATUSES if is_safe_to_retry else _NOT_PROCESSED_STATUSES
+                    _RETRYABLE_STATUSES if is_safe_to_retry else _NO_EFFECT_HTTP_STATUSES
                 )
                 if is_last or api_error.status not in retry_statuses:
                     raise api_error
                 retry_after = parse_retry_after(
                     response.headers.get("Retry-After"), datetime.now(UTC)
                 )
-            self._back_off(attempt, retry_after)
+            self._wait_before_retry(attempt, retry_after)
             attempt += 1
 
-    def _back_off(self, attempt: int, retry_after: timedelta | None) -> None:
+    def _wait_before_retry(self, attempt: int, retry_after: timedelta | None) -> None:
         wait = max(self._policy.delay(attempt, self._random), retry_after or timedelta())
         threading.Event().wait(min(wait, _MAX_RETRY_WAIT).total_seconds())
 
-    def _request(self, method: str, path: str, options: dict[str, Any]) -> requests.Response:
+    def _send_once(self, method: str, path: str, options: dict[str, Any]) -> requests.Response:
         for name, value in options.get("headers", {}).items():
             if not (value.isascii() and value.isprintable()):
                 raise InvalidInputError(name, f"{name} must be printable ASCII")
-        options = {"timeout": _CONNECT_READ_SECONDS, "allow_redirects": False, **options}
+        options = {"timeout": _TIMEOUTS_SECONDS, "allow_redirects": False, **options}
         host = urlsplit(self._url).hostname or ""
         if _LOOPBACK_HOST_PATTERN.fullmatch(host):
             # Use no HTTP proxy for localhost: the proxy would connect to its own machine.
@@ -132,18 +134,22 @@ class Connection:
             if isinstance(value, list | tuple | set | frozenset) and not value:
                 raise InvalidInputError(name, f"{name} is empty; give a value, or leave it out")
         params = {name: _as_query_value(value) for name, value in params.items()}
-        return cast("Shape", self.send("GET", _build_api_path(segments), params=params).json())
+        return cast(
+            "Shape", self.send_with_retries("GET", _build_api_path(segments), params=params).json()
+        )
 
     def post(self, _shape: type[Shape], *segments: object, **fields: object) -> Shape:
         """POST the fields that are not None."""
         return cast(
             "Shape",
-            self.send("POST", _build_api_path(segments), **_post_body_and_headers(fields)).json(),
+            self.send_with_retries(
+                "POST", _build_api_path(segments), **_post_body_and_headers(fields)
+            ).json(),
         )
 
     def create(self, _shape: type[Shape], *segments: object, **fields: object) -> Shape:
         """Like ``post``, but also retry after a lost response, using the idempotency key."""
-        response = self.send(
+        response = self.send_with_retries(
             "POST", _build_api_path(segments), is_creating=True, **_post_body_and_headers(fields)
         )
         return cast("Shape", response.json())
@@ -151,12 +157,15 @@ class Connection:
     def patch(self, _shape: type[Shape], *segments: object, **fields: object) -> Shape:
         """PATCH the fields. None resets a field to its default."""
         return cast(
-            "Shape", self.send("PATCH", _build_api_path(segments), json=_as_json(fields)).json()
+            "Shape",
+            self.send_with_retries(
+                "PATCH", _build_api_path(segments), json=_fields_as_json(fields)
+            ).json(),
         )
 
     def delete(self, *segments: object) -> None:
         """DELETE a resource."""
-        self.send("DELETE", _build_api_path(segments))
+        self.send_with_retries("DELETE", _build_api_path(segments))
 
     def list(self, _shape: type[Shape], *segments: object, **params: object) -> Iterator[Shape]:
         """Iterate over all pages of a list."""
@@ -168,23 +177,23 @@ class Connection:
                 return
             page_params["after"] = page["next"]
 
-    def _authorize(self, request: requests.PreparedRequest) -> requests.PreparedRequest:
+    def _add_bearer_token(self, request: requests.PreparedRequest) -> requests.PreparedRequest:
         request.headers["Authorization"] = f"Bearer {self._token}"
         return request
 
 
-def _warn_if_incomplete(method: str, path: str, response: Response) -> None:
+def _warn_if_nodes_missed(method: str, path: str, response: Response) -> None:
     for name, nodes in response.headers.items():
-        if method == "GET" and _matches_header_name(name, NODES_AWAY):
+        if method == "GET" and _matches_with_any_prefix(name, NODES_AWAY):
             message = f"{path} may be incomplete"
-        elif _matches_header_name(name, NOT_IN_FORCE):
+        elif _matches_with_any_prefix(name, NOT_IN_FORCE):
             message = f"{method} {path} is not in force yet"
         else:
             continue
         warnings.warn(f"{message} ({name}: {nodes})", IncompleteWarning, stacklevel=3)
 
 
-def _matches_header_name(name: str, expected_name: str) -> bool:
+def _matches_with_any_prefix(name: str, expected_name: str) -> bool:
     """Match a header name with any prefix, since bound tokens see the installation's prefix."""
     return name.lower().endswith(expected_name.lower().removeprefix("fencepost-"))
 
@@ -192,13 +201,16 @@ def _matches_header_name(name: str, expected_name: str) -> bool:
 def _post_body_and_headers(fields: dict[str, object]) -> dict[str, Any]:
     """Return a POST's JSON body, without None fields, and the idempotency key for all retries."""
     body_fields = {name: value for name, value in fields.items() if value is not None}
-    key = body_fields.pop("idempotency_key", new_key())
-    return {"json": _as_json(body_fields), "headers": {"Idempotency-Key": str(id_as_text(key))}}
+    key = body_fields.pop("idempotency_key", new_idempotency_key())
+    return {
+        "json": _fields_as_json(body_fields),
+        "headers": {"Idempotency-Key": str(id_as_text(key))},
+    }
 
 
-def _as_json(fields: dict[str, object]) -> object:
+def _fields_as_json(fields: dict[str, object]) -> object:
     """Convert fields to JSON values, with numeric tenant ids, UUIDs and the like as strings."""
-    return json.loads(encode(with_ids_as_text(fields), JSON_CONTENT_TYPE))
+    return json.loads(encode_payload(with_ids_as_text(fields), JSON_CONTENT_TYPE))
 
 
 def _as_query_value(value: object) -> object:
@@ -209,7 +221,9 @@ def _as_query_value(value: object) -> object:
 
 
 def _build_api_path(segments: Iterable[object]) -> str:
-    return "/".join([PREFIX, *(quote(str(id_as_text(part)), safe="") for part in segments)])
+    return "/".join(
+        [API_PATH_PREFIX, *(quote(str(id_as_text(part)), safe="") for part in segments)]
+    )
 
 
 def _failed_to_connect(error: requests.RequestException) -> bool:
@@ -304,7 +318,7 @@ _ERROR_CLASS_BY_STATUS: Final[dict[int, type[ApiError]]] = {
 }
 
 
-def error_of(response: Response) -> ApiError:
+def error_from_response(response: Response) -> ApiError:
     """Build an error from a problem document. Any other body gets the code ``http_error``."""
     kind = _ERROR_CLASS_BY_STATUS.get(response.status_code, ApiError)
     try:
@@ -321,6 +335,6 @@ def error_of(response: Response) -> ApiError:
         return kind(response.status_code, "http_error", response.reason or "no reason was given")
 
 
-def new_key() -> str:
+def new_idempotency_key() -> str:
     """Return a time-ordered idempotency key. Random keys would dirty pages all over the index."""
     return uuid7(time.time_ns() // 1_000_000, os.urandom(10)).hex

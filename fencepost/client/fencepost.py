@@ -12,8 +12,14 @@ from urllib.parse import quote
 from fencepost import events as payloads
 from fencepost import shapes
 from fencepost.client import resources
-from fencepost.client.connection import PREFIX, Connection, NoAnswerError, UnavailableError, new_key
-from fencepost.client.resources import Bound, Id, scope
+from fencepost.client.connection import (
+    API_PATH_PREFIX,
+    ApiConnection,
+    NoAnswerError,
+    UnavailableError,
+    new_idempotency_key,
+)
+from fencepost.client.resources import ResourceId, TimeBound, scope
 from fencepost.publish import NewEvent, new_event
 from fencepost.shapes import ActionTraits
 
@@ -35,7 +41,7 @@ class Fencepost:
     """
 
     def __init__(self, url: str, token: str, *, retries: int = 5) -> None:
-        self._api = Connection(url, token, retries=retries)
+        self._api = ApiConnection(url, token, retries=retries)
         self.deliveries = resources.Deliveries(self._api)
         self.incidents = resources.Incidents(self._api)
         self.replays = resources.Replays(self._api)
@@ -67,7 +73,7 @@ class Fencepost:
         idempotency_key: payloads.Id | None = None,
         tenant: payloads.Id | None = None,
         refs: Mapping[str, payloads.Id] | None = None,
-        subscription: Id | None = None,
+        subscription: ResourceId | None = None,
     ) -> shapes.Published:
         """Publish an event. It is committed when this returns.
 
@@ -81,7 +87,7 @@ class Fencepost:
             refs: Up to 10 names and values to find the event by, such as ``{"order": "4711"}``.
             subscription: Deliver only to the subscription with this id, whatever its event types.
         """
-        body = payloads.encode(payload, content_type)
+        body = payloads.encode_payload(payload, content_type)
         event = new_event(
             event_type, body, content_type, idempotency_key, tenant, refs, subscription
         )
@@ -93,9 +99,9 @@ class Fencepost:
             "Content-Type": event.content_type,
             "Idempotency-Key": _idempotency_key(event),
         }
-        path = f"{PREFIX}/events/{quote(event.event_type)}"
-        response = self._api.send(
-            "POST", path, params=_routing_fields(event), data=body, headers=headers
+        path = f"{API_PATH_PREFIX}/events/{quote(event.event_type)}"
+        response = self._api.send_with_retries(
+            "POST", path, params=_tenant_refs_subscription(event), data=body, headers=headers
         )
         published: shapes.Published = response.json()
         return published
@@ -106,11 +112,13 @@ class Fencepost:
         """Atomically publish up to 1,000 ``NewEvent`` objects or ``(type, payload)`` pairs."""
         body = "\n".join(map(_encode_batch_line, events)).encode()
         headers = {"Content-Type": _NDJSON_CONTENT_TYPE}
-        response = self._api.send("POST", f"{PREFIX}/events", data=body, headers=headers)
+        response = self._api.send_with_retries(
+            "POST", f"{API_PATH_PREFIX}/events", data=body, headers=headers
+        )
         batch: shapes.PublishedBatch = response.json()
         return batch["events"]
 
-    def event(self, event_id: Id) -> shapes.Event:
+    def event(self, event_id: ResourceId) -> shapes.Event:
         """Return an event. Its ``deliveries`` are None until it has been fanned out."""
         return self._api.get(shapes.Event, "events", event_id)
 
@@ -120,8 +128,8 @@ class Fencepost:
         tenant: payloads.Id | None = None,
         q: str | None = None,
         event_type: str | None = None,
-        since: resources.Bound = None,
-        until: resources.Bound = None,
+        since: resources.TimeBound = None,
+        until: resources.TimeBound = None,
     ) -> Iterator[shapes.LoggedEvent]:
         """List events, newest first. ``q`` is a reference, an idempotency key or an id."""
         traits = {"tenant": tenant, "q": q, "type": event_type}
@@ -130,7 +138,7 @@ class Fencepost:
             shapes.LoggedEvent, "events", **resources.scope(since, until, filters)
         )
 
-    def erase_event(self, event_id: Id, *, reason: str | None = None) -> shapes.Event:
+    def erase_event(self, event_id: ResourceId, *, reason: str | None = None) -> shapes.Event:
         """Permanently delete an event's payload, references and responses. Timelines are kept."""
         return self._api.post(shapes.Event, "events", event_id, "erase", reason=reason)
 
@@ -141,9 +149,9 @@ class Fencepost:
     def stats(
         self,
         *,
-        since: Bound = None,
-        until: Bound = None,
-        sub: Id | None = None,
+        since: TimeBound = None,
+        until: TimeBound = None,
+        sub: ResourceId | None = None,
         tenant: str | None = None,
     ) -> shapes.Stats:
         """Return statistics for a time window, by default the last 24 hours."""
@@ -156,9 +164,9 @@ class Fencepost:
     def steps(
         self,
         *,
-        since: Bound = None,
-        until: Bound = None,
-        sub: Id | None = None,
+        since: TimeBound = None,
+        until: TimeBound = None,
+        sub: ResourceId | None = None,
         tenant: str | None = None,
     ) -> shapes.TimeSeries:
         """Return statistics as a time series."""
@@ -183,41 +191,41 @@ class Fencepost:
         return self._api.get(shapes.Nodes, "nodes")["data"]
 
     def actions(
-        self, *, since: Bound = None, until: Bound = None, **traits: Unpack[ActionTraits]
+        self, *, since: TimeBound = None, until: TimeBound = None, **traits: Unpack[ActionTraits]
     ) -> Iterator[shapes.Action]:
         """List audit log entries, newest first."""
         return self._api.list(shapes.Action, "audit", **scope(since, until, traits))
 
     def is_alive(self) -> bool:
         """Return whether the server responds."""
-        return self._is_endpoint_ok("/healthz")
+        return self._is_health_check_ok("/healthz")
 
     def is_ready(self) -> bool:
         """Return whether both the server and its database respond."""
-        return self._is_endpoint_ok("/readyz")
+        return self._is_health_check_ok("/readyz")
 
     def metrics(self) -> str:
         """Return metrics in the Prometheus text format."""
-        return self._api.send("GET", "/metrics").text
+        return self._api.send_with_retries("GET", "/metrics").text
 
     def document(self) -> dict[str, Any]:
         """Return the OpenAPI document."""
-        document: dict[str, Any] = self._api.send("GET", "/openapi.json").json()
+        document: dict[str, Any] = self._api.send_with_retries("GET", "/openapi.json").json()
         return document
 
-    def _is_endpoint_ok(self, path: str) -> bool:
+    def _is_health_check_ok(self, path: str) -> bool:
         try:
-            return self._api.send("GET", path).ok
+            return self._api.send_with_retries("GET", path).ok
         except (NoAnswerError, UnavailableError):
             return False
 
 
 def _idempotency_key(event: NewEvent) -> str:
     """Return the event's idempotency key or a new one. The server rejects a blank key."""
-    return new_key() if event.idempotency_key is None else event.idempotency_key
+    return new_idempotency_key() if event.idempotency_key is None else event.idempotency_key
 
 
-def _routing_fields(event: NewEvent) -> dict[str, object]:
+def _tenant_refs_subscription(event: NewEvent) -> dict[str, object]:
     """Return the tenant, refs and subscription, if set. A 0.2 server rejects these fields."""
     subscription = str(event.subscription or "")
     fields = {"tenant": event.tenant, "refs": event.refs, "subscription": subscription}
@@ -227,13 +235,13 @@ def _routing_fields(event: NewEvent) -> dict[str, object]:
 def _encode_batch_line(event: NewEvent | tuple[str, object]) -> str:
     """Encode one line of a batch. Base64 keeps newlines in the payload from splitting it."""
     if not isinstance(event, NewEvent):
-        event = NewEvent(event[0], payloads.encode(event[1], payloads.JSON_CONTENT_TYPE))
+        event = NewEvent(event[0], payloads.encode_payload(event[1], payloads.JSON_CONTENT_TYPE))
     return json.dumps(
         {
             "event_type": event.event_type,
             "content_type": event.content_type,
             "payload_base64": base64.b64encode(event.payload).decode(),
             "idempotency_key": _idempotency_key(event),
-            **_routing_fields(event),
+            **_tenant_refs_subscription(event),
         }
     )

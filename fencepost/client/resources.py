@@ -14,7 +14,7 @@ from urllib.parse import unquote
 from uuid import UUID
 
 from fencepost import shapes
-from fencepost.client.connection import PREFIX, Connection
+from fencepost.client.connection import API_PATH_PREFIX, ApiConnection
 from fencepost.deliveries.filters import format_time_bound
 from fencepost.events import Id as OwnId
 from fencepost.events import check_event_type, check_tenant, require_text
@@ -29,16 +29,16 @@ from fencepost.shapes import (
 )
 from fencepost.text import tenant_path_segment
 
-Id: TypeAlias = UUID | str
-Bound: TypeAlias = datetime | timedelta | str | None
+ResourceId: TypeAlias = UUID | str
+TimeBound: TypeAlias = datetime | timedelta | str | None
 """One end of a time range: a time, a duration before now, or a string in the API's format."""
 
-_FINISHED_STATES: Final = frozenset({"CANCELLED", "DONE", "FAILED"})
-_POLL_SECONDS: Final = 0.5
+_FINISHED_REPLAY_STATES: Final = frozenset({"CANCELLED", "DONE", "FAILED"})
+_REPLAY_POLL_SECONDS: Final = 0.5
 
 
 def scope(
-    since: Bound, until: Bound, traits: Mapping[str, object] | None = None
+    since: TimeBound, until: TimeBound, traits: Mapping[str, object] | None = None
 ) -> dict[str, object]:
     """Build the API's filter parameters."""
     bounds = {"from": since, "to": until}
@@ -50,7 +50,7 @@ def scope(
 
 
 class _Resource:
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: ApiConnection) -> None:
         self._api = connection
 
 
@@ -58,39 +58,43 @@ class Deliveries(_Resource):
     """Events on their way to subscriptions."""
 
     def list(
-        self, *, since: Bound = None, until: Bound = None, **traits: Unpack[DeliveryTraits]
+        self, *, since: TimeBound = None, until: TimeBound = None, **traits: Unpack[DeliveryTraits]
     ) -> Iterator[shapes.Delivery]:
         """List deliveries, newest first: ``list(state="dlq", since=timedelta(hours=1))``."""
         return self._api.list(shapes.Delivery, "deliveries", **scope(since, until, traits))
 
     def causes(
-        self, *, since: Bound = None, until: Bound = None, **traits: Unpack[DeadTraits]
+        self, *, since: TimeBound = None, until: TimeBound = None, **traits: Unpack[DeadTraits]
     ) -> shapes.DeadGroups:
         """Group dead letters by cause."""
         return self._api.get(shapes.DeadGroups, "dlq", **scope(since, until, traits))
 
-    def get(self, delivery_id: Id) -> shapes.Delivery:
+    def get(self, delivery_id: ResourceId) -> shapes.Delivery:
         """Return a delivery."""
         return self._api.get(shapes.Delivery, "deliveries", delivery_id)
 
-    def timeline(self, delivery_id: Id) -> shapes.Timeline:
+    def timeline(self, delivery_id: ResourceId) -> shapes.Timeline:
         """Return a delivery's history and an explanation of its state."""
         return self._api.get(shapes.Timeline, "deliveries", delivery_id, "timeline")
 
-    def attempt(self, delivery_id: Id, number: int) -> shapes.Attempt:
+    def attempt(self, delivery_id: ResourceId, number: int) -> shapes.Attempt:
         """Return one attempt, with its response if that was stored."""
         return self._api.get(shapes.Attempt, "deliveries", delivery_id, "attempts", number)
 
-    def reveal_payload(self, delivery_id: Id) -> shapes.Payload:
+    def reveal_payload(self, delivery_id: ResourceId) -> shapes.Payload:
         """Return the original payload. Access is recorded in the audit log."""
         return self._api.post(shapes.Payload, "deliveries", delivery_id, "payload", "reveal")
 
-    def reveal_body(self, delivery_id: Id) -> shapes.Body:
+    def reveal_body(self, delivery_id: ResourceId) -> shapes.Body:
         """Return the body that a transformation made. Access is recorded in the audit log."""
         return self._api.post(shapes.Body, "deliveries", delivery_id, "body", "reveal")
 
     def replay(
-        self, delivery_id: Id, *, reason: str | None = None, idempotency_key: str | None = None
+        self,
+        delivery_id: ResourceId,
+        *,
+        reason: str | None = None,
+        idempotency_key: str | None = None,
     ) -> shapes.Delivery:
         """Send a delivery again."""
         return self._api.create(
@@ -102,7 +106,7 @@ class Deliveries(_Resource):
             idempotency_key=idempotency_key,
         )
 
-    def discard(self, delivery_id: Id, *, reason: str | None = None) -> shapes.Delivery:
+    def discard(self, delivery_id: ResourceId, *, reason: str | None = None) -> shapes.Delivery:
         """Discard a delivery."""
         return self._api.post(shapes.Delivery, "deliveries", delivery_id, "discard", reason=reason)
 
@@ -113,22 +117,22 @@ class Incidents(_Resource):
     def list(
         self,
         *,
-        sub: Id | None = None,
+        sub: ResourceId | None = None,
         tenant: OwnId | None = None,
         unsettled: bool = False,
-        since: Bound = None,
-        until: Bound = None,
+        since: TimeBound = None,
+        until: TimeBound = None,
     ) -> Iterator[shapes.Incident]:
         """List incidents, newest first. ``unsettled`` ones are ongoing or have missing events."""
         traits = {"sub": sub, "tenant": tenant, "unsettled": "1" if unsettled else None}
         filters = {name: value for name, value in traits.items() if value is not None}
         return self._api.list(shapes.Incident, "incidents", **scope(since, until, filters))
 
-    def get(self, incident_id: Id) -> shapes.DetailedIncident:
+    def get(self, incident_id: ResourceId) -> shapes.DetailedIncident:
         """Return an incident with its timeline, and what has become of its events."""
         return self._api.get(shapes.DetailedIncident, "incidents", incident_id)
 
-    def send_missing(self, incident_id: Id) -> shapes.SentMissing:
+    def send_missing(self, incident_id: ResourceId) -> shapes.SentMissing:
         """Resume the subscription if it is paused, and replay the incident's missing events."""
         return self._api.post(shapes.SentMissing, "incidents", incident_id, "send-missing")
 
@@ -142,7 +146,7 @@ class Mail(_Resource):
             shapes.TestMail, "mail", "tests", recipient=recipient, idempotency_key=idempotency_key
         )
 
-    def get_test(self, mail_id: Id) -> shapes.TestMail:
+    def get_test(self, mail_id: ResourceId) -> shapes.TestMail:
         """Return what has become of a test message."""
         return self._api.get(shapes.TestMail, "mail", "tests", mail_id)
 
@@ -188,8 +192,8 @@ class Replays(_Resource):
         reason: str | None = None,
         rate_per_second: float | None = None,
         order: Order | None = None,
-        since: Bound = None,
-        until: Bound = None,
+        since: TimeBound = None,
+        until: TimeBound = None,
         idempotency_key: str | None = None,
         **traits: Unpack[DeliveryTraits],
     ) -> shapes.DetailedReplay:
@@ -205,7 +209,7 @@ class Replays(_Resource):
         )
 
     def start(
-        self, replay_id: Id, *, reason: str | None = None, confirm: int | None = None
+        self, replay_id: ResourceId, *, reason: str | None = None, confirm: int | None = None
     ) -> shapes.Replay:
         """Start a draft. Requires a reason if it has none; ``confirm`` must equal ``eligible``."""
         return self._api.post(
@@ -216,45 +220,45 @@ class Replays(_Resource):
         """List replays, newest first, without drafts."""
         return self._api.list(shapes.Replay, "replays")
 
-    def get(self, replay_id: Id) -> shapes.DetailedReplay:
+    def get(self, replay_id: ResourceId) -> shapes.DetailedReplay:
         """Return a replay and its progress."""
         return self._api.get(shapes.DetailedReplay, "replays", replay_id)
 
-    def pause(self, replay_id: Id) -> shapes.Replay:
+    def pause(self, replay_id: ResourceId) -> shapes.Replay:
         """Pause requeueing."""
         return self._api.post(shapes.Replay, "replays", replay_id, "pause")
 
-    def resume(self, replay_id: Id) -> shapes.Replay:
+    def resume(self, replay_id: ResourceId) -> shapes.Replay:
         """Resume a paused replay."""
         return self._api.post(shapes.Replay, "replays", replay_id, "resume")
 
-    def cancel(self, replay_id: Id) -> shapes.Replay:
+    def cancel(self, replay_id: ResourceId) -> shapes.Replay:
         """Cancel a replay or its draft."""
         return self._api.post(shapes.Replay, "replays", replay_id, "cancel")
 
     def redraft(
-        self, replay_id: Id, *, idempotency_key: str | None = None
+        self, replay_id: ResourceId, *, idempotency_key: str | None = None
     ) -> shapes.DetailedReplay:
         """Draft the deliveries that a cancelled or failed replay did not reach."""
         return self._api.create(
             shapes.DetailedReplay, "replays", replay_id, "redraft", idempotency_key=idempotency_key
         )
 
-    def wait(self, replay_id: Id, *, timeout: float) -> shapes.DetailedReplay:
+    def wait(self, replay_id: ResourceId, *, timeout: float) -> shapes.DetailedReplay:
         """Wait for a replay to finish, or raise ``TimeoutError`` after ``timeout`` seconds."""
         deadline = time.monotonic() + timeout
-        while (replay := self.get(replay_id))["state"] not in _FINISHED_STATES:
+        while (replay := self.get(replay_id))["state"] not in _FINISHED_REPLAY_STATES:
             if time.monotonic() > deadline:
                 raise TimeoutError(f"replay {replay_id} is {replay['state']} after {timeout:g} s")
-            threading.Event().wait(_POLL_SECONDS)
+            threading.Event().wait(_REPLAY_POLL_SECONDS)
         return replay
 
     def draft_backfill(
         self,
-        subscription_id: Id,
+        subscription_id: ResourceId,
         *,
         since: datetime | timedelta | str,
-        until: Bound = None,
+        until: TimeBound = None,
         reason: str | None = None,
         rate_per_second: float | None = None,
         idempotency_key: str | None = None,
@@ -283,8 +287,8 @@ class Discards(_Resource):
         self,
         *,
         reason: str | None = None,
-        since: Bound = None,
-        until: Bound = None,
+        since: TimeBound = None,
+        until: TimeBound = None,
         idempotency_key: str | None = None,
         **traits: Unpack[DeliveryTraits],
     ) -> shapes.Discard:
@@ -299,7 +303,7 @@ class Discards(_Resource):
         )
 
     def start(
-        self, discard_id: Id, *, reason: str | None = None, confirm: int | None = None
+        self, discard_id: ResourceId, *, reason: str | None = None, confirm: int | None = None
     ) -> shapes.Discard:
         """Start a draft. Requires a reason if it has none; ``confirm`` must equal ``eligible``."""
         return self._api.post(
@@ -310,11 +314,11 @@ class Discards(_Resource):
         """List discards, newest first, without drafts."""
         return self._api.list(shapes.Discard, "discards")
 
-    def get(self, discard_id: Id) -> shapes.Discard:
+    def get(self, discard_id: ResourceId) -> shapes.Discard:
         """Return a discard and its progress."""
         return self._api.get(shapes.Discard, "discards", discard_id)
 
-    def cancel(self, discard_id: Id) -> shapes.Discard:
+    def cancel(self, discard_id: ResourceId) -> shapes.Discard:
         """Cancel a discard or its draft."""
         return self._api.post(shapes.Discard, "discards", discard_id, "cancel")
 
@@ -346,36 +350,42 @@ class Subscriptions(_Resource):
         """List subscriptions, newest first."""
         return self._api.list(shapes.Subscription, "subscriptions", tenant=tenant)
 
-    def get(self, subscription_id: Id) -> shapes.Subscription:
+    def get(self, subscription_id: ResourceId) -> shapes.Subscription:
         """Return a subscription."""
         return self._api.get(shapes.Subscription, "subscriptions", subscription_id)
 
     def update(
-        self, subscription_id: Id, **change: Unpack[SubscriptionChange]
+        self, subscription_id: ResourceId, **change: Unpack[SubscriptionChange]
     ) -> shapes.Subscription:
         """Update the given fields. None resets a field to its default."""
         return self._api.patch(shapes.Subscription, "subscriptions", subscription_id, **change)
 
-    def delete(self, subscription_id: Id) -> None:
+    def delete(self, subscription_id: ResourceId) -> None:
         """Remove a subscription and dead-letter its pending deliveries. History is kept."""
         self._api.delete("subscriptions", subscription_id)
 
-    def pause(self, subscription_id: Id, *, reason: str | None = None) -> shapes.Subscription:
+    def pause(
+        self, subscription_id: ResourceId, *, reason: str | None = None
+    ) -> shapes.Subscription:
         """Hold a subscription's deliveries until it is resumed."""
         path = ("subscriptions", subscription_id, "pause")
         return self._api.post(shapes.Subscription, *path, reason=reason)
 
-    def turn_off(self, subscription_id: Id, *, reason: str | None = None) -> shapes.Subscription:
+    def turn_off(
+        self, subscription_id: ResourceId, *, reason: str | None = None
+    ) -> shapes.Subscription:
         """Turn a subscription off until it is resumed. Unlike a pause, this queues no events."""
         path = ("subscriptions", subscription_id, "pause")
         return self._api.post(shapes.Subscription, *path, reason=reason, off=True)
 
-    def resume(self, subscription_id: Id, **choice: Unpack[shapes.Resuming]) -> shapes.Subscription:
+    def resume(
+        self, subscription_id: ResourceId, **choice: Unpack[shapes.Resuming]
+    ) -> shapes.Subscription:
         """Resume a subscription. ``waiting="discard"`` discards the held deliveries."""
         path = ("subscriptions", subscription_id, "resume")
         return self._api.post(shapes.Subscription, *path, **choice)
 
-    def reveal_secret(self, subscription_id: Id) -> shapes.SubscriptionWithSecret:
+    def reveal_secret(self, subscription_id: ResourceId) -> shapes.SubscriptionWithSecret:
         """Return the current signing secret. The access is recorded in the audit log."""
         return self._api.post(
             shapes.SubscriptionWithSecret, "subscriptions", subscription_id, "reveal-secret"
@@ -383,7 +393,7 @@ class Subscriptions(_Resource):
 
     def rotate_secret(
         self,
-        subscription_id: Id,
+        subscription_id: ResourceId,
         *,
         overlap: timedelta | None = None,
         secret: str | None = None,
@@ -400,12 +410,12 @@ class Subscriptions(_Resource):
             idempotency_key=idempotency_key,
         )
 
-    def revoke_secret(self, subscription_id: Id) -> shapes.RevokedSecrets:
+    def revoke_secret(self, subscription_id: ResourceId) -> shapes.RevokedSecrets:
         """Revoke old secrets that are still valid after a rotation."""
         path = ("subscriptions", subscription_id, "revoke-secret")
         return self._api.post(shapes.RevokedSecrets, *path)
 
-    def public_keys(self, subscription_id: Id) -> shapes.PublicKeys:
+    def public_keys(self, subscription_id: ResourceId) -> shapes.PublicKeys:
         """Return the keys that verify a subscription's ``v1a`` (Ed25519) signatures."""
         return self._api.get(shapes.PublicKeys, "subscriptions", subscription_id, "public-keys")
 
@@ -415,7 +425,7 @@ class Subscriptions(_Resource):
 
     def test(
         self,
-        subscription_id: Id,
+        subscription_id: ResourceId,
         *,
         event_type: str | None = None,
         idempotency_key: str | None = None,
@@ -440,7 +450,7 @@ class EventTypes(_Resource):
 
     def get(self, name: str) -> shapes.DetailedCatalogueEntry:
         """Return a type with its example and schema."""
-        return self._api.get(shapes.DetailedCatalogueEntry, *self._path(name))
+        return self._api.get(shapes.DetailedCatalogueEntry, *self._url_path_segments(name))
 
     def create(
         self, name: str, *, idempotency_key: str | None = None, **fields: Unpack[EventTypeChange]
@@ -456,11 +466,13 @@ class EventTypes(_Resource):
 
     def update(self, name: str, **fields: Unpack[EventTypeChange]) -> shapes.DetailedCatalogueEntry:
         """Change the given fields. None removes an example or a schema."""
-        return self._api.patch(shapes.DetailedCatalogueEntry, *self._path(name), **fields)
+        return self._api.patch(
+            shapes.DetailedCatalogueEntry, *self._url_path_segments(name), **fields
+        )
 
     def delete(self, name: str) -> None:
         """Forget a type's description. Its events are still accepted and delivered."""
-        self._api.delete(*self._path(name))
+        self._api.delete(*self._url_path_segments(name))
 
     def import_file(
         self,
@@ -471,9 +483,9 @@ class EventTypes(_Resource):
         name_from: str | None = None,
     ) -> shapes.Imported:
         """Atomically add or update the types in an OpenAPI, AsyncAPI or Fencepost file."""
-        imported: shapes.Imported = self._api.send(
+        imported: shapes.Imported = self._api.send_with_retries(
             "POST",
-            f"{PREFIX}/event-types/import",
+            f"{API_PATH_PREFIX}/event-types/import",
             params={"validation": validation, "dry_run": int(dry_run), "name_from": name_from},
             data=content,
             headers={"Content-Type": "application/yaml"},
@@ -481,7 +493,7 @@ class EventTypes(_Resource):
         return imported
 
     @staticmethod
-    def _path(name: str) -> tuple[str, ...]:
+    def _url_path_segments(name: str) -> tuple[str, ...]:
         name = require_text("name", name)
         check_event_type(name)
         return "event-types", *name.split("/")
@@ -517,23 +529,25 @@ class Tenants(_Resource):
 
     def get(self, tenant: OwnId) -> shapes.DetailedTenant:
         """Return a tenant with its backlog and failures, or the progress of its removal."""
-        return self._api.get(shapes.DetailedTenant, *self._path(tenant))
+        return self._api.get(shapes.DetailedTenant, *self._url_path_segments(tenant))
 
     def update(self, tenant: OwnId, **limits: Unpack[shapes.TenantChange]) -> shapes.Tenant:
         """Change the given limits, contacts or features. None clears one."""
-        return self._api.patch(shapes.Tenant, *self._path(tenant), **limits)
+        return self._api.patch(shapes.Tenant, *self._url_path_segments(tenant), **limits)
 
     def delete(self, tenant: OwnId) -> None:
         """Remove a tenant and permanently erase its data. Workers finish the erasure."""
-        self._api.delete(*self._path(tenant))
+        self._api.delete(*self._url_path_segments(tenant))
 
     def pause(self, tenant: OwnId, *, reason: str | None = None) -> shapes.Tenant:
         """Hold a tenant's deliveries until it is resumed."""
-        return self._api.post(shapes.Tenant, *self._path(tenant), "pause", reason=reason)
+        return self._api.post(
+            shapes.Tenant, *self._url_path_segments(tenant), "pause", reason=reason
+        )
 
     def resume(self, tenant: OwnId, **choice: Unpack[shapes.Resuming]) -> shapes.Tenant:
         """Resume a paused tenant. ``waiting="discard"`` discards the held deliveries."""
-        return self._api.post(shapes.Tenant, *self._path(tenant), "resume", **choice)
+        return self._api.post(shapes.Tenant, *self._url_path_segments(tenant), "resume", **choice)
 
     def portal_link(
         self,
@@ -545,7 +559,7 @@ class Tenants(_Resource):
         """Create a link that logs in to the tenant's portal once."""
         return self._api.create(
             shapes.PortalLink,
-            *self._path(tenant),
+            *self._url_path_segments(tenant),
             "portal-link",
             idempotency_key=idempotency_key,
             **terms,
@@ -553,10 +567,12 @@ class Tenants(_Resource):
 
     def end_sessions(self, tenant: OwnId, **who: Unpack[shapes.PortalUser]) -> shapes.Tenant:
         """End the portal sessions and unused links of the tenant, or of one ``user``."""
-        return self._api.post(shapes.Tenant, *self._path(tenant), "end-sessions", **who)
+        return self._api.post(
+            shapes.Tenant, *self._url_path_segments(tenant), "end-sessions", **who
+        )
 
     @staticmethod
-    def _path(tenant: OwnId) -> tuple[str, ...]:
+    def _url_path_segments(tenant: OwnId) -> tuple[str, ...]:
         return "tenants", *map(unquote, tenant_path_segment(check_tenant(tenant)).split("/"))
 
 
@@ -575,16 +591,16 @@ class Users(_Resource):
         """List users by name, including disabled ones."""
         return self._api.get(shapes.Listing[shapes.User], "users")["data"]
 
-    def get(self, user_id: Id) -> shapes.UserWithSessions:
+    def get(self, user_id: ResourceId) -> shapes.UserWithSessions:
         """Return a user and their open sessions."""
         return self._api.get(shapes.UserWithSessions, "users", user_id)
 
-    def set_role(self, user_id: Id, role: str) -> shapes.User:
+    def set_role(self, user_id: ResourceId, role: str) -> shapes.User:
         """Change a user's role and end their sessions."""
         return self._api.post(shapes.User, "users", user_id, "set-role", role=role)
 
     def reset_password(
-        self, user_id: Id, *, idempotency_key: str | None = None
+        self, user_id: ResourceId, *, idempotency_key: str | None = None
     ) -> shapes.UserWithLogin:
         """Clear a user's password. They set a new one at ``login_url``."""
         return self._api.create(
@@ -595,15 +611,15 @@ class Users(_Resource):
             idempotency_key=idempotency_key,
         )
 
-    def disable(self, user_id: Id) -> shapes.User:
+    def disable(self, user_id: ResourceId) -> shapes.User:
         """Disable a user immediately."""
         return self._api.post(shapes.User, "users", user_id, "disable")
 
-    def enable(self, user_id: Id) -> shapes.User:
+    def enable(self, user_id: ResourceId) -> shapes.User:
         """Enable a disabled user."""
         return self._api.post(shapes.User, "users", user_id, "enable")
 
-    def end_sessions(self, user_id: Id, *, session_id: str | None = None) -> shapes.User:
+    def end_sessions(self, user_id: ResourceId, *, session_id: str | None = None) -> shapes.User:
         """End one or all of a user's sessions."""
         return self._api.post(shapes.User, "users", user_id, "end-sessions", session_id=session_id)
 
@@ -633,6 +649,6 @@ class Tokens(_Resource):
         """List tokens, newest first, including revoked and expired ones."""
         return self._api.get(shapes.Listing[shapes.Token], "tokens", tenant=tenant)["data"]
 
-    def revoke(self, token_id: Id) -> shapes.RevokedToken:
+    def revoke(self, token_id: ResourceId) -> shapes.RevokedToken:
         """Revoke a token immediately. Its ``children`` stay valid."""
         return self._api.post(shapes.RevokedToken, "tokens", token_id, "revoke")

@@ -14,9 +14,9 @@ from fencepost.errors import FencepostError
 from fencepost.text import escape_to_one_line, mask_url
 from fencepost.trust.adapter import SystemTrustAdapter
 
-CONNECTIONS: Final = 8
+MAX_HTTP_CONNECTIONS: Final = 8
 _PAGE_SIZE: Final = 250
-_CONNECT_READ_SECONDS: Final = (10, 60)
+_TIMEOUTS_SECONDS: Final = (10, 60)
 
 
 class SvixError(FencepostError):
@@ -28,7 +28,7 @@ class SvixError(FencepostError):
         self.code = code
 
 
-class Svix:
+class SvixClient:
     """A session with one Svix server, which threads may share.
 
     It retries after a 429 and other transient failures, for about a minute in total.
@@ -50,17 +50,17 @@ class Svix:
         )
         self._session = requests.Session()
         # Pass the token as auth, not as a header, so that a .netrc entry cannot override it.
-        self._session.auth = self._authorize
+        self._session.auth = self._add_bearer_token
         for scheme in ("https://", "http://"):
             self._session.mount(
-                scheme, SystemTrustAdapter(max_retries=retry, pool_maxsize=CONNECTIONS)
+                scheme, SystemTrustAdapter(max_retries=retry, pool_maxsize=MAX_HTTP_CONNECTIONS)
             )
 
     def close(self) -> None:
         """Close pooled connections."""
         self._session.close()
 
-    def _authorize(self, request: requests.PreparedRequest) -> requests.PreparedRequest:
+    def _add_bearer_token(self, request: requests.PreparedRequest) -> requests.PreparedRequest:
         request.headers["Authorization"] = f"Bearer {self._token}"
         return request
 
@@ -72,7 +72,7 @@ class Svix:
             response = self._session.get(
                 self._url + path,
                 params=params,
-                timeout=_CONNECT_READ_SECONDS,
+                timeout=_TIMEOUTS_SECONDS,
                 allow_redirects=False,
             )
         except (requests.RequestException, ValueError) as error:
@@ -95,7 +95,9 @@ class Svix:
             problem += "; --url must be Svix's API, such as https://api.eu.svix.com"
         raise SvixError(escape_to_one_line(f"{request_label}: {problem}"), status, code)
 
-    def pages(self, *segments: str, **params: str | int) -> Iterator[list[dict[str, Any]]]:
+    def iter_list_pages(
+        self, *segments: str, **params: str | int
+    ) -> Iterator[list[dict[str, Any]]]:
         """Yield each page of one of Svix's paginated lists, oldest items first."""
         params |= {"limit": _PAGE_SIZE, "order": "ascending"}
         while True:

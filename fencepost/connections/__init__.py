@@ -11,33 +11,33 @@ from typing import Final
 import psycopg
 
 from fencepost.connections import on_asyncpg, on_django, on_psycopg, on_psycopg2, on_sqlalchemy
-from fencepost.connections.server_errors import server_error, wrong_node
+from fencepost.connections.server_errors import as_wrong_node_error, extract_postgres_error
 from fencepost.connections.statements import (
     AnyConnection,
-    AsyncRun,
+    AsyncStatementRunner,
     Parameters,
     Rows,
-    Run,
-    Steps,
-    follow,
-    follow_async,
+    StatementGenerator,
+    StatementRunner,
+    run_statements,
+    run_statements_async,
 )
 
 __all__ = [
     "AnyConnection",
-    "AsyncRun",
+    "AsyncStatementRunner",
     "Parameters",
     "Rows",
-    "Run",
-    "Steps",
-    "address",
-    "database_of",
-    "follow",
-    "follow_async",
-    "join",
-    "join_async",
-    "server_error",
-    "wrong_node",
+    "StatementGenerator",
+    "StatementRunner",
+    "as_wrong_node_error",
+    "connection_string",
+    "database_identity",
+    "extract_postgres_error",
+    "join_transaction",
+    "join_transaction_async",
+    "run_statements",
+    "run_statements_async",
 ]
 
 _SUPPORTED_LIBRARIES: Final = frozenset(
@@ -45,7 +45,9 @@ _SUPPORTED_LIBRARIES: Final = frozenset(
 )
 
 
-def join(connection: AnyConnection, *, advice: str = "", in_transaction: bool = True) -> Run:
+def join_transaction(
+    connection: AnyConnection, *, advice: str = "", in_transaction: bool = True
+) -> StatementRunner:
     """Return a function that runs statements in the caller's transaction and never commits.
 
     Read-only callers can pass ``in_transaction=False``.
@@ -55,7 +57,7 @@ def join(connection: AnyConnection, *, advice: str = "", in_transaction: bool = 
         TypeError: The connection is asynchronous or unsupported. If unsupported, the message ends
             with ``advice``.
     """
-    library, connection = _library_and_connection(connection, advice)
+    library, connection = _detect_library_and_unwrap(connection, advice)
     match library:
         case "psycopg":
             return on_psycopg.join_transaction(connection, in_transaction=in_transaction)
@@ -72,11 +74,11 @@ def join(connection: AnyConnection, *, advice: str = "", in_transaction: bool = 
             )
 
 
-async def join_async(
+async def join_transaction_async(
     connection: AnyConnection, *, advice: str = "", in_transaction: bool = True
-) -> AsyncRun:
+) -> AsyncStatementRunner:
     """Return a coroutine function that runs statements in the caller's async transaction."""
-    library, connection = _library_and_connection(connection, advice)
+    library, connection = _detect_library_and_unwrap(connection, advice)
     match library:
         case "async psycopg":
             return on_psycopg.join_transaction_async(connection, in_transaction=in_transaction)
@@ -98,14 +100,14 @@ async def join_async(
             )
 
 
-def address(connection: AnyConnection) -> str:
+def connection_string(connection: AnyConnection) -> str:
     """Return a connection's connection string, including the password."""
-    library, connection = _library_and_connection(connection)
+    library, connection = _detect_library_and_unwrap(connection)
     match library:
         case "django":
-            return address(on_django.driver_connection_of(connection))
+            return connection_string(on_django.driver_connection_of(connection))
         case "sqlalchemy":
-            return address(on_sqlalchemy.driver_connection_of(connection))
+            return connection_string(on_sqlalchemy.driver_connection_of(connection))
         case "async sqlalchemy":
             raise TypeError(
                 "pass this function to run_sync(), as in: await conn.run_sync(testing.install)"
@@ -118,9 +120,9 @@ def address(connection: AnyConnection) -> str:
             return on_psycopg.connection_string(connection)
 
 
-def database_of(connection: AnyConnection) -> object:
+def database_identity(connection: AnyConnection) -> object:
     """Return a hashable value that identifies a connection's database."""
-    library, connection = _library_and_connection(connection)
+    library, connection = _detect_library_and_unwrap(connection)
     match library:
         case "sqlalchemy" | "async sqlalchemy":
             return on_sqlalchemy.database_identity(connection)
@@ -137,14 +139,16 @@ def database_of(connection: AnyConnection) -> object:
             return libpq.host, libpq.port, libpq.db
 
 
-def _library_and_connection(handle: AnyConnection, advice: str = "") -> tuple[str, AnyConnection]:
+def _detect_library_and_unwrap(
+    handle: AnyConnection, advice: str = ""
+) -> tuple[str, AnyConnection]:
     """Return the library's name and the underlying connection, or raise TypeError."""
     connection = _unwrap_connection(handle)
     if isinstance(connection, psycopg.Connection):
         return "psycopg", connection
     if isinstance(connection, psycopg.AsyncConnection):
         return "async psycopg", connection
-    library = _library_of(connection.__class__)
+    library = _library_of_class(connection.__class__)
     if library is None or not _is_connection(library, connection):
         raise _unsupported_type_error(handle, advice)
     if library == "sqlalchemy" and hasattr(connection, "run_sync"):
@@ -154,7 +158,7 @@ def _library_and_connection(handle: AnyConnection, advice: str = "") -> tuple[st
 
 def _unwrap_connection(handle: AnyConnection) -> AnyConnection:
     """Return the connection behind a cursor, a scoped session or a pool's proxy."""
-    match _library_of(handle.__class__):
+    match _library_of_class(handle.__class__):
         case "psycopg" | "psycopg2" if hasattr(handle, "fetchall"):
             return handle.connection
         case "django" if hasattr(handle, "fetchall"):
@@ -182,7 +186,7 @@ def _is_connection(library: str, value: AnyConnection) -> bool:
 
 
 @lru_cache(maxsize=256)
-def _library_of(kind: type) -> str | None:
+def _library_of_class(kind: type) -> str | None:
     """Return the name of the supported library that defines a class or one of its bases.
 
     Pass ``value.__class__``, not ``type(value)``, because proxies forward that attribute.
@@ -193,7 +197,7 @@ def _library_of(kind: type) -> str | None:
 
 def _unsupported_type_error(value: AnyConnection, advice: str) -> TypeError:
     kind = value.__class__
-    if _library_of(kind) is not None:
+    if _library_of_class(kind) is not None:
         advice = ". Pass the connection or session that makes your change, not a pool or an engine"
     return TypeError(
         "expected a psycopg, psycopg2, asyncpg or Django connection, or an SQLAlchemy session or"

@@ -12,7 +12,7 @@ from psycopg.conninfo import make_conninfo
 
 from fencepost.connections.statements import (
     AnyConnection,
-    AsyncRun,
+    AsyncStatementRunner,
     Parameters,
     Rows,
     translate_for_asyncpg,
@@ -20,7 +20,7 @@ from fencepost.connections.statements import (
 from fencepost.errors import NotInTransactionError
 
 
-def join_transaction(connection: AnyConnection, *, in_transaction: bool) -> AsyncRun:
+def join_transaction(connection: AnyConnection, *, in_transaction: bool) -> AsyncStatementRunner:
     """Return a function that runs statements on the connection."""
     from asyncpg import Record  # noqa: PLC0415 - not a dependency
 

@@ -12,19 +12,19 @@ from fencepost.connections.statements import (
     AnyConnection,
     Parameters,
     Rows,
-    Run,
+    StatementRunner,
     translate_for_psycopg2,
 )
 from fencepost.errors import NotInTransactionError
 
-STRICT_TESTS_ENV_VAR: Final = "_FENCEPOST_STRICT_TESTS"
+IGNORE_TEST_ATOMIC_ENV_VAR: Final = "_FENCEPOST_STRICT_TESTS"
 """Environment variable that stops a TestCase's own transaction from counting as the caller's.
 
 ``testing.install`` sets it, and the processes of parallel tests inherit it.
 """
 
 
-def join_transaction(connection: AnyConnection, *, in_transaction: bool) -> Run:
+def join_transaction(connection: AnyConnection, *, in_transaction: bool) -> StatementRunner:
     """Return a function that runs statements through Django's cursors."""
     _require_postgresql(connection)
     if in_transaction:
@@ -69,7 +69,7 @@ def _require_transaction(connection: AnyConnection) -> None:
         raise NotInTransactionError(
             "Django has no transaction here: call this inside `with transaction.atomic():`"
         )
-    if _has_only_test_transaction(connection) and os.environ.get(STRICT_TESTS_ENV_VAR):
+    if _has_only_test_transaction(connection) and os.environ.get(IGNORE_TEST_ATOMIC_ENV_VAR):
         raise NotInTransactionError(
             "Django has no transaction here but that of the TestCase, so this would fail when"
             " served: call it inside `with transaction.atomic():`"

@@ -16,13 +16,15 @@ from psycopg.adapt import Loader
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 
-from fencepost.connections.statements import AsyncRun, Parameters, Rows, Run
+from fencepost.connections.statements import AsyncStatementRunner, Parameters, Rows, StatementRunner
 from fencepost.errors import NotInTransactionError
 
 _Connection: TypeAlias = psycopg.Connection[Any] | psycopg.AsyncConnection[Any]
 
 
-def join_transaction(connection: psycopg.Connection[Any], *, in_transaction: bool) -> Run:
+def join_transaction(
+    connection: psycopg.Connection[Any], *, in_transaction: bool
+) -> StatementRunner:
     """Return a function that runs statements on the connection."""
     if in_transaction:
         _require_transaction(connection, "with")
@@ -30,7 +32,7 @@ def join_transaction(connection: psycopg.Connection[Any], *, in_transaction: boo
     def run_statement(statement: str, parameters: Parameters) -> Rows:
         # Avoid connection.cursor(): the caller may have set its own cursor and row factories.
         with psycopg.Cursor(connection, row_factory=tuple_row) as cursor:
-            _force_text_as_str(cursor)
+            _load_text_columns_as_str(cursor)
             return cursor.execute(statement.encode(), parameters, prepare=False).fetchall()
 
     return run_statement
@@ -38,14 +40,14 @@ def join_transaction(connection: psycopg.Connection[Any], *, in_transaction: boo
 
 def join_transaction_async(
     connection: psycopg.AsyncConnection[Any], *, in_transaction: bool
-) -> AsyncRun:
+) -> AsyncStatementRunner:
     """Like ``join_transaction``, for an asynchronous connection."""
     if in_transaction:
         _require_transaction(connection, "async with")
 
     async def run_statement(statement: str, parameters: Parameters) -> Rows:
         async with psycopg.AsyncCursor(connection, row_factory=tuple_row) as cursor:
-            _force_text_as_str(cursor)
+            _load_text_columns_as_str(cursor)
             await cursor.execute(statement.encode(), parameters, prepare=False)
             return await cursor.fetchall()
 
@@ -74,7 +76,7 @@ class _Utf8Loader(Loader):
         return bytes(data).decode()
 
 
-def _force_text_as_str(cursor: psycopg.Cursor[Any] | psycopg.AsyncCursor[Any]) -> None:
+def _load_text_columns_as_str(cursor: psycopg.Cursor[Any] | psycopg.AsyncCursor[Any]) -> None:
     """Make this cursor return text as ``str``: under SQL_ASCII psycopg would return bytes."""
     if cursor.connection.info.encoding == "ascii":
         cursor.adapters.register_loader("text", _Utf8Loader)

@@ -9,13 +9,13 @@ from fencepost.connections.statements import (
     AnyConnection,
     Parameters,
     Rows,
-    Run,
+    StatementRunner,
     translate_for_psycopg2,
 )
 from fencepost.errors import NotInTransactionError
 
 
-def join_transaction(connection: AnyConnection, *, in_transaction: bool) -> Run:
+def join_transaction(connection: AnyConnection, *, in_transaction: bool) -> StatementRunner:
     """Return a function that runs statements on the connection."""
     from psycopg2 import extensions  # noqa: PLC0415 - not a dependency
 
@@ -26,11 +26,11 @@ def join_transaction(connection: AnyConnection, *, in_transaction: bool) -> Run:
             rows: Rows = cursor.fetchall()
             return rows
 
-    if in_transaction and connection.autocommit and _is_idle(connection):
+    if in_transaction and connection.autocommit and _is_outside_transaction(connection):
         run_statement(
             "SELECT 1", {}
         )  # inside `with conn:`, psycopg2 sends BEGIN with the first statement
-        if _is_idle(connection):
+        if _is_outside_transaction(connection):
             raise NotInTransactionError(
                 "the connection is in autocommit: call this inside `with conn:`"
             )
@@ -47,5 +47,5 @@ def connection_string(connection: AnyConnection) -> str:
     )
 
 
-def _is_idle(connection: AnyConnection) -> bool:
+def _is_outside_transaction(connection: AnyConnection) -> bool:
     return bool(connection.get_transaction_status() == TransactionStatus.IDLE)

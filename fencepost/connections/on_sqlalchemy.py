@@ -9,19 +9,21 @@ from __future__ import annotations
 from fencepost.connections.on_psycopg import no_prepared_statements
 from fencepost.connections.statements import (
     AnyConnection,
-    AsyncRun,
+    AsyncStatementRunner,
     Parameters,
     Rows,
-    Run,
+    StatementRunner,
     translate_for_asyncpg,
     translate_for_psycopg2,
 )
 from fencepost.errors import NotInTransactionError
 
 
-def join_transaction(session_or_conn: AnyConnection, advice: str, *, in_transaction: bool) -> Run:
+def join_transaction(
+    session_or_conn: AnyConnection, advice: str, *, in_transaction: bool
+) -> StatementRunner:
     """Return a function that runs statements on a Session or Connection."""
-    connection = _connection_of(session_or_conn)
+    connection = _connection_of_session(session_or_conn)
 
     def execute_and_fetch(statement: str, arguments: object) -> Rows:
         rows: Rows = connection.exec_driver_sql(statement, arguments).fetchall()
@@ -51,7 +53,7 @@ def join_transaction(session_or_conn: AnyConnection, advice: str, *, in_transact
 
 async def join_transaction_async(
     session_or_conn: AnyConnection, advice: str, *, in_transaction: bool
-) -> AsyncRun:
+) -> AsyncStatementRunner:
     """Like ``join_transaction``, for an AsyncSession or AsyncConnection."""
     run = await session_or_conn.run_sync(join_transaction, advice, in_transaction=in_transaction)
 
@@ -64,7 +66,7 @@ async def join_transaction_async(
 
 def driver_connection_of(session_or_conn: AnyConnection) -> AnyConnection:
     """Return the driver's connection under a Session or Connection."""
-    return _connection_of(session_or_conn).connection.driver_connection
+    return _connection_of_session(session_or_conn).connection.driver_connection
 
 
 def database_identity(session_or_conn: AnyConnection) -> object:
@@ -74,7 +76,7 @@ def database_identity(session_or_conn: AnyConnection) -> object:
     return session_or_conn.engine.url
 
 
-def _connection_of(session_or_conn: AnyConnection) -> AnyConnection:
+def _connection_of_session(session_or_conn: AnyConnection) -> AnyConnection:
     if not hasattr(session_or_conn, "get_bind"):
         return session_or_conn
     if not session_or_conn.in_transaction() and not getattr(session_or_conn, "autobegin", True):

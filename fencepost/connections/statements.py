@@ -15,16 +15,16 @@ from typing import Any, Final, TypeAlias, TypeVar, cast
 AnyConnection: TypeAlias = Any  # untyped, since the connection's library may not be installed
 Parameters: TypeAlias = Mapping[str, object]
 Rows: TypeAlias = Sequence[Sequence[Any]]
-Run: TypeAlias = Callable[[str, Parameters], Rows]
-AsyncRun: TypeAlias = Callable[[str, Parameters], Awaitable[Rows]]
+StatementRunner: TypeAlias = Callable[[str, Parameters], Rows]
+AsyncStatementRunner: TypeAlias = Callable[[str, Parameters], Awaitable[Rows]]
 _T = TypeVar("_T")
-Steps: TypeAlias = Generator[tuple[str, Parameters], Rows, _T]
+StatementGenerator: TypeAlias = Generator[tuple[str, Parameters], Rows, _T]
 """A generator that yields statements and receives their rows, so sync and async code share it."""
 
 _PLACEHOLDER_PATTERN: Final = re.compile(r"%%|%\((?P<name>\w+)\)[sb](?P<array>::\w+\[\])?")
 
 
-def follow(steps: Steps[_T], run: Run) -> _T:
+def run_statements(steps: StatementGenerator[_T], run: StatementRunner) -> _T:
     """Run the statements that ``steps`` yields, and return its result."""
     try:
         call = next(steps)
@@ -34,7 +34,7 @@ def follow(steps: Steps[_T], run: Run) -> _T:
         return cast("_T", end.value)
 
 
-async def follow_async(steps: Steps[_T], run: AsyncRun) -> _T:
+async def run_statements_async(steps: StatementGenerator[_T], run: AsyncStatementRunner) -> _T:
     """Await the statements that ``steps`` yields, and return its result."""
     try:
         call = next(steps)

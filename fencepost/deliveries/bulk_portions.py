@@ -30,7 +30,7 @@ def merge_portions(portions_by_node: Mapping[str, B], fleet: Container[str]) -> 
     parts = [
         each for name, each in sorted(portions_by_node.items()) if counts.get(name) is not None
     ]
-    portions = _portions_with_work(portions_by_node, counts, fleet)
+    portions = _portions_with_deliveries(portions_by_node, counts, fleet)
     unread_count = sum(counts[name] or 0 for name, portion in portions.items() if portion is None)
     state = _overall_state(portions.values(), parts)
     total = _sum_portions(parts)
@@ -45,7 +45,7 @@ def merge_portions(portions_by_node: Mapping[str, B], fleet: Container[str]) -> 
     )
 
 
-def _portions_with_work(
+def _portions_with_deliveries(
     portions_by_node: Mapping[str, B], counts: Mapping[str, int | None], fleet: Container[str]
 ) -> dict[str, B | None]:
     """Return the portion of each node that has deliveries, or None if it did not respond."""
@@ -99,7 +99,7 @@ def _merge_replay_fields(parts: Sequence[Replay]) -> dict[str, Any]:
     }
 
 
-def merge_subscription_parts(
+def merge_replay_progress(
     parts_per_node: Sequence[Sequence[SubscriptionReplayProgress]], limit: int
 ) -> Sequence[SubscriptionReplayProgress]:
     """Sum a replay's progress per subscription over all nodes, and return the ``limit`` largest."""
@@ -123,7 +123,7 @@ def _sum_replay_parts(
     )
 
 
-def node_subscription_shares(
+def node_delivery_fractions(
     node_counts: Mapping[UUID, int], counts_per_node: Iterable[Mapping[UUID, int]]
 ) -> dict[UUID, float]:
     """Return one node's fraction of the deliveries of each subscription that spans nodes."""

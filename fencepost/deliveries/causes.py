@@ -15,8 +15,8 @@ from fencepost.deliveries.dead_letters import FailureTally
 from fencepost.deliveries.filters import DeliveryFilter, StatusCodeRange
 from fencepost.models import ErrorClass
 
-MIN_HOSTS_FOR_OUR_FAULT: Final = 3
-FAILURE_ONSET_WINDOW: Final = timedelta(minutes=15)
+MIN_HOSTS_TO_BLAME_SENDER: Final = 3
+FAILING_TOGETHER_WINDOW: Final = timedelta(minutes=15)
 """If enough hosts begin to fail within this time, the fault is probably the sender's."""
 
 _LOCAL_FAULT_HINTS: Final[Mapping[str, str]] = {
@@ -36,7 +36,7 @@ _CONFIG_ERROR_HINTS: Final[Mapping[str, str]] = {
     ErrorClass.TRANSFORM_FAILED: "Correct the transformation.",
     ErrorClass.TOKEN_UNAVAILABLE: "The OAuth2 server gave no token. Check it and the credentials.",
 }
-_SHARED_FAILURE_HINTS: Final[Mapping[str | int, str]] = {
+_MANY_HOSTS_FAILING_HINTS: Final[Mapping[str | int, str]] = {
     ErrorClass.DNS: "the workers' DNS resolver",
     ErrorClass.TLS: "the workers' CA certificates and clock",
     **dict.fromkeys(
@@ -49,7 +49,7 @@ _SHARED_FAILURE_HINTS: Final[Mapping[str | int, str]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class SharedCause:
+class FailureCause:
     """Failed deliveries with the same error class and status, of any subscription."""
 
     error: str
@@ -62,47 +62,47 @@ class SharedCause:
     is_replayable: bool  # whether any of the dead letters can be sent again
 
     @property
-    def subscriptions(self) -> int:
+    def subscription_count(self) -> int:
         """The number of subscriptions affected."""
         return len(self.subscription_ids)
 
     @property
-    def hosts(self) -> int:
+    def host_count(self) -> int:
         """The number of hosts affected."""
         return len(self.began)
 
     @property
     def hosts_failing_together(self) -> int:
-        """The largest number of hosts that began to fail within one ``FAILURE_ONSET_WINDOW``."""
+        """The largest number of hosts that began to fail within one ``FAILING_TOGETHER_WINDOW``."""
         starts = sorted(self.began.values())
-        return max(bisect(starts, at + FAILURE_ONSET_WINDOW) - n for n, at in enumerate(starts))
+        return max(bisect(starts, at + FAILING_TOGETHER_WINDOW) - n for n, at in enumerate(starts))
 
     @property
-    def first_at(self) -> datetime:
+    def first_failure_at(self) -> datetime:
         """When the first host began to fail."""
         return min(self.began.values())
 
     @property
-    def verdict(self) -> tuple[str, str]:
+    def blame_and_hint(self) -> tuple[str, str]:
         """Who is probably at fault for these failures, and why or what to check."""
         if self.error in _LOCAL_FAULT_HINTS:
             return "Us", _LOCAL_FAULT_HINTS[self.error]
         if self.error in _CONFIG_ERROR_HINTS:
             return "Settings", _CONFIG_ERROR_HINTS[self.error]
-        check = _SHARED_FAILURE_HINTS.get(self.status or self.error)
-        if check and self.hosts_failing_together >= MIN_HOSTS_FOR_OUR_FAULT:
+        check = _MANY_HOSTS_FAILING_HINTS.get(self.status or self.error)
+        if check and self.hosts_failing_together >= MIN_HOSTS_TO_BLAME_SENDER:
             return (
                 "Likely us",
                 f"{self.hosts_failing_together} hosts began to fail together. Check {check}.",
             )
         if self.status:
             return "Likely them", "The request arrived, and this was the response."
-        if self.hosts < MIN_HOSTS_FOR_OUR_FAULT:
-            hosts = "one host" if self.hosts == 1 else "two hosts"
+        if self.host_count < MIN_HOSTS_TO_BLAME_SENDER:
+            hosts = "one host" if self.host_count == 1 else "two hosts"
             return "Likely them", f"Only {hosts} so far."
         return "Likely them", "The hosts began to fail at different times."
 
-    def scope(self, list_filter: DeliveryFilter) -> DeliveryFilter:
+    def narrow_filter(self, list_filter: DeliveryFilter) -> DeliveryFilter:
         """Narrow a list filter to the deliveries with this cause's error class and status."""
         return replace(
             list_filter,
@@ -112,10 +112,10 @@ class SharedCause:
 
 
 @dataclass(frozen=True, slots=True)
-class Causes:
+class RankedCauses:
     """The causes that match a filter, the most widespread first."""
 
-    rows: Sequence[SharedCause]
+    rows: Sequence[FailureCause]
     is_exact: bool
 
 
@@ -124,7 +124,7 @@ def causes_from_tallies(
     retrying: Iterable[FailureTally],
     origins: Mapping[UUID, str],
     removed: Container[UUID] = (),
-) -> list[SharedCause]:
+) -> list[FailureCause]:
     """Sum failure counts by cause, leaving out the subscriptions that are not in ``origins``."""
     dead_by_cause = _group_tallies_by_cause(dead, origins)
     retrying_by_cause = _group_tallies_by_cause(retrying, origins)
@@ -135,13 +135,13 @@ def causes_from_tallies(
         retrying_tallies = retrying_by_cause[error, status]
         all_tallies = dead_tallies + retrying_tallies
         has_endpoint = any(each.subscription_id not in removed for each in dead_tallies)
-        cause = SharedCause(
+        cause = FailureCause(
             error,
             status,
             dead=sum(each.count for each in dead_tallies),
             retrying=sum(each.count for each in retrying_tallies),
             subscription_ids=frozenset(each.subscription_id for each in all_tallies),
-            began=_earliest_start_by_host(
+            began=_first_failure_by_host(
                 (hosts[origins[each.subscription_id]], each.first_at) for each in all_tallies
             ),
             last_at=max(each.last_at for each in all_tallies),
@@ -161,41 +161,41 @@ def _group_tallies_by_cause(
     return grouped
 
 
-def merge_causes(causes_per_node: Sequence[Causes], maximum: int) -> Causes:
+def merge_causes(causes_per_node: Sequence[RankedCauses], maximum: int) -> RankedCauses:
     """Add up the causes of several nodes, counting each subscription and host only once."""
     if len(causes_per_node) == 1:
         return causes_per_node[0]
-    return Causes(
+    return RankedCauses(
         _sum_and_rank_causes(row for each in causes_per_node for row in each.rows)[:maximum],
         all(each.is_exact and len(each.rows) < maximum for each in causes_per_node),
     )
 
 
-def _sum_and_rank_causes(causes: Iterable[SharedCause]) -> list[SharedCause]:
-    by_cause: dict[tuple[str, int], list[SharedCause]] = defaultdict(list)
+def _sum_and_rank_causes(causes: Iterable[FailureCause]) -> list[FailureCause]:
+    by_cause: dict[tuple[str, int], list[FailureCause]] = defaultdict(list)
     for cause in causes:
         by_cause[cause.error, cause.status].append(cause)
-    return _most_widespread_first(map(_combine_causes, by_cause.values()))
+    return _most_widespread_first(map(_sum_identical_causes, by_cause.values()))
 
 
-def _most_widespread_first(causes: Iterable[SharedCause]) -> list[SharedCause]:
-    return sorted(causes, key=lambda each: (-each.subscriptions, each.error, each.status))
+def _most_widespread_first(causes: Iterable[FailureCause]) -> list[FailureCause]:
+    return sorted(causes, key=lambda each: (-each.subscription_count, each.error, each.status))
 
 
-def _earliest_start_by_host(
+def _first_failure_by_host(
     starts: Iterable[tuple[str | None, datetime]],
 ) -> dict[str | None, datetime]:
     # Sort the latest first: dict() keeps a host's last entry, which is then its earliest time.
     return dict(sorted(starts, key=lambda start: start[1], reverse=True))
 
 
-def _combine_causes(causes: Sequence[SharedCause]) -> SharedCause:
+def _sum_identical_causes(causes: Sequence[FailureCause]) -> FailureCause:
     return replace(
         causes[0],
         dead=sum(each.dead for each in causes),
         retrying=sum(each.retrying for each in causes),
         subscription_ids=frozenset(id_ for each in causes for id_ in each.subscription_ids),
-        began=_earliest_start_by_host(start for each in causes for start in each.began.items()),
+        began=_first_failure_by_host(start for each in causes for start in each.began.items()),
         last_at=max(each.last_at for each in causes),
         is_replayable=any(each.is_replayable for each in causes),
     )

@@ -87,7 +87,7 @@ _TEXTS_BY_ERROR_CLASS: Final[Mapping[str | None, tuple[str, str]]] = {
     ErrorClass.SUBSCRIPTION_REMOVED: ("The endpoint was removed", ""),
 }
 """For each error class, what happened and what to do. Any other class is shown as our fault."""
-_STATUS_HINTS: Final[Mapping[int | None, str]] = {
+_HINTS_BY_HTTP_STATUS: Final[Mapping[int | None, str]] = {
     **dict.fromkeys(
         (400, 401),
         "Check that it verifies the raw body with the current secret, and asks for no login.",
@@ -106,18 +106,18 @@ _STATUS_HINTS: Final[Mapping[int | None, str]] = {
 }
 NO_TLS_MESSAGE: Final = "the server does not speak TLS on this port"
 OLD_TLS_MESSAGE: Final = "the server offers neither TLS 1.2 nor 1.3"
-NO_CIPHER_MESSAGE: Final = "none of our ciphers"
+NO_SHARED_CIPHER_MESSAGE: Final = "none of our ciphers"
 REQUEST_UNREAD_MESSAGE: Final = "but had not read the whole request"
-CLIENT_CERT_MESSAGE: Final = "the server may have rejected the client certificate"
-_MESSAGE_HINTS: Final = {
-    CLIENT_CERT_MESSAGE: (
+CLIENT_CERT_REJECTED_MESSAGE: Final = "the server may have rejected the client certificate"
+_HINTS_BY_ERROR_MESSAGE: Final = {
+    CLIENT_CERT_REJECTED_MESSAGE: (
         "Check that it accepts the endpoint's client certificate, and look for a crash in its log."
     ),
     "its head is too long": "Answer with shorter headers.",
     "it has more than": "Answer with fewer headers.",
     REQUEST_UNREAD_MESSAGE: "Read the request's body to its end, also if you answer first.",
     OLD_TLS_MESSAGE: "Turn on TLS 1.2 or 1.3.",
-    NO_CIPHER_MESSAGE: "Check that it serves this name, with TLS 1.3 or with ECDHE ciphers"
+    NO_SHARED_CIPHER_MESSAGE: "Check that it serves this name, with TLS 1.3 or with ECDHE ciphers"
     " in TLS 1.2.",
     NO_TLS_MESSAGE: "That port answers in plain HTTP. Put your server's HTTPS port into the URL.",
     "self signed": (
@@ -139,7 +139,7 @@ _TEXT_BY_TRAIL_STATE: Final[Mapping[str, str]] = {
     State.DLQ: "We stopped trying",
     Fact.LEASE_EXPIRED: _OUR_FAULT_TEXTS[0],
 }
-FIXABLE_WAIT_TEXTS: Final[Mapping[object, tuple[str, str]]] = {
+FIXABLE_RELEASE_TEXTS: Final[Mapping[object, tuple[str, str]]] = {
     "token_unavailable": (
         "We could not get an OAuth2 token from your token server",
         "Check that it is running, and the endpoint's token URL, client id and secret.",
@@ -151,13 +151,15 @@ FIXABLE_WAIT_TEXTS: Final[Mapping[object, tuple[str, str]]] = {
 }
 """Release reasons that the endpoint's owner can fix, with advice. A release uses no attempt."""
 FILTERED_OUT_TEXT: Final = "The endpoint's filter left this event out"
-_RELEASE_TEXTS: Final[Mapping[object, str]] = {
-    **{reason: text for reason, (text, _) in FIXABLE_WAIT_TEXTS.items()},
+_TEXT_BY_RELEASE_REASON: Final[Mapping[object, str]] = {
+    **{reason: text for reason, (text, _) in FIXABLE_RELEASE_TEXTS.items()},
     "paused": "The endpoint was paused",
     "tenant_paused": "We had paused your deliveries",
     "limited": "A sending limit was reached",
 }
-EXPRESSION_ERRORS: Final = frozenset({ErrorClass.FILTER_FAILED, ErrorClass.TRANSFORM_FAILED})
+FILTER_OR_TRANSFORM_ERRORS: Final = frozenset(
+    {ErrorClass.FILTER_FAILED, ErrorClass.TRANSFORM_FAILED}
+)
 _ANONYMOUS_OPERATOR: Final = "an operator"  # tenants' views show this instead of an operator's name
 
 
@@ -186,14 +188,16 @@ def suggest_fix(
         ErrorClass.BAD_RESPONSE,
     }
     message = (error_message or "").replace("self-", "self ") if has_useful_message else ""
-    for substring, hint in _MESSAGE_HINTS.items():
+    for substring, hint in _HINTS_BY_ERROR_MESSAGE.items():
         if substring in message:
             return hint
     if status and error == ErrorClass.BAD_RESPONSE:
         return "Compare its status and body with what the endpoint counts as success."
     if not error:
         return ""
-    return _STATUS_HINTS.get(status) or _TEXTS_BY_ERROR_CLASS.get(error, _OUR_FAULT_TEXTS)[1]
+    return (
+        _HINTS_BY_HTTP_STATUS.get(status) or _TEXTS_BY_ERROR_CLASS.get(error, _OUR_FAULT_TEXTS)[1]
+    )
 
 
 def failed_filter_condition(row: TrailRow) -> str | None:
@@ -242,7 +246,7 @@ def describe_trail_row(row: TrailRow) -> str:
         case State.RETRIED:
             text = "It was queued again"
         case Fact.RELEASED:
-            text = _RELEASE_TEXTS.get(detail.get("reason"), _OUR_FAULT_TEXTS[0])
+            text = _TEXT_BY_RELEASE_REASON.get(detail.get("reason"), _OUR_FAULT_TEXTS[0])
         case Fact.DISCARDED if condition := failed_filter_condition(row):
             text = f"{FILTERED_OUT_TEXT}: {condition} is false"
         case State.DLQ if detail.get("reason") == "filtered":
@@ -256,7 +260,7 @@ def describe_trail_row(row: TrailRow) -> str:
     return escape_to_one_line(text)
 
 
-def describe_with_message(row: TrailRow) -> str:
+def describe_row_with_error(row: TrailRow) -> str:
     """Describe a trail row, and append its error message unless that would repeat the text."""
     if not row.error_message or REQUEST_UNREAD_MESSAGE in row.error_message:
         return describe_trail_row(row)
@@ -278,7 +282,7 @@ def explain_delivery(
         state = describe_attempt_outcome(*result) or "It has not been sent yet"
         advice = suggest_fix(*result)
     else:
-        state, advice = _state_and_advice(last)
+        state, advice = _outcome_text_and_advice(last)
     hints = [advice] if advice else []
     if last and last.is_closed_early:
         hints.append("It may lack a part of the payload. Read the body first.")
@@ -287,17 +291,17 @@ def explain_delivery(
     return Explanation(f"{state}.", *_describe_next_step(delivery, context), tuple(hints))
 
 
-def _state_and_advice(last: TrailRow) -> tuple[str, str]:
+def _outcome_text_and_advice(last: TrailRow) -> tuple[str, str]:
     """Return what a delivery's last outcome was, and what the customer can do about it."""
     status, error = status_and_error_of(last)
     advice = ""
     if last.state in {Fact.FAILED, Fact.LEASE_EXPIRED}:
         advice = suggest_fix(status, error, last.error_message)
     elif last.state == Fact.RELEASED:
-        _, advice = FIXABLE_WAIT_TEXTS.get((last.detail or {}).get("reason"), ("", ""))
+        _, advice = FIXABLE_RELEASE_TEXTS.get((last.detail or {}).get("reason"), ("", ""))
     state = describe_trail_row(last)
     # Error messages are safe to quote: a tenant's view shows only those about its own endpoint.
-    quotable_errors = {*EXPRESSION_ERRORS, ErrorClass.TOKEN_UNAVAILABLE}
+    quotable_errors = {*FILTER_OR_TRANSFORM_ERRORS, ErrorClass.TOKEN_UNAVAILABLE}
     if last.error_message and (last.state == Fact.RELEASED or error in quotable_errors):
         state = f"{state}: {escape_to_one_line(last.error_message)}"
     if error == ErrorClass.TOKEN_UNAVAILABLE:
@@ -312,7 +316,10 @@ def _describe_next_step(
     due = delivery.next_attempt_at
     cases = (
         (state in HELD, "We are waiting for your server's response."),
-        (context.is_removed, "It cannot be sent again, because the endpoint was removed."),
+        (
+            context.is_subscription_removed,
+            "It cannot be sent again, because the endpoint was removed.",
+        ),
         (context.is_erased, "It cannot be sent again, because its payload was erased."),
         (state is State.DELIVERED, f"It was delivered on attempt {delivery.attempt_count}."),
         (delivery.dead_reason == "filtered", "It is not sent, and this is not a failure."),
@@ -328,10 +335,10 @@ def _describe_next_step(
         return f"Next attempt at {format_timestamp(due)}.", due
     if not context.workers:
         return "It is delayed by a problem on our side, and will be sent once that is fixed.", None
-    return _queued(context), None
+    return _describe_queued_delivery(context), None
 
 
-def _queued(context: DeliveryContext) -> str:
+def _describe_queued_delivery(context: DeliveryContext) -> str:
     if context.behind is not None:
         return "It waits for an earlier delivery, because the endpoint gets them in order."
     if slowdown := context.slowdown:

@@ -49,7 +49,7 @@ class DeadGroup:
             return "Their payloads were erased: there is nothing to send."
         return None
 
-    def scope(self, list_filter: DeliveryFilter) -> DeliveryFilter | None:
+    def narrow_filter(self, list_filter: DeliveryFilter) -> DeliveryFilter | None:
         """Narrow a list filter to this group. Return None if the group has no error class."""
         if not self.error:
             return None
@@ -99,7 +99,9 @@ def _with_totals(group: DeadGroup, tallies: Sequence[FailureTally]) -> DeadGroup
     )
 
 
-def merge_counts(node_counts: Sequence[tuple[int, datetime | None]]) -> tuple[int, datetime | None]:
+def merge_dead_letter_counts(
+    node_counts: Sequence[tuple[int, datetime | None]],
+) -> tuple[int, datetime | None]:
     """Add up dead-letter counts, each paired with when it was taken (None if it is current)."""
     oldest = min((as_of for _, as_of in node_counts if as_of), default=None)
     return sum(count for count, _ in node_counts), oldest

@@ -27,10 +27,10 @@ from fencepost.models import (
 from fencepost.text import escape_to_one_line, format_timestamp
 
 FENCED_OUT_LABEL: Final = "FENCED_OUT"  # shown in place of a state for a fenced write
-_STATE_WIDTH: Final = 9
-_LONG_WAIT_MS: Final = 1_000
-_MAX_EXPIRIES_SHOWN: Final = 3
-_MAX_ITEMS_SHOWN: Final = 4
+_STATE_COLUMN_WIDTH: Final = 9
+_MIN_REPORTED_WAIT_MS: Final = 1_000
+_MAX_LEASE_EXPIRIES_SHOWN: Final = 3
+_MAX_ITEMS_PER_SUMMARY: Final = 4
 # After these failures, the receiver may still have processed the request.
 _UNKNOWN_OUTCOME_ERRORS: Final = frozenset(
     {ErrorClass.TIMEOUT, ErrorClass.RESET, ErrorClass.BAD_RESPONSE}
@@ -118,7 +118,7 @@ class DeliveryContext:
     backlog: str = ""  # describes the subscription's backlog; shown only during a slowdown
 
     @property
-    def is_removed(self) -> bool:
+    def is_subscription_removed(self) -> bool:
         """Whether the subscription was removed."""
         return self.subscription.removed_at is not None
 
@@ -127,7 +127,7 @@ class DeliveryContext:
         """Whether the subscription or its tenant is paused."""
         if self.tenant_paused_reason is not None:
             return True
-        return self.subscription.state == "paused" and not self.is_removed
+        return self.subscription.state == "paused" and not self.is_subscription_removed
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,7 +215,7 @@ def _explain_dead_letter(delivery: Delivery, context: DeliveryContext) -> tuple[
         state += " That answer does not count as a success."
     if delivery.last_error == ErrorClass.TOKEN_UNAVAILABLE:
         state += f" In that attempt {_NO_OAUTH2_TOKEN_TEXT}."
-    if context.is_removed:
+    if context.is_subscription_removed:
         return state, "Nothing more: its subscription is removed, so it cannot be replayed."
     if context.is_erased:
         return state, "Nothing more: its payload is erased, so it cannot be replayed."
@@ -248,7 +248,7 @@ def _explain_waiting(
     if context.tenant_paused_reason is not None:
         pause_text = f"It is held: its tenant is paused ({context.tenant_paused_reason})."
         return f"{state} {pause_text}", "Nothing happens until its tenant is resumed.", None
-    if context.is_removed:
+    if context.is_subscription_removed:
         return state, "A worker makes it a dead letter: its subscription is removed.", None
     if context.is_erased:
         return state, "A worker makes it a dead letter: its payload is erased.", None
@@ -282,7 +282,8 @@ def _why_waiting(timeline: Timeline) -> str:  # noqa: PLR0911 - one return per f
             )
             return f"{prefix} {outcome}, which is retried."
         case Fact.LEASE_EXPIRED:
-            return f"The lease of {fact_row.worker_id} expired without an outcome. That uses no attempt."
+            worker = fact_row.worker_id
+            return f"The lease of {worker} expired without an outcome. That uses no attempt."
         case Fact.RELEASED if detail.get("reason") == ErrorClass.KEY_UNAVAILABLE:
             return _explain_missing_key(timeline, fact_row)
         case Fact.RELEASED:
@@ -351,7 +352,7 @@ def _no_worker_text(context: DeliveryContext) -> str:
 
 def why_not_sendable(context: DeliveryContext) -> str | None:
     """Return the reason the delivery can never be sent again, if any."""
-    if context.is_removed:
+    if context.is_subscription_removed:
         return "Its subscription was removed: there is nowhere to send it."
     if context.is_erased:
         return "Its payload was erased: there is nothing to send."
@@ -384,7 +385,7 @@ def _describe_lease_expiries(timeline: Timeline) -> Iterator[str]:
         and ending.state == Fact.LEASE_EXPIRED
     ]
     fenced_by_lease = {(write.worker_id, write.fencing_token): write for write in timeline.fenced}
-    for segment, ending in expiries[:_MAX_EXPIRIES_SHOWN]:
+    for segment, ending in expiries[:_MAX_LEASE_EXPIRIES_SHOWN]:
         if segment.kind is SegmentKind.IN_FLIGHT:
             when = "while its request was in flight"
         else:
@@ -399,8 +400,8 @@ def _describe_lease_expiries(timeline: Timeline) -> Iterator[str]:
             yield f"{text}; it noticed {gap} later and dropped its result."
         else:
             yield f"{text}; {gap} later its write of {write.would_write} was refused."
-    if len(expiries) > _MAX_EXPIRIES_SHOWN:
-        yield f"{len(expiries) - _MAX_EXPIRIES_SHOWN} more leases expired without an outcome."
+    if len(expiries) > _MAX_LEASE_EXPIRIES_SHOWN:
+        yield f"{len(expiries) - _MAX_LEASE_EXPIRIES_SHOWN} more leases expired without an outcome."
 
 
 def _describe_failures(timeline: Timeline) -> Iterator[str]:
@@ -421,14 +422,14 @@ def _describe_failures(timeline: Timeline) -> Iterator[str]:
     for name, numbers in attempts.items():
         is_unsent = name == ErrorClass.TOKEN_UNAVAILABLE
         unsent_note = ", without a request to the endpoint" if is_unsent else ""
-        suffix = _error_suffix(newest[name])
+        suffix = _error_message_suffix(newest[name])
         yield f"{_format_attempt_numbers(numbers)} ended with {name}{unsent_note}{suffix}."
     for name, row in unsent.items():
         why = f": {row.error_message}" if row.error_message else ""
         yield f"No request was sent because of {name}{why}."
 
 
-def _error_suffix(row: TrailRow) -> str:
+def _error_message_suffix(row: TrailRow) -> str:
     """Return a failure's message after a colon, or "" if the HTTP status is explanation enough."""
     is_plain = row.http_status_code and (row.detail or {}).get("class") != "bad_response"
     if is_plain or not row.error_message:
@@ -441,8 +442,8 @@ def _format_attempt_numbers(numbers: list[int]) -> str:
         return f"Attempt {numbers[0]}"
     if numbers == list(range(numbers[0], numbers[-1] + 1)) and len(numbers) > 2:  # noqa: PLR2004
         return f"Attempts {numbers[0]} to {numbers[-1]}"
-    shown_numbers = [str(number) for number in numbers[:_MAX_ITEMS_SHOWN]]
-    if len(numbers) > _MAX_ITEMS_SHOWN:
+    shown_numbers = [str(number) for number in numbers[:_MAX_ITEMS_PER_SUMMARY]]
+    if len(numbers) > _MAX_ITEMS_PER_SUMMARY:
         return f"{len(numbers)} attempts ({', '.join(shown_numbers)}, …)"
     return f"Attempts {', '.join(shown_numbers[:-1])} and {shown_numbers[-1]}"
 
@@ -474,7 +475,7 @@ def _is_outcome_unknown(ending: TrailRow | None) -> bool:
     return is_lost or (ending.http_status_code is None and failed_as in _UNKNOWN_OUTCOME_ERRORS)
 
 
-def wait_reason(waited_for: str, *, of_tenant: bool) -> str:
+def describe_wait_reason(waited_for: str, *, of_tenant: bool) -> str:
     """Complete "waiting for ..." for a value of ``WaitReason``."""
     phrases = _TENANT_WAIT_REASONS if of_tenant else WAIT_REASONS
     return phrases.get(waited_for, waited_for)
@@ -484,12 +485,12 @@ def _describe_long_waits(timeline: Timeline) -> Iterator[str]:
     waits: dict[str, list[Segment]] = defaultdict(list)
     for segment in timeline.segments:
         if segment.kind is SegmentKind.HELD:
-            waits[wait_reason("paused", of_tenant=segment.is_tenant_wait)].append(segment)
+            waits[describe_wait_reason("paused", of_tenant=segment.is_tenant_wait)].append(segment)
         elif segment.kind is SegmentKind.WAITING and not segment.is_open:
             reason = segment.waited_for or "worker"
-            waits[wait_reason(reason, of_tenant=segment.is_tenant_wait)].append(segment)
+            waits[describe_wait_reason(reason, of_tenant=segment.is_tenant_wait)].append(segment)
     for what, segments in sorted(waits.items(), key=lambda item: -_total_duration_ms(item[1])):
-        if _total_duration_ms(segments) < _LONG_WAIT_MS:
+        if _total_duration_ms(segments) < _MIN_REPORTED_WAIT_MS:
             continue
         longest = max(segments, key=lambda segment: segment.duration_ms)
         longest_note = ""
@@ -515,7 +516,7 @@ def _describe_releases(rows: Iterable[TrailRow]) -> Iterator[str]:
 
 def _describe_operator_actions(rows: Iterable[TrailRow]) -> Iterator[str]:
     action_rows = [row for row in rows if row.state in (Fact.REPLAYED, Fact.DISCARDED)]
-    for row in action_rows[-_MAX_ITEMS_SHOWN:]:
+    for row in action_rows[-_MAX_ITEMS_PER_SUMMARY:]:
         yield f"{describe_trail_row(row)}."
 
 
@@ -567,7 +568,7 @@ def format_fenced_write(write: FencedWrite, origin: datetime) -> str:
     )
 
 
-def format_offset(offset: timedelta) -> str:
+def format_time_offset(offset: timedelta) -> str:
     """Format an offset as ``02:03.004``, or as ``1d 02:03:04.005`` if it is an hour or more."""
     sign = "-" if offset < timedelta(0) else ""
     seconds, ms = divmod(abs(offset) // timedelta(milliseconds=1), 1000)
@@ -614,7 +615,7 @@ def describe_fenced_write(write: FencedWrite) -> str:
 
 
 def _format_trail_line(offset: timedelta, state: str, what: str) -> str:
-    return f"[{format_offset(offset)}] {state:<{_STATE_WIDTH}} - {what}"
+    return f"[{format_time_offset(offset)}] {state:<{_STATE_COLUMN_WIDTH}} - {what}"
 
 
 def _describe_received(row: TrailRow, detail: Mapping[str, object]) -> str:
@@ -646,7 +647,7 @@ def _describe_leased(row: TrailRow, detail: Mapping[str, object]) -> str:
     seconds = detail.get("lease_seconds")
     length = f" ({seconds:g} s)" if isinstance(seconds, int | float) else ""
     waited_for = str(detail.get("waited_for") or "worker")
-    waited = f", waited for {wait_reason(waited_for, of_tenant='tenant_wait' in detail)}"
+    waited = f", waited for {describe_wait_reason(waited_for, of_tenant='tenant_wait' in detail)}"
     return f"Worker {row.worker_id} claimed lease{length}, token={row.fencing_token}{waited}"
 
 

@@ -19,13 +19,13 @@ from fencepost.deliveries.timeline import SegmentKind
 from fencepost.errors import InvalidInputError
 from fencepost.events import check_globs, check_tenant
 from fencepost.models import Delivery, ErrorClass
-from fencepost.text import check_line
+from fencepost.text import check_single_line_text
 
 AUDIT_FILTER_NAMES: Final = ("actor", "action", "target", "outcome", "from", "to")
 
 
-Outcome: TypeAlias = Literal["done", "denied", "refused"]
-AUDIT_OUTCOMES: Final[tuple[str, ...]] = get_args(Outcome)
+AuditOutcome: TypeAlias = Literal["done", "denied", "refused"]
+AUDIT_OUTCOMES: Final[tuple[str, ...]] = get_args(AuditOutcome)
 
 COUNT_STATISTICS: Final = ("delivered", "failed", "dead", "replayed")
 DURATION_STATISTICS: Final = (
@@ -35,8 +35,8 @@ DURATION_STATISTICS: Final = (
 LISTABLE_STATISTICS: Final = (*COUNT_STATISTICS, *DURATION_STATISTICS)
 """The statistics for which the ``counted`` filter can list the deliveries behind the number."""
 
-MAX_ATTEMPTS: Final = 2**31 - 1
-MAX_TEXT_LENGTH: Final = 200
+MAX_INTEGER_FILTER_VALUE: Final = 2**31 - 1
+MAX_SEARCH_TEXT_LENGTH: Final = 200
 MAX_VALUES_PER_FILTER: Final = 100  # how often one query parameter may be repeated
 
 Value = TypeVar("Value")
@@ -50,8 +50,8 @@ _STATUS_CODE_REGEX: Final = re.compile(STATUS_CODE_PATTERN)
 _SPACED_UTC_OFFSET_REGEX: Final = re.compile(r"(:\d\d(?:\.\d+)?) (\d\d:\d\d)$")
 """A UTC offset whose unescaped ``+`` was decoded from a URL as a space."""
 _TIME_UNIT_BY_SUFFIX: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
-_MIN_YEAR: Final = 1970
-_MAC_BYTES: Final = 16
+_MIN_TIME_BOUND_YEAR: Final = 1970
+_CURSOR_MAC_BYTES: Final = 16
 _MAX_CURSOR_LENGTH: Final = 800  # characters; enough for a cursor holding the longest tenant id
 
 
@@ -59,7 +59,7 @@ _MAX_CURSOR_LENGTH: Final = 800  # characters; enough for a cursor holding the l
 class DeliveryFilter:
     """Selects deliveries. Every field that is set must match, on any one of its values.
 
-    ``PARAMETERS`` describes the fields. ``since`` (``from``) is inclusive and ``until``
+    ``FILTER_PARAMETERS`` describes the fields. ``since`` (``from``) is inclusive and ``until``
     (``to``) is exclusive. A timedelta counts back from now.
 
     Two fields are not query parameters. ``ref_hash`` holds the keyed hashes of ``q``, and a match
@@ -104,14 +104,14 @@ class DeliveryFilter:
         Pages set ``known_only`` to skip unknown names and the empty values that forms send. The API
         rejects both, so that a misspelled filter cannot select everything.
         """
-        selected_params = _select_params(
+        selected_params = _validated_params(
             params,
             known_names=PARAMETER_NAMES,
             repeatable=_REPEATABLE_PARAMETERS,
             known_only=known_only,
             also=also,
         )
-        return cls._from_lists(selected_params)
+        return cls._from_param_values(selected_params)
 
     @classmethod
     def from_json(cls, data: object) -> DeliveryFilter:
@@ -133,25 +133,25 @@ class DeliveryFilter:
         return replace(cls.from_params(params), ref_hash=hashes, as_sent=as_sent)
 
     @classmethod
-    def _from_lists(cls, params: Mapping[str, list[str]]) -> DeliveryFilter:
+    def _from_param_values(cls, params: Mapping[str, list[str]]) -> DeliveryFilter:
         result = cls(
             **{
-                each.filter_field_name: each.read(params[name])
-                for name, each in PARAMETERS.items()
+                each.filter_field_name: each.parse_values(params[name])
+                for name, each in FILTER_PARAMETERS.items()
                 if name in params
             }
         )
         if _is_time_range_reversed(result.since, result.until):
             raise InvalidInputError("from", "from is later than to")
-        if (result.min_attempts or 0) > (result.max_attempts or MAX_ATTEMPTS):
+        if (result.min_attempts or 0) > (result.max_attempts or MAX_INTEGER_FILTER_VALUE):
             raise InvalidInputError("min_attempts", "min_attempts is more than max_attempts")
         return result
 
     def to_params(self) -> dict[str, list[str]]:
         """Return the parameters that are set, in canonical form and order."""
         lists = {
-            name: each.write(getattr(self, each.filter_field_name))
-            for name, each in PARAMETERS.items()
+            name: each.format_value(getattr(self, each.filter_field_name))
+            for name, each in FILTER_PARAMETERS.items()
         }
         return {name: texts for name, texts in lists.items() if texts}
 
@@ -168,11 +168,11 @@ class DeliveryFilter:
 
         Each error's own name is included too, so that a later release can store that name instead.
         """
-        stored = [error.stored for error in self.err]
+        stored = [error.stored_as for error in self.err]
         return tuple(dict.fromkeys([*stored, *self.err]))
 
     @property
-    def has_5xx_status(self) -> bool | None:
+    def requires_http_status(self) -> bool | None:
         """Whether matching ``http_5xx`` rows must have an HTTP status, or None if either will do.
 
         ``token_unavailable`` is stored as ``http_5xx`` without a status.
@@ -183,7 +183,7 @@ class DeliveryFilter:
             return None
         return wants_5xx
 
-    def in_words(self) -> str:
+    def describe(self) -> str:
         """Describe the filter in one line, such as ``state dlq, sub 0190… or 0191…``."""
         parts = [f"{name} {' or '.join(values)}" for name, values in self.to_params().items()]
         if self.ref_hash and self.q is None:
@@ -196,13 +196,13 @@ class DeliveryFilter:
         return base64.urlsafe_b64encode(hashlib.sha256(canonical).digest()[:12]).decode()
 
     @property
-    def is_by_entry(self) -> bool:
+    def is_sorted_by_dlq_time(self) -> bool:
         """Whether only dead letters match. Sorting and time bounds then use the DLQ entry time."""
         return self.state == (State.DLQ,)
 
     def sort_key_of(self, row: Delivery) -> KeysetPosition:
         """Return a delivery's sort key in this list."""
-        dead_at = row.dead_at if self.is_by_entry else None
+        dead_at = row.dead_at if self.is_sorted_by_dlq_time else None
         return KeysetPosition(row.id, dead_at)
 
     @property
@@ -210,7 +210,7 @@ class DeliveryFilter:
         """Whether either time bound is relative to now."""
         return isinstance(self.since, timedelta) or isinstance(self.until, timedelta)
 
-    def pinned(self, now: datetime) -> DeliveryFilter:
+    def with_absolute_times(self, now: datetime) -> DeliveryFilter:
         """Return a copy with relative bounds resolved against ``now``."""
         return replace(
             self, since=_to_absolute_time(self.since, now), until=_to_absolute_time(self.until, now)
@@ -223,7 +223,7 @@ class DeliveryFilter:
         """
         if not self.counted:
             return self
-        until = None if self.is_by_entry else self.until
+        until = None if self.is_sorted_by_dlq_time else self.until
         return replace(self, since=None, until=until)
 
     def with_dlq_as_default(self) -> DeliveryFilter:
@@ -268,7 +268,7 @@ class StatusCodeRange:
 NO_RESPONSE_RANGE: Final = StatusCodeRange(0, 0)
 
 
-def _select_params(
+def _validated_params(
     params: Mapping[str, Sequence[str]],
     *,
     known_names: Collection[str],
@@ -359,7 +359,7 @@ def parse_time_bound(name: str, text: str | None) -> datetime | timedelta | None
         at = at.replace(tzinfo=UTC) if at.tzinfo is None else at.astimezone(UTC)
     except (ValueError, OverflowError):
         at = None
-    if at is None or at.year < _MIN_YEAR:
+    if at is None or at.year < _MIN_TIME_BOUND_YEAR:
         raise InvalidInputError(
             name,
             f"{name} must be a time such as 2026-11-30T16:55:00Z, or a time ago: -15m -24h -7d",
@@ -380,18 +380,27 @@ def format_time_bound(bound: datetime | timedelta | None) -> list[str]:
     return [f"-{seconds}s"]
 
 
-def count(name: str, text: str | None) -> int | None:
+def parse_count(name: str, text: str | None) -> int | None:
     """Parse a non-negative integer."""
     if text is None:
         return None
-    if not (text.isascii() and text.isdigit() and len(text) <= 10 and int(text) <= MAX_ATTEMPTS):  # noqa: PLR2004
+    if not (
+        text.isascii()
+        and text.isdigit()
+        and len(text) <= len(str(MAX_INTEGER_FILTER_VALUE))
+        and int(text) <= MAX_INTEGER_FILTER_VALUE
+    ):
         raise InvalidInputError(name, f"{name} must be a whole number")
     return int(text)
 
 
-def text(name: str, value: str | None) -> str | None:
+def parse_search_text(name: str, value: str | None) -> str | None:
     """Validate and strip search text."""
-    return None if value is None else check_line(value, field=name, max_length=MAX_TEXT_LENGTH)
+    return (
+        None
+        if value is None
+        else check_single_line_text(value, field=name, max_length=MAX_SEARCH_TEXT_LENGTH)
+    )
 
 
 def parse_flag(name: str, text: str | None) -> bool | None:
@@ -413,7 +422,7 @@ def _parse_sorted_unique(texts: Iterable[str], parse: Callable[[str], Value]) ->
 
 
 @dataclass(frozen=True, slots=True)
-class Parameter:
+class FilterParameter:
     """One filter of delivery lists, for query strings, forms and the command line.
 
     Attributes:
@@ -442,13 +451,13 @@ class Parameter:
         """The name of the matching ``DeliveryFilter`` field."""
         return {"from": "since", "to": "until"}.get(self.name, self.name)
 
-    def read(self, texts: Sequence[str]) -> Any:  # noqa: ANN401 - the field's type
+    def parse_values(self, texts: Sequence[str]) -> Any:  # noqa: ANN401 - the field's type
         """Parse the values that were given, or raise InvalidInputError."""
         if self.is_repeatable:
             return self.parse(self.name, texts)
         return self.parse(self.name, texts[0])
 
-    def write(self, value: object) -> list[str]:
+    def format_value(self, value: object) -> list[str]:
         """Format the value of a ``DeliveryFilter`` field as query parameter values."""
         match value:
             case None | datetime() | timedelta():
@@ -458,7 +467,7 @@ class Parameter:
             case State():
                 return [value.lower()]
             case tuple():
-                return [text for each in value for text in self.write(each)]
+                return [text for each in value for text in self.format_value(each)]
             case _:
                 return [str(value)]
 
@@ -480,14 +489,14 @@ def _parse_single_id(name: str, text: str) -> UUID:
     return parse_ids(name, [text])[0]
 
 
-PARAMETERS: Final[Mapping[str, Parameter]] = {
+FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
     each.name: each
     for each in (
-        Parameter(
+        FilterParameter(
             "id", parse_ids, "ID", "id", "the delivery's id", is_repeatable=True, is_in_portal=True
         ),
-        Parameter("tenant", _parse_tenants, "ID", "tenant", "the tenant", is_repeatable=True),
-        Parameter(
+        FilterParameter("tenant", _parse_tenants, "ID", "tenant", "the tenant", is_repeatable=True),
+        FilterParameter(
             "sub",
             parse_ids,
             "NAME|ID",
@@ -497,7 +506,7 @@ PARAMETERS: Final[Mapping[str, Parameter]] = {
             is_repeatable=True,
             is_in_portal=True,
         ),
-        Parameter(
+        FilterParameter(
             "state",
             parse_states,
             "STATE",
@@ -506,7 +515,7 @@ PARAMETERS: Final[Mapping[str, Parameter]] = {
             is_repeatable=True,
             is_for_dlq=False,
         ),
-        Parameter(
+        FilterParameter(
             "phase",
             parse_phase,
             "PHASE",
@@ -514,7 +523,7 @@ PARAMETERS: Final[Mapping[str, Parameter]] = {
             f"the current phase: {', '.join(Phase)}",
             is_for_dlq=False,
         ),
-        Parameter(
+        FilterParameter(
             "type",
             _parse_globs,
             "GLOB",
@@ -525,7 +534,7 @@ PARAMETERS: Final[Mapping[str, Parameter]] = {
             needs_scan=True,
             is_in_portal=True,
         ),
-        Parameter(
+        FilterParameter(
             "from",
             parse_time_bound,
             "TIME",
@@ -533,8 +542,10 @@ PARAMETERS: Final[Mapping[str, Parameter]] = {
             "the start: 2026-11-30T16:00Z, -15m or -7d",
             is_in_portal=True,
         ),
-        Parameter("to", parse_time_bound, "TIME", "to", "the end, exclusive", is_in_portal=True),
-        Parameter(
+        FilterParameter(
+            "to", parse_time_bound, "TIME", "to", "the end, exclusive", is_in_portal=True
+        ),
+        FilterParameter(
             "code",
             parse_status_ranges,
             "STATUS",
@@ -543,7 +554,7 @@ PARAMETERS: Final[Mapping[str, Parameter]] = {
             is_repeatable=True,
             is_in_portal=True,
         ),
-        Parameter(
+        FilterParameter(
             "err",
             parse_error_classes,
             "CLASS",
@@ -552,40 +563,40 @@ PARAMETERS: Final[Mapping[str, Parameter]] = {
             flags=("--error",),
             is_repeatable=True,
         ),
-        Parameter(
+        FilterParameter(
             "min_attempts",
-            count,
+            parse_count,
             "N",
             "min. attempts",
             "at least this many attempts",
             needs_scan=True,
         ),
-        Parameter(
+        FilterParameter(
             "max_attempts",
-            count,
+            parse_count,
             "N",
             "max. attempts",
             "at most this many attempts",
             needs_scan=True,
         ),
-        Parameter(
+        FilterParameter(
             "min_ms",
-            count,
+            parse_count,
             "N",
             "min. duration (ms)",
             "finished, and took at least this many milliseconds",
             needs_scan=True,
         ),
-        Parameter(
+        FilterParameter(
             "q",
-            text,
+            parse_search_text,
             "TEXT",
             "search",
             "a reference (4711 or order:4711), an idempotency key, or the start of an id",
             flags=("--search", "--ref"),
             is_in_portal=True,
         ),
-        Parameter(
+        FilterParameter(
             "replay",
             _parse_single_id,
             "ID",
@@ -593,7 +604,7 @@ PARAMETERS: Final[Mapping[str, Parameter]] = {
             "the bulk replay that last touched it",
             is_in_portal=True,
         ),
-        Parameter(
+        FilterParameter(
             "incident",
             _parse_single_id,
             "ID",
@@ -602,13 +613,18 @@ PARAMETERS: Final[Mapping[str, Parameter]] = {
             is_in_portal=True,
             since="0099",
         ),
-        Parameter(
-            "worker", text, "ID", "worker", "a worker that held it at any time", needs_scan=True
+        FilterParameter(
+            "worker",
+            parse_search_text,
+            "ID",
+            "worker",
+            "a worker that held it at any time",
+            needs_scan=True,
         ),
-        Parameter(
+        FilterParameter(
             "fenced", parse_flag, "0|1", "fenced out", "whether fencing refused a write to it"
         ),
-        Parameter(
+        FilterParameter(
             "discarded",
             parse_flag,
             "0|1",
@@ -616,7 +632,7 @@ PARAMETERS: Final[Mapping[str, Parameter]] = {
             "whether an operator discarded it",
             is_for_dlq=False,
         ),
-        Parameter(
+        FilterParameter(
             "counted",
             _parse_statistic_name,
             "FIGURE",
@@ -629,9 +645,9 @@ PARAMETERS: Final[Mapping[str, Parameter]] = {
     )
 }
 """The filters of delivery lists. ``store/lists.py`` has their SQL."""
-PARAMETER_NAMES: Final = tuple(PARAMETERS)
+PARAMETER_NAMES: Final = tuple(FILTER_PARAMETERS)
 _REPEATABLE_PARAMETERS: Final = frozenset(
-    name for name, each in PARAMETERS.items() if each.is_repeatable
+    name for name, each in FILTER_PARAMETERS.items() if each.is_repeatable
 )
 
 
@@ -655,7 +671,7 @@ class AuditLogFilter:
         also: Collection[str] = (),
     ) -> AuditLogFilter:
         """Parse a query string, like ``DeliveryFilter.from_params``."""
-        values = _select_params(
+        values = _validated_params(
             params, known_names=AUDIT_FILTER_NAMES, known_only=known_only, also=also
         )
         value_by_name = {name: value for name, (value,) in values.items()}
@@ -663,9 +679,9 @@ class AuditLogFilter:
         if outcome is not None and outcome not in AUDIT_OUTCOMES:
             raise InvalidInputError("outcome", f"outcome must be one of {' '.join(AUDIT_OUTCOMES)}")
         return cls(
-            actor=text("actor", value_by_name.get("actor")),
-            action=text("action", value_by_name.get("action")),
-            target=text("target", value_by_name.get("target")),
+            actor=parse_search_text("actor", value_by_name.get("actor")),
+            action=parse_search_text("action", value_by_name.get("action")),
+            target=parse_search_text("target", value_by_name.get("target")),
             outcome=outcome,
             since=parse_time_bound("from", value_by_name.get("from")),
             until=parse_time_bound("to", value_by_name.get("to")),
@@ -719,7 +735,7 @@ class CursorCodec:
         label = f"fencepost.cursor.v1{tenant or ''}"
         self._key: Final = hmac.digest(secret, label.encode(), "sha256")
 
-    def write(self, position: KeysetPosition | None, *, scope: str) -> str | None:
+    def encode(self, position: KeysetPosition | None, *, scope: str) -> str | None:
         """Encode a cursor that is valid only for ``scope``, such as a filter's fingerprint."""
         if position is None:
             return None
@@ -729,13 +745,13 @@ class CursorCodec:
         data = json.dumps(parts, separators=(",", ":"), ensure_ascii=False).encode()
         return _encode_base64url(self._mac(data, scope) + data)
 
-    def read(self, text: str | None, *, scope: str, field: str) -> KeysetPosition | None:
+    def decode(self, text: str | None, *, scope: str, field: str) -> KeysetPosition | None:
         """Decode a cursor. Raise ``InvalidInputError`` if it is altered or for another scope."""
         if text is None:
             return None
         blob = _decode_base64url(text)
-        data = blob[_MAC_BYTES:]
-        if not hmac.compare_digest(blob[:_MAC_BYTES], self._mac(data, scope)):
+        data = blob[_CURSOR_MAC_BYTES:]
+        if not hmac.compare_digest(blob[:_CURSOR_MAC_BYTES], self._mac(data, scope)):
             raise InvalidInputError(
                 field, f"{field} is not a cursor of this list with these filters; leave it out"
             )
@@ -748,7 +764,7 @@ class CursorCodec:
 
     def _mac(self, data: bytes, scope: str) -> bytes:
         scoped = len(scope.encode()).to_bytes(4) + scope.encode() + data
-        return hmac.digest(self._key, scoped, "sha256")[:_MAC_BYTES]
+        return hmac.digest(self._key, scoped, "sha256")[:_CURSOR_MAC_BYTES]
 
 
 def _encode_base64url(blob: bytes) -> str:

@@ -28,16 +28,16 @@ def merge_pages(
     if is_backwards:
         reversed_pages = [_reverse_page(page) for page in pages]
         return _reverse_page(
-            _merge_forwards(reversed_pages, position, limit, is_descending=is_oldest_first)
+            _merge_next_pages(reversed_pages, position, limit, is_descending=is_oldest_first)
         )
-    return _merge_forwards(pages, position, limit, is_descending=not is_oldest_first)
+    return _merge_next_pages(pages, position, limit, is_descending=not is_oldest_first)
 
 
 def _reverse_page(page: Page[Row]) -> Page[Row]:
     return Page(page.rows[::-1], page.prev, page.next)
 
 
-def _merge_forwards(
+def _merge_next_pages(
     pages: Sequence[Page[Row]],
     position: Callable[[Row], KeysetPosition],
     limit: int,

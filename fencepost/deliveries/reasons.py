@@ -35,7 +35,7 @@ class DeliveryEffect(StrEnum):
     ITSELF = "waits briefly; counts after a minute"
 
 
-class DetectionPoint(StrEnum):
+class ReasonOrigin(StrEnum):
     """Where a reason is detected."""
 
     FAILURE = "failure"  # the error class of a failed attempt or a refusal
@@ -55,7 +55,7 @@ class Reason:
 
     code: str
     whose: ResponsibleParty
-    source: DetectionPoint
+    source: ReasonOrigin
     end: DeliveryEffect
     alert: str
     detail: str
@@ -74,8 +74,8 @@ class Reason:
         )
 
 
-_FAILING_ALERT_NAME: Final = "subscription.failing"
-_BLOCKED_ALERT_NAME: Final = "deliveries.blocked"
+_SUBSCRIPTION_FAILING_ALERT: Final = "subscription.failing"
+_DELIVERIES_BLOCKED_ALERT: Final = "deliveries.blocked"
 _READ_LOGS_ADVICE: Final = "read the workers' logs"
 
 
@@ -85,9 +85,9 @@ def _receiver_fault_reason(
     return Reason(
         str(code),
         ResponsibleParty.RECEIVER,
-        DetectionPoint.FAILURE,
+        ReasonOrigin.FAILURE,
         end,
-        _FAILING_ALERT_NAME,
+        _SUBSCRIPTION_FAILING_ALERT,
         detail,
         advice,
     )
@@ -95,13 +95,13 @@ def _receiver_fault_reason(
 
 def _sender_fault_reason(
     code: str,
-    source: DetectionPoint,
+    source: ReasonOrigin,
     detail: str,
     advice: str,
     end: DeliveryEffect = DeliveryEffect.FIX,
 ) -> Reason:
     return Reason(
-        str(code), ResponsibleParty.SENDER, source, end, _BLOCKED_ALERT_NAME, detail, advice
+        str(code), ResponsibleParty.SENDER, source, end, _DELIVERIES_BLOCKED_ALERT, detail, advice
     )
 
 
@@ -109,7 +109,7 @@ def _queue_delay_reason(code: str, whose: ResponsibleParty, detail: str, advice:
     return Reason(
         code,
         whose,
-        DetectionPoint.QUEUE,
+        ReasonOrigin.QUEUE,
         DeliveryEffect.FIX,
         "queue.old",
         detail,
@@ -187,87 +187,87 @@ _ALL_REASONS: Final = (
     Reason(
         "expression_postponed",
         ResponsibleParty.RECEIVER,
-        DetectionPoint.RELEASE,
+        ReasonOrigin.RELEASE,
         DeliveryEffect.ITSELF,
-        _BLOCKED_ALERT_NAME,
+        _DELIVERIES_BLOCKED_ALERT,
         "the filter or transformation has to wait for its turn",
         "make it simpler",
     ),
     _sender_fault_reason(
         ErrorClass.KEY_UNAVAILABLE,
-        DetectionPoint.RELEASE,
+        ReasonOrigin.RELEASE,
         "workers lack an encryption key",
         "add it to every worker's keys, or check AWS KMS",
     ),
     _sender_fault_reason(
         ErrorClass.LOCAL_ERROR,
-        DetectionPoint.RELEASE,
+        ReasonOrigin.RELEASE,
         "requests cannot leave the worker",
         "check the proxy, and the workers' open files, ports and memory",
     ),
     _sender_fault_reason(
         "unsupported",
-        DetectionPoint.RELEASE,
+        ReasonOrigin.RELEASE,
         "a worker cannot prepare the request",
         f"upgrade every worker, or {_READ_LOGS_ADVICE}",
     ),
     _sender_fault_reason(
         "unstored",
-        DetectionPoint.RELEASE,
+        ReasonOrigin.RELEASE,
         "the transformed body cannot be stored",
         _READ_LOGS_ADVICE,
     ),
     _sender_fault_reason(
         "refused",
-        DetectionPoint.RELEASE,
+        ReasonOrigin.RELEASE,
         "the database refuses to record the attempt",
         "fix the cause in the database",
     ),
     _sender_fault_reason(
         "locked",
-        DetectionPoint.RELEASE,
+        ReasonOrigin.RELEASE,
         "another session keeps locking deliveries",
         "find it in pg_stat_activity",
         DeliveryEffect.ITSELF,
     ),
     _sender_fault_reason(
         "stalled",
-        DetectionPoint.RELEASE,
+        ReasonOrigin.RELEASE,
         "workers keep freezing during requests",
         "look for swapping or paused machines",
         DeliveryEffect.ITSELF,
     ),
     _sender_fault_reason(
         "edited",
-        DetectionPoint.RELEASE,
+        ReasonOrigin.RELEASE,
         "the endpoint keeps changing while deliveries wait for a token",
         "find out what edits it in the audit log",
         DeliveryEffect.ITSELF,
     ),
     _sender_fault_reason(
         "draining",
-        DetectionPoint.RELEASE,
+        ReasonOrigin.RELEASE,
         "workers keep stopping",
         _READ_LOGS_ADVICE,
         DeliveryEffect.ITSELF,
     ),
     _sender_fault_reason(
         ErrorClass.PAYLOAD_UNDECRYPTABLE,
-        DetectionPoint.FAILURE,
+        ReasonOrigin.FAILURE,
         "stored data cannot be decrypted",
         "restore it from a backup, then replay",
         DeliveryEffect.DLQ,
     ),
     _sender_fault_reason(
         ErrorClass.LEASE_EXPIRED,
-        DetectionPoint.FAILURE,
+        ReasonOrigin.FAILURE,
         "workers died or stalled on a last attempt",
         f"{_READ_LOGS_ADVICE}, then replay",
         DeliveryEffect.DLQ,
     ),
     _sender_fault_reason(
         ErrorClass.CRASH_LOOP,
-        DetectionPoint.FAILURE,
+        ReasonOrigin.FAILURE,
         "a delivery kept crashing workers",
         f"{_READ_LOGS_ADVICE}, then replay",
         DeliveryEffect.DLQ,
@@ -275,38 +275,38 @@ _ALL_REASONS: Final = (
     Reason(
         "crash_suspect",
         ResponsibleParty.SENDER,
-        DetectionPoint.QUEUE,
+        ReasonOrigin.QUEUE,
         DeliveryEffect.SCHEDULE,
-        _BLOCKED_ALERT_NAME,
+        _DELIVERIES_BLOCKED_ALERT,
         "a delivery is suspected of crashing workers",
         _READ_LOGS_ADVICE,
         stops=False,
     ),
     _sender_fault_reason(
         "set_aside",
-        DetectionPoint.QUEUE,
+        ReasonOrigin.QUEUE,
         "the database refuses to write a delivery or its event",
         "fix the cause in the database",
     ),
     Reason(
         "moving",
         ResponsibleParty.SENDER,
-        DetectionPoint.QUEUE,
+        ReasonOrigin.QUEUE,
         DeliveryEffect.FIX,
-        _BLOCKED_ALERT_NAME,
+        _DELIVERIES_BLOCKED_ALERT,
         "the tenant is between nodes",
         "`fencepost tenant show` says how far its move is",
         stops=False,
     ),
     _sender_fault_reason(
         "node_behind",
-        DetectionPoint.QUEUE,
+        ReasonOrigin.QUEUE,
         "the node waits for an edit that its copies lack",
         "see `fencepost node list`; `fencepost node join` renews the copies",
     ),
     _sender_fault_reason(
         "workers_too_old",
-        DetectionPoint.QUEUE,
+        ReasonOrigin.QUEUE,
         "no running worker knows one of its options",
         "upgrade a worker, or remove the option",
     ),
@@ -315,7 +315,7 @@ _ALL_REASONS: Final = (
     Reason(
         "no_worker",
         ResponsibleParty.SENDER,
-        DetectionPoint.QUEUE,
+        ReasonOrigin.QUEUE,
         DeliveryEffect.FIX,
         "workers.gone",
         "no worker is running",
@@ -324,7 +324,7 @@ _ALL_REASONS: Final = (
     Reason(
         "kms_away",
         ResponsibleParty.SENDER,
-        DetectionPoint.QUEUE,
+        ReasonOrigin.QUEUE,
         DeliveryEffect.FIX,
         "queue.old",
         "no worker can send",
@@ -360,7 +360,7 @@ _ALL_REASONS: Final = (
     Reason(
         ErrorClass.PAYLOAD_ERASED.value,
         ResponsibleParty.NOBODY,
-        DetectionPoint.FAILURE,
+        ReasonOrigin.FAILURE,
         DeliveryEffect.DLQ,
         "dlq.growing",
         "the payload was erased",
@@ -369,7 +369,7 @@ _ALL_REASONS: Final = (
     Reason(
         ErrorClass.SUBSCRIPTION_REMOVED.value,
         ResponsibleParty.NOBODY,
-        DetectionPoint.FAILURE,
+        ReasonOrigin.FAILURE,
         DeliveryEffect.DLQ,
         "dlq.growing",
         "the subscription was removed",
@@ -378,7 +378,7 @@ _ALL_REASONS: Final = (
     Reason(
         "paused",
         ResponsibleParty.NOBODY,
-        DetectionPoint.PAUSE,
+        ReasonOrigin.PAUSE,
         DeliveryEffect.FIX,
         "subscription.paused",
         "the endpoint is paused",
@@ -387,7 +387,7 @@ _ALL_REASONS: Final = (
     Reason(
         "off",
         ResponsibleParty.NOBODY,
-        DetectionPoint.PAUSE,
+        ReasonOrigin.PAUSE,
         DeliveryEffect.FIX,
         "subscription.paused",
         "the endpoint is turned off, and gets no events",
@@ -396,7 +396,7 @@ _ALL_REASONS: Final = (
     Reason(
         "tenant_paused",
         ResponsibleParty.NOBODY,
-        DetectionPoint.PAUSE,
+        ReasonOrigin.PAUSE,
         DeliveryEffect.FIX,
         "tenant.paused",
         "all deliveries of the tenant are paused",
@@ -407,7 +407,7 @@ _ALL_REASONS: Final = (
 REASONS: Final[Mapping[str, Reason]] = MappingProxyType({each.code: each for each in _ALL_REASONS})
 
 GENERIC_SENDER_REASON: Final = _sender_fault_reason(
-    "sender", DetectionPoint.QUEUE, "there is a problem on our side", "you need not change anything"
+    "sender", ReasonOrigin.QUEUE, "there is a problem on our side", "you need not change anything"
 )
 """The reason that a tenant sees in place of any reason that only the operator can fix."""
 
@@ -415,7 +415,7 @@ GENERIC_SENDER_REASON: Final = _sender_fault_reason(
 def reason_for_code(code: str) -> Reason:
     """Look up a reason. An unknown code, from a newer worker, counts as the sender's problem."""
     return REASONS.get(code) or _sender_fault_reason(
-        code, DetectionPoint.RELEASE, f"workers report {code}", _READ_LOGS_ADVICE
+        code, ReasonOrigin.RELEASE, f"workers report {code}", _READ_LOGS_ADVICE
     )
 
 

@@ -24,35 +24,38 @@ SUCCESS_STATUSES: Final = frozenset(range(200, 300))
 DEFAULT_RETRY_STATUSES: Final = frozenset({408, 425, 429, *range(500, 600)})
 # A request with one of these errors cannot be sent, and a retry would fail in the same way.
 _NEVER_SENDABLE_ERRORS: Final = frozenset({ErrorClass.INVALID_URL, ErrorClass.INVALID_HEADER})
-MAX_TEXT_CHARACTERS: Final = 500
+MAX_ERROR_TEXT_LENGTH: Final = 500
 
 
-_SECONDS_PATTERN: Final = re.compile(r"[0-9]+")
+_RETRY_AFTER_SECONDS_PATTERN: Final = re.compile(r"[0-9]+")
 _MONTHS: Final = (
     *("jan", "feb", "mar", "apr", "may", "jun"),
     *("jul", "aug", "sep", "oct", "nov", "dec"),
 )
 _MONTH_PATTERN: Final = r"(?P<month>[a-z]{3})"
-_TIME_PATTERN: Final = r"(?P<hour>[0-9]{2}):(?P<minute>[0-9]{2}):(?P<second>[0-9]{2})"
+_TIME_OF_DAY_PATTERN: Final = r"(?P<hour>[0-9]{2}):(?P<minute>[0-9]{2}):(?P<second>[0-9]{2})"
 # RFC 9110, section 5.6.7: IMF-fixdate and the two obsolete formats that recipients must accept.
 _HTTP_DATE_PATTERNS: Final = tuple(
     re.compile(pattern, re.IGNORECASE)
     for pattern in (
         (
             rf"[a-z]{{3}}, (?P<day>[0-9]{{2}}) {_MONTH_PATTERN} (?P<year>[0-9]{{4}})"
-            rf" {_TIME_PATTERN} GMT"
+            rf" {_TIME_OF_DAY_PATTERN} GMT"
         ),
         (
             rf"[a-z]{{6,9}}, (?P<day>[0-9]{{2}})-{_MONTH_PATTERN}-(?P<year>[0-9]{{2}})"
-            rf" {_TIME_PATTERN} GMT"
+            rf" {_TIME_OF_DAY_PATTERN} GMT"
         ),
-        rf"[a-z]{{3}} {_MONTH_PATTERN} (?P<day>[ 0-9][0-9]) {_TIME_PATTERN} (?P<year>[0-9]{{4}})",
+        (
+            rf"[a-z]{{3}} {_MONTH_PATTERN} (?P<day>[ 0-9][0-9]) {_TIME_OF_DAY_PATTERN}"
+            r" (?P<year>[0-9]{4})"
+        ),
     )
 )
 
 
 @dataclass(frozen=True, slots=True)
-class Preset:
+class RetryPreset:
     """A named retry policy."""
 
     max_attempts: int
@@ -69,9 +72,9 @@ def _doubling_delays(base: timedelta, cap: timedelta) -> tuple[timedelta, ...]:
     return tuple(delays)
 
 
-PRESETS: Final[Mapping[str, Preset]] = MappingProxyType(
+RETRY_PRESETS: Final[Mapping[str, RetryPreset]] = MappingProxyType(
     {
-        "standard-webhooks": Preset(
+        "standard-webhooks": RetryPreset(
             max_attempts=10,
             delays=(
                 timedelta(seconds=5),
@@ -83,7 +86,7 @@ PRESETS: Final[Mapping[str, Preset]] = MappingProxyType(
             retries_all_but_gone=True,
         ),
         # This preset always reaches its 72-hour limit before it uses all 24 attempts.
-        "three-days": Preset(
+        "three-days": RetryPreset(
             max_attempts=24,
             delays=_doubling_delays(timedelta(seconds=15), timedelta(hours=12)),
             horizon=timedelta(hours=72),
@@ -103,19 +106,19 @@ class RetryPolicy:
 
     def delay(self, attempt_of_budget: int, random: Random) -> timedelta:
         """Return the delay after a failed attempt, with jitter."""
-        return self.step(attempt_of_budget) * random.uniform(*self.jitter)
+        return self.delay_before_jitter(attempt_of_budget) * random.uniform(*self.jitter_range)
 
     @property
-    def jitter(self) -> tuple[float, float]:
+    def jitter_range(self) -> tuple[float, float]:
         """The range of the random factor by which each delay is multiplied."""
-        return (0.5, 1.0) if self.preset is None else PRESETS[self.preset].jitter
+        return (0.5, 1.0) if self.preset is None else RETRY_PRESETS[self.preset].jitter
 
-    def step(self, attempt_of_budget: int) -> timedelta:
+    def delay_before_jitter(self, attempt_of_budget: int) -> timedelta:
         """Return the delay after a failed attempt, before jitter."""
         if attempt_of_budget < 1:
             raise ValueError("attempts are counted from 1")
         if self.preset is not None:
-            delays = PRESETS[self.preset].delays
+            delays = RETRY_PRESETS[self.preset].delays
             return delays[min(attempt_of_budget, len(delays)) - 1]
         # Check the exponent first, because 2 ** 999 would overflow a timedelta.
         doublings = attempt_of_budget - 1
@@ -135,7 +138,7 @@ class RetryPolicy:
         if attempt_of_budget >= self.max_attempts:
             return None
         wait = max(self.delay(attempt_of_budget, random), floor or timedelta(0))
-        horizon = None if self.preset is None else PRESETS[self.preset].horizon
+        horizon = None if self.preset is None else RETRY_PRESETS[self.preset].horizon
         if horizon is not None and now + wait > first_attempt_at + horizon:
             return None
         return wait
@@ -147,7 +150,7 @@ def parse_retry_after(value: str | None, now: datetime) -> timedelta | None:
     Never raises. Returns None for a past date or an invalid value, including a repeated header.
     """
     text = (value or "").strip(" \t")
-    if _SECONDS_PATTERN.fullmatch(text):
+    if _RETRY_AFTER_SECONDS_PATTERN.fullmatch(text):
         digits = text.lstrip("0") or "0"
         # Check the length first, because int() rejects very long numbers.
         too_long = len(digits) > len(str(int(MAX_RETRY_AFTER.total_seconds())))
@@ -177,7 +180,7 @@ def _parse_http_date(text: str, now: datetime) -> datetime | None:
         return None
 
 
-class Verdict(StrEnum):
+class AttemptVerdict(StrEnum):
     """What to do with the delivery after an attempt."""
 
     DELIVERED = "delivered"
@@ -186,10 +189,10 @@ class Verdict(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class ClassifiedAttempt:
     """The classified result of one attempt."""
 
-    verdict: Verdict
+    verdict: AttemptVerdict
     error: ErrorClass | None  # None if, and only if, the attempt succeeded
     message: str | None  # the error text, or for a success any fault in the response body
     status: int | None
@@ -228,7 +231,7 @@ def classify_reply(
     no_retry_statuses: Collection[int] = (),
     preset: str | None = None,
     success: SuccessCriteria | None = None,
-) -> Outcome:
+) -> ClassifiedAttempt:
     """Decide whether an attempt succeeded, is retried, or makes the delivery a dead letter.
 
     ``retry_statuses`` and ``preset`` extend the defaults. ``no_retry_statuses`` overrides them all.
@@ -237,20 +240,22 @@ def classify_reply(
     status = reply.status
     if status is None:
         error = reply.error or ErrorClass.BAD_RESPONSE
-        verdict = Verdict.REJECT if error in _NEVER_SENDABLE_ERRORS else Verdict.RETRY
-        return Outcome(verdict, error, reply.message, None)
+        verdict = AttemptVerdict.REJECT if error in _NEVER_SENDABLE_ERRORS else AttemptVerdict.RETRY
+        return ClassifiedAttempt(verdict, error, reply.message, None)
     if status in SUCCESS_STATUSES or (success and status in success.statuses):
         objection = success.why_not_successful(reply) if success else None
         if objection:
             message = f"{status_with_phrase(status)}, but {objection}"
             kind = ErrorClass.BAD_RESPONSE
-            return Outcome(Verdict.RETRY, kind, message, status, _read_retry_after_header(reply))
-        return Outcome(Verdict.DELIVERED, None, reply.message, status)
+            return ClassifiedAttempt(
+                AttemptVerdict.RETRY, kind, message, status, _read_retry_after_header(reply)
+            )
+        return ClassifiedAttempt(AttemptVerdict.DELIVERED, None, reply.message, status)
     error = _error_class_of(status)
     is_retried = _is_retried_by_default(status, error, preset) or status in retry_statuses
     is_retried = is_retried and status not in no_retry_statuses
-    return Outcome(
-        verdict=Verdict.RETRY if is_retried else Verdict.REJECT,
+    return ClassifiedAttempt(
+        verdict=AttemptVerdict.RETRY if is_retried else AttemptVerdict.REJECT,
         error=error,
         message=_describe_response(reply, status, error),
         status=status,
@@ -261,7 +266,7 @@ def classify_reply(
 
 
 def _is_retried_by_default(status: int, error: ErrorClass, preset: str | None) -> bool:
-    if preset is not None and PRESETS[preset].retries_all_but_gone:
+    if preset is not None and RETRY_PRESETS[preset].retries_all_but_gone:
         return status != HTTPStatus.GONE
     return status in DEFAULT_RETRY_STATUSES or error is ErrorClass.BAD_RESPONSE
 
@@ -288,7 +293,7 @@ def status_with_phrase(status: int) -> str:
 
 def _describe_response(reply: AttemptResult, status: int, error: ErrorClass) -> str:
     text = status_with_phrase(status)
-    location = header(reply, "location")
+    location = get_response_header(reply, "location")
     if error is ErrorClass.REDIRECT and location:
         # Mask the redirect's URL, because it may repeat secrets from the endpoint's URL.
         text += f" to {mask_url(location)}, not followed"
@@ -298,17 +303,17 @@ def _describe_response(reply: AttemptResult, status: int, error: ErrorClass) -> 
 
 
 def _read_retry_after_header(reply: AttemptResult) -> str | None:
-    value = header(reply, "retry-after")
+    value = get_response_header(reply, "retry-after")
     return None if value is None else escape_and_truncate(value)
 
 
-def header(reply: AttemptResult, name: str) -> str | None:
+def get_response_header(reply: AttemptResult, name: str) -> str | None:
     """Look up a header case-insensitively, joining repeated values with commas."""
     values = [value for key, value in reply.headers if key.lower() == name]
     return ", ".join(values) if values else None
 
 
-def escape_and_truncate(text: str, *, limit: int = MAX_TEXT_CHARACTERS) -> str:
+def escape_and_truncate(text: str, *, limit: int = MAX_ERROR_TEXT_LENGTH) -> str:
     """Escape unprintable characters in untrusted text and truncate it, for storage and display.
 
     PostgreSQL rejects NUL and lone surrogates, which would fail a whole batch of outcomes.
@@ -320,7 +325,7 @@ def escape_and_truncate(text: str, *, limit: int = MAX_TEXT_CHARACTERS) -> str:
     return shown if len(shown) <= limit else shown[: limit - 1] + "…"
 
 
-def bytes_to_printable_text(raw: bytes, *, limit: int = MAX_TEXT_CHARACTERS) -> str:
+def bytes_to_printable_text(raw: bytes, *, limit: int = MAX_ERROR_TEXT_LENGTH) -> str:
     """Convert untrusted bytes to text, escaping everything except printable ASCII."""
     return escape_and_truncate(raw[: limit + 1].decode("ascii", "backslashreplace"), limit=limit)
 

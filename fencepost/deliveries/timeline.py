@@ -36,7 +36,7 @@ class WaitReason(StrEnum):
     PAUSED = "paused"  # the subscription or its tenant was paused
 
 
-class IntervalPart(StrEnum):
+class RowIntervalPart(StrEnum):
     """A part of the time between two trail rows."""
 
     WHOLE = "whole"
@@ -48,20 +48,20 @@ class SegmentRule(NamedTuple):
     """Assigns ``kind`` to one part of the time that follows a row in ``state``."""
 
     state: State
-    part: IntervalPart
+    part: RowIntervalPart
     kind: SegmentKind
 
 
 SEGMENT_RULES: Final = (
-    SegmentRule(State.RECEIVED, IntervalPart.WHOLE, SegmentKind.INGEST),
-    SegmentRule(State.ENCRYPTED, IntervalPart.UNTIL_DUE, SegmentKind.SLEEPING),
-    SegmentRule(State.ENCRYPTED, IntervalPart.SINCE_DUE, SegmentKind.WAITING),
-    SegmentRule(State.RETRIED, IntervalPart.UNTIL_DUE, SegmentKind.SLEEPING),
-    SegmentRule(State.RETRIED, IntervalPart.SINCE_DUE, SegmentKind.WAITING),
-    SegmentRule(State.LEASED, IntervalPart.WHOLE, SegmentKind.PREPARING),
-    SegmentRule(State.ATTEMPTED, IntervalPart.WHOLE, SegmentKind.IN_FLIGHT),
-    SegmentRule(State.DELIVERED, IntervalPart.WHOLE, SegmentKind.PARKED),
-    SegmentRule(State.DLQ, IntervalPart.WHOLE, SegmentKind.PARKED),
+    SegmentRule(State.RECEIVED, RowIntervalPart.WHOLE, SegmentKind.INGEST),
+    SegmentRule(State.ENCRYPTED, RowIntervalPart.UNTIL_DUE, SegmentKind.SLEEPING),
+    SegmentRule(State.ENCRYPTED, RowIntervalPart.SINCE_DUE, SegmentKind.WAITING),
+    SegmentRule(State.RETRIED, RowIntervalPart.UNTIL_DUE, SegmentKind.SLEEPING),
+    SegmentRule(State.RETRIED, RowIntervalPart.SINCE_DUE, SegmentKind.WAITING),
+    SegmentRule(State.LEASED, RowIntervalPart.WHOLE, SegmentKind.PREPARING),
+    SegmentRule(State.ATTEMPTED, RowIntervalPart.WHOLE, SegmentKind.IN_FLIGHT),
+    SegmentRule(State.DELIVERED, RowIntervalPart.WHOLE, SegmentKind.PARKED),
+    SegmentRule(State.DLQ, RowIntervalPart.WHOLE, SegmentKind.PARKED),
 )
 """The kinds of segment that follow each state, in time order. The SQL rollups use these rules too.
 
@@ -69,7 +69,7 @@ Facts have no rule: a fact ends a segment, and the row written with it starts th
 """
 
 
-class Span(NamedTuple):
+class SegmentSpan(NamedTuple):
     """A segment's kind, start time and end time."""
 
     kind: SegmentKind
@@ -79,7 +79,7 @@ class Span(NamedTuple):
 
 def split_into_spans(
     state: State, *, begin: datetime, end: datetime, due: datetime | None, waited_for: str | None
-) -> tuple[Span, ...]:
+) -> tuple[SegmentSpan, ...]:
     """Split the time from a row (``begin``) to the next row or now (``end``) into spans.
 
     A ``due`` of None means due immediately. The spans are contiguous, and there is at least one. A
@@ -89,17 +89,17 @@ def split_into_spans(
     for rule in SEGMENT_RULES:
         if rule.state is not state:
             continue
-        if rule.part is IntervalPart.UNTIL_DUE:
+        if rule.part is RowIntervalPart.UNTIL_DUE:
             if due is not None and due > begin:
-                spans.append(Span(rule.kind, begin, min(due, end)))
-        elif rule.part is IntervalPart.WHOLE or due is None or due <= begin:
-            spans.append(Span(_held_kind_if_paused(rule.kind, waited_for), begin, end))
+                spans.append(SegmentSpan(rule.kind, begin, min(due, end)))
+        elif rule.part is RowIntervalPart.WHOLE or due is None or due <= begin:
+            spans.append(SegmentSpan(_kind_considering_pause(rule.kind, waited_for), begin, end))
         elif due <= end:
-            spans.append(Span(_held_kind_if_paused(rule.kind, waited_for), due, end))
+            spans.append(SegmentSpan(_kind_considering_pause(rule.kind, waited_for), due, end))
     return tuple(spans)
 
 
-def _held_kind_if_paused(kind: SegmentKind, waited_for: str | None) -> SegmentKind:
+def _kind_considering_pause(kind: SegmentKind, waited_for: str | None) -> SegmentKind:
     is_held = kind is SegmentKind.WAITING and waited_for == WaitReason.PAUSED
     return SegmentKind.HELD if is_held else kind
 
@@ -167,14 +167,14 @@ class TrailPagePosition:
 
 
 _FACT_ROW_STATES: Final = frozenset(Fact)
-_KINDS_WITH_WORKER: Final = frozenset(
+_SEGMENT_KINDS_WITH_WORKER: Final = frozenset(
     {SegmentKind.INGEST, SegmentKind.PREPARING, SegmentKind.IN_FLIGHT}
 )
 _WAITING_KINDS: Final = frozenset({SegmentKind.WAITING, SegmentKind.HELD})
 _KINDS_WITHOUT_ATTEMPT: Final = frozenset({SegmentKind.INGEST, SegmentKind.PARKED})
 
 
-def build(
+def build_timeline(
     rows: Sequence[TrailRow],
     *,
     delivery: Delivery,
@@ -213,10 +213,10 @@ def build(
             waited_for=waited_for,
         )
         for span in earlier_spans:
-            segment_list.add_until(_begin_segment(row, span.kind, attempts), span.end)
+            segment_list.append_ending_at(_begin_segment(row, span.kind, attempts), span.end)
         segment = _begin_segment(row, last.kind, attempts)
         if ending is None:
-            segment_list.add_until(
+            segment_list.append_ending_at(
                 _mark_tenant_wait(segment, is_held=is_tenant_paused), now, is_open=True
             )
         else:
@@ -237,7 +237,9 @@ def _add_ended_segment(
 ) -> None:
     segment = _mark_tenant_wait(segment, is_held="tenant_wait" in (ending.detail or {}))
     reason = waited_for if segment.kind in _WAITING_KINDS else None
-    segment_list.add_until(segment, ending.created_at, outcome=ending.state, waited_for=reason)
+    segment_list.append_ending_at(
+        segment, ending.created_at, outcome=ending.state, waited_for=reason
+    )
 
 
 def _mark_tenant_wait(segment: Segment, *, is_held: bool) -> Segment:
@@ -259,7 +261,7 @@ class _SegmentList:
 
     def __init__(self, origin: datetime, *, begins: datetime) -> None:
         self._origin = origin
-        self._begins_ms = self.milliseconds(begins)
+        self._begins_ms = self.offset_ms(begins)
         self.end_ms = self._begins_ms
         self.segments: list[Segment] = []
 
@@ -268,21 +270,21 @@ class _SegmentList:
         """The combined duration of the segments."""
         return self.end_ms - self._begins_ms
 
-    def milliseconds(self, moment: datetime) -> int:
+    def offset_ms(self, moment: datetime) -> int:
         """Return the offset from the first row, rounded down so that segments meet exactly."""
         return (moment - self._origin) // timedelta(milliseconds=1)
 
-    def add_until(self, segment: Segment, moment: datetime, **fields: Any) -> None:  # noqa: ANN401
+    def append_ending_at(self, segment: Segment, moment: datetime, **fields: Any) -> None:  # noqa: ANN401
         """Append a segment that ends at ``moment``, with zero length if that has passed."""
         start = self.end_ms
-        self.end_ms = max(start, self.milliseconds(moment))
+        self.end_ms = max(start, self.offset_ms(moment))
         length = self.end_ms - start
         self.segments.append(replace(segment, start_ms=start, duration_ms=length, **fields))
 
 
 def _begin_segment(row: TrailRow, kind: SegmentKind, attempts: int) -> Segment:
     attempt = attempts if kind is SegmentKind.IN_FLIGHT else attempts + 1
-    has_worker = kind in _KINDS_WITH_WORKER
+    has_worker = kind in _SEGMENT_KINDS_WITH_WORKER
     return Segment(
         kind,
         start_ms=0,
@@ -318,7 +320,7 @@ def _insert_fenced_segments(
     """Insert each refused write after the segment during which its lease expired."""
     segments = list(segment_list.segments)
     for write in reversed(fenced_writes):
-        start = segment_list.milliseconds(write.noted_at)
+        start = segment_list.offset_ms(write.noted_at)
         attempt = None
         insert_index = len(segments)
         seq = None
@@ -331,7 +333,7 @@ def _insert_fenced_segments(
         fenced = Segment(
             SegmentKind.FENCED,
             start_ms=start,
-            duration_ms=max(0, segment_list.milliseconds(write.noted_at) - start),
+            duration_ms=max(0, segment_list.offset_ms(write.noted_at) - start),
             worker_id=write.worker_id,
             fencing_token=write.fencing_token,
             attempt=attempt,

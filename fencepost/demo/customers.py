@@ -26,7 +26,7 @@ EVENT_TYPES: Final[Mapping[str, tuple[str, Mapping[str, str | int]]]] = {
 RETRY_SCHEDULE: Final = {"max_attempts": 5, "backoff_base_seconds": 2, "backoff_cap_seconds": 8}
 """The retry schedule of the demo's subscriptions, short enough for the user to watch it run out."""
 
-_SURE_SUCCESS_ATTEMPT: Final = 3  # the attempt on which even a flaky endpoint succeeds
+_ALWAYS_SUCCESSFUL_ATTEMPT: Final = 3  # the attempt on which even a flaky endpoint succeeds
 _GOLDEN_RATIO_FRACTION: Final = 0.618034
 
 
@@ -67,17 +67,17 @@ class Endpoint:
     expressions: Mapping[str, str] = field(default_factory=dict)
 
     @property
-    def path(self) -> str:
+    def url_path(self) -> str:
         """The endpoint's URL path, by which the demo also recognises its subscription."""
         return f"/demo/{self.tenant}/{self.name}"
 
-    def wants(self, event_type: str) -> bool:
+    def subscribes_to(self, event_type: str) -> bool:
         """Return whether the endpoint subscribes to an event type."""
         return fnmatch(event_type, self.event_types)
 
-    def answer(self, roll: float, attempt: int) -> SimulatedResponse:
+    def simulate_response(self, roll: float, attempt: int) -> SimulatedResponse:
         """Return the response outside an outage. ``roll``, from 0 to 1, acts as a random number."""
-        if roll < self.flaky / attempt**3 and attempt < _SURE_SUCCESS_ATTEMPT:
+        if roll < self.flaky / attempt**3 and attempt < _ALWAYS_SUCCESSFUL_ATTEMPT:
             return SimulatedResponse(503, b"the upstream is restarting\n")
         return SimulatedResponse(
             200, b'{"received": true}\n', self.delay * (0.5 + roll + 2 * roll**16)
@@ -140,7 +140,7 @@ ENDPOINTS: Final = (
         for n, tenant in enumerate(_SMALL_TENANTS)
     ),
 )
-FEATURED_TENANTS: Final = (FLAKY_ENDPOINT.tenant, DOWN_ENDPOINT.tenant)
+TENANTS_WITH_PORTAL_LINKS: Final = (FLAKY_ENDPOINT.tenant, DOWN_ENDPOINT.tenant)
 """The tenants whose portals the demo links to."""
 
 _EVENT_WEIGHT_BY_TENANT: Final = {
@@ -160,7 +160,7 @@ class Event:
     order: str
 
     @classmethod
-    def at(cls, time: datetime, tenant: str, random: Random) -> Event:
+    def random_at_time(cls, time: datetime, tenant: str, random: Random) -> Event:
         """Invent an event. Order numbers follow the clock, so that no run repeats one."""
         order = int(time.timestamp() * 2) % 900_000 + 100_000
         return cls(tenant, random.choice(list(EVENT_TYPES)), str(order))

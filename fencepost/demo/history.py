@@ -53,7 +53,7 @@ _RETRY_POLICY: Final = RetryPolicy(
 
 
 @dataclass(frozen=True, slots=True)
-class Installation:
+class DemoInstallation:
     """The subscriptions, keys and settings that the generated rows refer to."""
 
     subscriptions: Mapping[Endpoint, UUID]
@@ -64,7 +64,7 @@ class Installation:
     is_down: bool  # False if the user repaired the broken endpoint in an earlier run
 
 
-def write_history(conn: Connection[Any], installation: Installation) -> None:
+def write_history(conn: Connection[Any], installation: DemoInstallation) -> None:
     """Generate history for the time since the last event, at most a day.
 
     ``conn`` needs the owner role and no open transaction. The rows are generated before the
@@ -76,7 +76,7 @@ def write_history(conn: Connection[Any], installation: Installation) -> None:
     for at, tenant in zip(
         _event_times(since, now, random), weighted_tenant_sequence(), strict=False
     ):
-        history.add_event(Event.at(at, tenant, random), at, random)
+        history.add_event(Event.random_at_time(at, tenant, random), at, random)
     params = {
         "since": since,
         "subs": [id_ for one, id_ in installation.subscriptions.items() if not one.expressions],
@@ -84,16 +84,16 @@ def write_history(conn: Connection[Any], installation: Installation) -> None:
     with conn.transaction():
         conn.execute(_SQL.begin_history)
         for table, rows in history.rows.items():
-            for batch in _batches(rows):
+            for batch in _split_into_batches(rows):
                 with conn.cursor() as cur, cur.copy(getattr(_SQL, table)) as copy:
                     for row in batch:
                         copy.write_row(row)
-        for batch in _batches(history.rows["events"]):
+        for batch in _split_into_batches(history.rows["events"]):
             index_refs(conn, installation.keyring, [row[0] for row in batch])
         conn.execute(_SQL.end_history, params)
 
 
-def _batches(rows: list[tuple[Any, ...]]) -> Iterator[list[tuple[Any, ...]]]:
+def _split_into_batches(rows: list[tuple[Any, ...]]) -> Iterator[list[tuple[Any, ...]]]:
     """Split rows, to stay well within the statement and idle-in-transaction timeouts."""
     for start in range(0, len(rows), _BATCH_ROWS):
         yield rows[start : start + _BATCH_ROWS]
@@ -118,8 +118,8 @@ def _relative_traffic(hours_ago: float) -> float:
 class _HistoryRows:
     """Collects the rows of each table, in the order of the columns in ``demo.sql``."""
 
-    def __init__(self, installation: Installation, now: datetime) -> None:
-        self._of = installation
+    def __init__(self, installation: DemoInstallation, now: datetime) -> None:
+        self._installation = installation
         self._now = now
         self._endpoints = defaultdict(list)
         for endpoint in installation.subscriptions:
@@ -130,7 +130,7 @@ class _HistoryRows:
     def add_event(self, event: Event, at: datetime, random: Random) -> None:
         id_ = _random_uuid7_at(at, random)
         payload = json.dumps(event.payload, separators=(",", ":")).encode()
-        key_id, sealed = self._of.keyring.seal_payload(
+        key_id, sealed = self._installation.keyring.seal_payload(
             payload, event_id=id_, content_type=_JSON_CONTENT_TYPE, event_type=event.type
         )
         self.rows["events"].append(
@@ -146,24 +146,33 @@ class _HistoryRows:
             )
         )
         self.rows["payloads"].append((id_, key_id, sealed))
-        self.rows["references"].append((id_, seal_refs(self._of.keyring, id_, event.refs)))
+        self.rows["references"].append(
+            (id_, seal_refs(self._installation.keyring, id_, event.refs))
+        )
         created_at = at + _MILLISECOND * random.lognormvariate(2, 0.5)
         for endpoint, rolls in self._endpoints[event.tenant]:
-            if endpoint.wants(event.type):
+            if endpoint.subscribes_to(event.type):
                 delivery = _SimulatedDelivery(
                     _random_uuid7_at(created_at, random), self.rows["trail"]
                 )
-                delivery.add(State.RECEIVED, at, {"node": FAKE_NODE_AND_WORKER_NAME})
-                delivery.add(
+                delivery.add_trail_row(State.RECEIVED, at, {"node": FAKE_NODE_AND_WORKER_NAME})
+                delivery.add_trail_row(
                     State.ENCRYPTED, created_at, {"key_id": key_id, "sealed_by": "producer"}
                 )
-                self._send(delivery, endpoint, next(rolls), random)
-                sub = self._of.subscriptions[endpoint]
+                self._simulate_attempts(delivery, endpoint, next(rolls), random)
+                sub = self._installation.subscriptions[endpoint]
                 self.rows["deliveries"].append(
-                    (delivery.id, id_, sub, event.type, event.tenant, *delivery.columns(created_at))
+                    (
+                        delivery.id,
+                        id_,
+                        sub,
+                        event.type,
+                        event.tenant,
+                        *delivery.column_values(created_at),
+                    )
                 )
 
-    def _send(
+    def _simulate_attempts(
         self, delivery: _SimulatedDelivery, endpoint: Endpoint, roll: float, random: Random
     ) -> None:
         """Simulate attempts until the delivery finishes or an attempt would end in the future."""
@@ -171,7 +180,7 @@ class _HistoryRows:
         while delivery.due:
             leased_at = delivery.due + _MILLISECOND * random.lognormvariate(1.2, 0.7)
             sent_at = leased_at + _MILLISECOND * random.lognormvariate(1, 0.4)
-            response = self._outage_response(endpoint, sent_at) or endpoint.answer(
+            response = self._outage_response(endpoint, sent_at) or endpoint.simulate_response(
                 roll, delivery.attempts + 1
             )
             latency = round(1000 * response.delay * random.uniform(1, 1.15)) + 1
@@ -180,15 +189,20 @@ class _HistoryRows:
                 return
             delivery.attempts += 1
             delivery.first_attempt_at = delivery.first_attempt_at or sent_at
-            lease_detail = {"waited_for": "worker", "lease_seconds": self._of.lease_seconds}
-            delivery.add(State.LEASED, leased_at, lease_detail)
-            url = self._of.receivers_url + endpoint.path
-            delivery.add(State.ATTEMPTED, sent_at, {"url": url, "attempt": delivery.attempts})
+            lease_detail = {
+                "waited_for": "worker",
+                "lease_seconds": self._installation.lease_seconds,
+            }
+            delivery.add_trail_row(State.LEASED, leased_at, lease_detail)
+            url = self._installation.receivers_url + endpoint.url_path
+            delivery.add_trail_row(
+                State.ATTEMPTED, sent_at, {"url": url, "attempt": delivery.attempts}
+            )
             reply = AttemptResult(response.status, body=response.body, latency_ms=latency)
-            delivery.settle(reply, ended_at, random)
+            delivery.record_attempt_result(reply, ended_at, random)
             if delivery.error:
                 sealed = seal_response(
-                    self._of.endpoint_keyring, delivery.id, delivery.attempts, reply
+                    self._installation.endpoint_keyring, delivery.id, delivery.attempts, reply
                 )
                 self.rows["responses"].append((delivery.id, delivery.attempts, sealed, ended_at))
 
@@ -199,7 +213,7 @@ class _HistoryRows:
             return None
         if outage.ended and age < outage.ended:
             return None
-        if outage.ended is None and not self._of.is_down:
+        if outage.ended is None and not self._installation.is_down:
             return None
         return outage.answer
 
@@ -220,7 +234,7 @@ class _SimulatedDelivery:
         self.error: str | None = None
         self._status: int | None = None
 
-    def add(
+    def add_trail_row(
         self,
         state: State | Fact,
         at: datetime,
@@ -243,7 +257,7 @@ class _SimulatedDelivery:
             )
         )
 
-    def settle(self, reply: AttemptResult, at: datetime, random: Random) -> None:
+    def record_attempt_result(self, reply: AttemptResult, at: datetime, random: Random) -> None:
         outcome = classify_reply(reply)
         self._status = reply.status
         self.error = outcome.error and outcome.error.value
@@ -251,26 +265,27 @@ class _SimulatedDelivery:
         response_columns = (reply.status, reply.latency_ms, outcome.message)
         timing = {"ip": "127.0.0.1", "reused": True, "first_byte_ms": reply.latency_ms}
         if self.error is None:
-            self.add(State.DELIVERED, at, timing, response_columns)
+            self.add_trail_row(State.DELIVERED, at, timing, response_columns)
             return
-        self.add(
+        self.add_trail_row(
             Fact.FAILED, at, timing | {"code": "status", "class": self.error}, response_columns
         )
         delay = _RETRY_POLICY.next_delay(self.attempts, self.first_attempt_at or at, at, random)
         if delay is None:
-            self.add(State.DLQ, at, {"reason": "budget_spent"})
+            self.add_trail_row(State.DLQ, at, {"reason": "budget_spent"})
             return
         self.due = at + delay
-        self.add(
+        self.add_trail_row(
             State.RETRIED, at, {"due_at": self.due.isoformat(), "delay_ms": delay // _MILLISECOND}
         )
 
-    def columns(self, created_at: datetime) -> tuple[Any, ...]:
+    def column_values(self, created_at: datetime) -> tuple[Any, ...]:
         """Return the delivery's columns from ``current_state`` on. Each lease made one attempt."""
         dlq_columns = ("budget_spent", self.at) if self.state is State.DLQ else (None, None)
         return (
             self.state.value, self._seq, self.attempts, self.attempts, _RETRY_POLICY.max_attempts,
-            self.first_attempt_at, self.due, self._status, self.error, *dlq_columns, created_at, self.at,
+            self.first_attempt_at, self.due, self._status, self.error, *dlq_columns,
+            created_at, self.at,
         )  # fmt: skip
 
 

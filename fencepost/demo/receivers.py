@@ -21,7 +21,7 @@ from fencepost.demo.customers import (
     evenly_spread_fractions,
 )
 
-_ENDPOINT_BY_PATH: Final = {endpoint.path: endpoint for endpoint in ENDPOINTS}
+_ENDPOINT_BY_PATH: Final = {endpoint.url_path: endpoint for endpoint in ENDPOINTS}
 _REPAIR_PAGE_HTML: Final = """<!doctype html><html lang="en"><meta charset="utf-8">
 <title>{title}</title>
 <meta name="viewport" content="width=device-width"><link rel="icon" href="data:,">
@@ -35,7 +35,7 @@ Fencepost notices a change by the answers that it gets, within about half a minu
 <form method="post" action="{action}"><button>{label}</button></form></main>"""
 
 
-class Receivers(ThreadingHTTPServer):
+class ReceiverServer(ThreadingHTTPServer):
     """Serves every endpoint of the demo.
 
     The file ``memory`` saves the port, and whether the broken endpoint is down, for the next run.
@@ -45,7 +45,7 @@ class Receivers(ThreadingHTTPServer):
     request_queue_size = 128
 
     def __init__(self, memory: Path | None) -> None:
-        self._memory = memory
+        self._state_file = memory
         port = 0
         self.is_down = True
         with suppress(OSError, ValueError, TypeError):
@@ -60,17 +60,17 @@ class Receivers(ThreadingHTTPServer):
         self.stopping = threading.Event()
         self._lock = threading.Lock()
         self._rolls = {endpoint: evenly_spread_fractions() for endpoint in ENDPOINTS}
-        self._rolled: dict[tuple[Endpoint, str], float] = {}
+        self._roll_by_event: dict[tuple[Endpoint, str], float] = {}
         # The "customer" field of each received payload, by the endpoint's tenant and the event id.
         self._customers: dict[tuple[str, str], str] = {}
 
-    def remember(self) -> None:
+    def save_state(self) -> None:
         """Save the port and ``is_down`` for the next run."""
-        if self._memory is not None:
-            self._memory.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._memory.write_text(json.dumps([self.server_port, self.is_down]))
+        if self._state_file is not None:
+            self._state_file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self._state_file.write_text(json.dumps([self.server_port, self.is_down]))
 
-    def answer(
+    def simulate_response(
         self, endpoint: Endpoint, event_id: str, attempt: int, body: bytes
     ) -> SimulatedResponse:
         """Record a request, and return its response."""
@@ -78,23 +78,23 @@ class Receivers(ThreadingHTTPServer):
             # The payload of an event that the user published may have no "customer" field.
             with suppress(ValueError, LookupError, TypeError):
                 self._customers[endpoint.tenant, event_id] = str(json.loads(body)["customer"])
-            if (endpoint, event_id) not in self._rolled:
-                self._rolled[endpoint, event_id] = next(self._rolls[endpoint])
-            roll = self._rolled[endpoint, event_id]
+            if (endpoint, event_id) not in self._roll_by_event:
+                self._roll_by_event[endpoint, event_id] = next(self._rolls[endpoint])
+            roll = self._roll_by_event[endpoint, event_id]
         if endpoint is DOWN_ENDPOINT and endpoint.outage and self.is_down:
             return endpoint.outage.answer
-        return endpoint.answer(roll, attempt)
+        return endpoint.simulate_response(roll, attempt)
 
-    def count_received(self, tenant: str) -> Counter[str]:
+    def count_events_by_customer(self, tenant: str) -> Counter[str]:
         """Count the events that reached a tenant's endpoints, by the customer that they name."""
         with self._lock:
             return Counter(whose for (to, _), whose in self._customers.items() if to == tenant)
 
 
 @contextmanager
-def run_receivers(memory: Path | None = None) -> Iterator[Receivers]:
+def run_receivers(memory: Path | None = None) -> Iterator[ReceiverServer]:
     """Run the receivers for the duration of the block."""
-    with Receivers(memory) as server:
+    with ReceiverServer(memory) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.1,), name="receivers")
         thread.start()
         try:
@@ -106,7 +106,7 @@ def run_receivers(memory: Path | None = None) -> Iterator[Receivers]:
 
 
 class _Handler(BaseHTTPRequestHandler):
-    server: Receivers
+    server: ReceiverServer
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True  # headers and body are separate writes, which Nagle would delay
     timeout = 60  # seconds an idle connection stays open
@@ -126,27 +126,27 @@ class _Handler(BaseHTTPRequestHandler):
             label=label,
         ).encode()
         headers = {"Content-Type": "text/html", "Cache-Control": "no-store"}
-        self._send(HTTPStatus.OK, page, headers)
+        self._send_reply(HTTPStatus.OK, page, headers)
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
         if self.path in {"/repair", "/break"}:
             self.server.is_down = self.path == "/break"
-            self.server.remember()
+            self.server.save_state()
             location = "/" if self.server.is_down else self.server.back_url
-            self._send(HTTPStatus.SEE_OTHER, b"done\n", {"Location": location})
+            self._send_reply(HTTPStatus.SEE_OTHER, b"done\n", {"Location": location})
             return
         # An endpoint that the user added always succeeds.
         response = SimulatedResponse(HTTPStatus.OK, b"")
         if endpoint := _ENDPOINT_BY_PATH.get(self.path):
             attempt = int(self.headers.get("Fencepost-Attempt") or 1)
-            response = self.server.answer(
+            response = self.server.simulate_response(
                 endpoint, self.headers.get("webhook-id", ""), attempt, body
             )
         self.server.stopping.wait(response.delay)
-        self._send(response.status, response.body, {})
+        self._send_reply(response.status, response.body, {})
 
-    def _send(self, status: int, body: bytes, headers: dict[str, str]) -> None:
+    def _send_reply(self, status: int, body: bytes, headers: dict[str, str]) -> None:
         with suppress(ConnectionError):  # the worker has already closed the connection
             self.send_response(status)
             for name, value in (headers | {"Content-Length": str(len(body))}).items():

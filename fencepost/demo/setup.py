@@ -18,9 +18,13 @@ from fencepost.models import Subscription
 from fencepost.store.configuration import subscriptions as store
 from fencepost.store.configuration.event_types import import_event_types, list_event_types
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.spec import SubscriptionSpec, read_change, read_spec
+from fencepost.subscriptions.spec import (
+    SubscriptionSpec,
+    parse_subscription_change,
+    parse_subscription_spec,
+)
 
-_OLD_SUBSCRIPTION_NAMES: Final = frozenset(
+_LEGACY_SUBSCRIPTION_NAMES: Final = frozenset(
     {  # subscriptions made by the demos of versions 0.2 and 0.3
         "demo-well",
         "demo-flaky",
@@ -39,11 +43,13 @@ def build_subscription_specs(rules: EndpointRules, url: str) -> dict[Endpoint, S
     for endpoint in ENDPOINTS:
         fields = {
             "name": endpoint.name,
-            "url": url + endpoint.path,
+            "url": url + endpoint.url_path,
             "tenant": endpoint.tenant,
             "event_types": [endpoint.event_types],
         }
-        specs[endpoint] = read_spec({**fields, **RETRY_SCHEDULE, **endpoint.expressions}, rules)
+        specs[endpoint] = parse_subscription_spec(
+            {**fields, **RETRY_SCHEDULE, **endpoint.expressions}, rules
+        )
     return specs
 
 
@@ -67,21 +73,21 @@ def subscribe_receivers(
         if (endpoint := _endpoint_of(subscription))
     }
     retired = [
-        subscription for subscription in existing if subscription.name in _OLD_SUBSCRIPTION_NAMES
+        subscription for subscription in existing if subscription.name in _LEGACY_SUBSCRIPTION_NAMES
     ]
     others = [
         subscription
         for subscription in existing
         if subscription not in retired and subscription not in demo_subscriptions.values()
     ]
-    _refuse_other_subscriptions(others, has_run_before=bool(demo_subscriptions or retired))
+    _refuse_non_demo_subscriptions(others, has_run_before=bool(demo_subscriptions or retired))
     for subscription in retired:
         store.remove_subscription(conn, subscription.id, actor=actor)
     ids = {}
     for endpoint, spec in specs.items():
         if endpoint in demo_subscriptions:
             current = store.lock_subscription(conn, demo_subscriptions[endpoint].id)
-            change = read_change({"url": url + endpoint.path}, current, rules)
+            change = parse_subscription_change({"url": url + endpoint.url_path}, current, rules)
             store.update_subscription(conn, keyring, current.id, change, actor=actor)
             ids[endpoint] = current.id
             continue
@@ -89,7 +95,7 @@ def subscribe_receivers(
     return ids
 
 
-def _refuse_other_subscriptions(others: Sequence[Subscription], *, has_run_before: bool) -> None:
+def _refuse_non_demo_subscriptions(others: Sequence[Subscription], *, has_run_before: bool) -> None:
     # Allow subscriptions that the user added in an earlier run, except those for every tenant.
     if has_run_before:
         others = [one for one in others if one.tenant == EVERY_TENANT]
@@ -104,7 +110,9 @@ def _refuse_other_subscriptions(others: Sequence[Subscription], *, has_run_befor
 def _endpoint_of(subscription: Subscription) -> Endpoint | None:
     url = urlsplit(subscription.endpoint_masked)
     address = (url.hostname, url.path, subscription.tenant)
-    return next((one for one in ENDPOINTS if address == ("127.0.0.1", one.path, one.tenant)), None)
+    return next(
+        (one for one in ENDPOINTS if address == ("127.0.0.1", one.url_path, one.tenant)), None
+    )
 
 
 def seed_event_catalogue(conn: Connection[Any], *, actor: str) -> None:

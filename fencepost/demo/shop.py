@@ -18,7 +18,7 @@ from fencepost.store.access.accounts import create_token, list_tokens, revoke_to
 _API_TOKEN_NAME: Final = "demo-shop"  # noqa: S105 - a name
 
 
-def make_token(conn: Connection[Any], *, actor: str) -> str:
+def create_shop_api_token(conn: Connection[Any], *, actor: str) -> str:
     """Create the example shop's API token, and revoke the token of the previous run."""
     for old in list_tokens(conn, max_bound=0):
         if old.name == _API_TOKEN_NAME and old.revoked_at is None:

@@ -15,7 +15,7 @@ from psycopg import Connection
 
 from fencepost.deliveries.states import State
 from fencepost.models import Delivery
-from fencepost.store.history.deliveries import list_of_event, read_fenced_writes
+from fencepost.store.history.deliveries import list_event_deliveries, read_fenced_writes
 
 # The frozen worker is woken after this long even if the delivery has not succeeded, as happens if
 # the user pauses or breaks the slow endpoint.
@@ -38,7 +38,7 @@ def run_takeover_scenario(
 
     def wait_for_delivery(is_done: Callable[[Delivery], object]) -> Generator[None, None, Delivery]:
         while True:
-            rows = list_of_event(conn(), event_id)
+            rows = list_event_deliveries(conn(), event_id)
             if rows and is_done(rows[0]):
                 return rows[0]
             yield
@@ -46,7 +46,7 @@ def run_takeover_scenario(
     before_freeze = yield from wait_for_delivery(lambda delivery: delivery.attempt_count)
     if before_freeze.worker_id is None:
         return None
-    with frozen(pid_of(before_freeze.worker_id)):
+    with freeze_process(pid_of(before_freeze.worker_id)):
         tell(f"Worker {before_freeze.worker_id} is frozen in the middle of a request.")
         until = time.monotonic() + _MAX_FREEZE_SECONDS
         after_freeze = yield from wait_for_delivery(
@@ -58,7 +58,7 @@ def run_takeover_scenario(
 
 
 @contextmanager
-def frozen(pid: int) -> Iterator[None]:
+def freeze_process(pid: int) -> Iterator[None]:
     """Stop a process for the duration of the block.
 
     A helper shell sends SIGCONT when its stdin closes, so the frozen process resumes even if this

@@ -14,7 +14,7 @@ from typing import Any, Final, Self, TypeVar, cast
 from uuid import UUID
 
 from fencepost.encryption import sealing
-from fencepost.encryption.kms import SETTING_NAME_BY_PURPOSE, KeyStore, Kms, Purpose, WrappedKeys
+from fencepost.encryption.kms import SETTING_NAME_BY_PURPOSE, KeyPurpose, KeyStore, Kms, WrappedKeys
 from fencepost.errors import KeyUnavailableError, SettingsError, UndecryptableError
 
 AWS_KMS_PREFIX: Final = "aws-kms:"
@@ -24,7 +24,7 @@ _KMS_KEY_PATTERN: Final = re.compile(
     re.ASCII,
 )
 _ENTRY_SEPARATOR_PATTERN: Final = re.compile(r"\s*[,\n]\s*")
-_MIN_DISTINCT_BYTES: Final = 8
+_MIN_DISTINCT_KEY_BYTES: Final = 8
 """A key with fewer distinct bytes is rejected as not random, such as a constant or a word.
 
 For 32 random bytes, the odds of that are 1 in 10^37.
@@ -34,9 +34,9 @@ _T = TypeVar("_T")
 
 # The constant parts of a payload's associated data (AAD) are computed only once: the prefixes
 # before the event id, and the encoded content type and event type after it.
-_EVENT_BINDING_PREFIX: Final = sealing.join_length_prefixed("fencepost.event.v1", bytes(16))[:-16]
+_DATA_KEY_AAD_PREFIX: Final = sealing.join_length_prefixed("fencepost.event.v1", bytes(16))[:-16]
 _PAYLOAD_AAD_PREFIX: Final = sealing.join_length_prefixed("fencepost.payload.v1", bytes(16))[:-16]
-_bind_types: Final = lru_cache(maxsize=1024)(sealing.join_length_prefixed)
+_encode_types_for_aad: Final = lru_cache(maxsize=1024)(sealing.join_length_prefixed)
 
 
 class Keyring:
@@ -47,7 +47,7 @@ class Keyring:
     memory.
     """
 
-    __slots__ = ("_by_id", "_first", "_keys", "_mac_keys", "_setting", "wrapped")
+    __slots__ = ("_by_id", "_keys", "_local_sealing_key", "_mac_keys", "_setting", "wrapped")
 
     def __init__(
         self,
@@ -60,13 +60,13 @@ class Keyring:
         self._setting: Final = setting
         self._keys: Final = tuple(keys)
         self._by_id: Final = {id_: [key for other, key in keys if other == id_] for id_, _ in keys}
-        self._first: Final = None if is_kms_first else self._keys[0]
+        self._local_sealing_key: Final = None if is_kms_first else self._keys[0]
         self._mac_keys: Final[dict[bytes, bytes]] = {}
         self.wrapped: Final = wrapped
 
     @classmethod
     def parse(
-        cls, text: str, *, purpose: Purpose = "payloads", key_store: KeyStore | None = None
+        cls, text: str, *, purpose: KeyPurpose = "payloads", key_store: KeyStore | None = None
     ) -> Self:
         """Build a keyring from the text of the setting for ``purpose``.
 
@@ -80,7 +80,7 @@ class Keyring:
         return cls(entries.keys, wrapped, is_kms_first=entries.is_kms_first, setting=name)
 
     @staticmethod
-    def generate() -> str:
+    def generate_key_setting() -> str:
         """Return a setting value with one new random key."""
         key = base64.b64encode(secrets.token_bytes(sealing.KEY_BYTES)).decode("ascii")
         return f"k{secrets.token_hex(4)}:{key}"
@@ -88,31 +88,31 @@ class Keyring:
     @property
     def key_ids(self) -> tuple[str, ...]:
         """All loaded key ids, sealing key first. A repeated id is listed as "id (another)"."""
-        wrapped = () if self.wrapped is None else self.wrapped.ids
+        wrapped = () if self.wrapped is None else self.wrapped.loaded_key_ids
         first_key_by_id = dict(reversed(self._keys))
         labels = (
             id_ if first_key_by_id[id_] == key else id_ + _DUPLICATE_ID_SUFFIX
             for id_, key in self._keys
         )
         local_ids = dict.fromkeys(labels)
-        return (*local_ids, *wrapped) if self._first else (*wrapped, *local_ids)
+        return (*local_ids, *wrapped) if self._local_sealing_key else (*wrapped, *local_ids)
 
     @property
-    def sealing_id(self) -> str:
+    def sealing_key_id(self) -> str:
         """The id of the sealing key. Raises KeyUnavailableError if AWS KMS cannot provide it."""
         return self._sealing_key()[0]
 
-    def checks(self, purpose: Purpose) -> Sequence[str]:
+    def key_check_values(self, purpose: KeyPurpose) -> Sequence[str]:
         """Return a check value for each local key, which identifies it without revealing it."""
         return [_key_check_string(purpose, *key) for key in self._keys]
 
-    def preferring_worker_keys(self, rows: Sequence[Sequence[Any]], purpose: Purpose) -> Self:
+    def with_workers_key_first(self, rows: Sequence[Sequence[Any]], purpose: KeyPurpose) -> Self:
         """Return a keyring that seals with the first key the workers also have.
 
         During a rollout, other processes may get a new key before the workers do. ``rows`` holds
         each worker's check values, or None if unknown. Raise KeyUnavailableError if no key matches.
         """
-        if self._first is None or not rows or any(checks is None for (checks,) in rows):
+        if self._local_sealing_key is None or not rows or any(checks is None for (checks,) in rows):
             # Nothing to compare: the workers' keys are unknown, or come from the database (KMS).
             return self
         worker_checks = {check for (checks,) in rows for check in checks}
@@ -120,7 +120,7 @@ class Keyring:
             if _key_check_string(purpose, *first) in worker_checks:
                 others = [key for key in self._keys if key != first]
                 return type(self)([first, *others], self.wrapped, setting=self._setting)
-        our_key_id = self._first[0]
+        our_key_id = self._local_sealing_key[0]
         worker_key_ids = sorted(
             {check.split(":")[1] for check in worker_checks if check.startswith(purpose)}
         )
@@ -133,27 +133,27 @@ class Keyring:
         raise KeyUnavailableError(f"{SETTING_NAME_BY_PURPOSE[purpose]}: {problem}: {fix}")
 
     @property
-    def is_kms_first(self) -> bool:
+    def seals_with_kms_key(self) -> bool:
         """Whether the sealing key is wrapped by AWS KMS."""
-        return self._first is None
+        return self._local_sealing_key is None
 
     @property
-    def trouble(self) -> str | None:
+    def kms_error(self) -> str | None:
         """The reason why AWS KMS keys are currently unavailable, or None."""
-        return None if self.wrapped is None else self.wrapped.trouble
+        return None if self.wrapped is None else self.wrapped.load_error
 
     @property
     def can_seal(self) -> bool:
         """Whether the sealing key is available."""
         try:
-            return bool(self.sealing_id)
+            return bool(self.sealing_key_id)
         except KeyUnavailableError:
             return False
 
-    def prefetch(self, key_ids: Sequence[str]) -> None:
+    def prefetch_kms_keys(self, key_ids: Sequence[str]) -> None:
         """Load the sealing key and these keys from AWS KMS, so that using them never waits."""
         if self.wrapped is not None:
-            wanted: Sequence[str | None] = [None, *key_ids] if self.is_kms_first else key_ids
+            wanted: Sequence[str | None] = [None, *key_ids] if self.seals_with_kms_key else key_ids
             self.wrapped.prefetch(wanted)
 
     def __repr__(self) -> str:
@@ -164,11 +164,11 @@ class Keyring:
     ) -> tuple[str, bytes]:
         """Encrypt a payload, bound to its event's id and types. Return the key id and the blob."""
         key_id, key = self._sealing_key()
-        place = _event_key_binding(event_id)
+        place = _data_key_aad(event_id)
         aad = _payload_aad(event_id, content_type, event_type)
         return key_id, sealing.seal(data, key=key, key_id=key_id, place=place, aad=aad)
 
-    def open_payload(
+    def unseal_payload(
         self, blob: bytes, *, event_id: UUID, content_type: str, event_type: str
     ) -> bytes:
         """Decrypt a payload.
@@ -177,16 +177,18 @@ class Keyring:
             KeyUnavailableError: The key is missing or the format is too new. Try again later.
             UndecryptableError: The blob was modified, moved or truncated. Never send it.
         """
-        place = _event_key_binding(event_id)
+        place = _data_key_aad(event_id)
         aad = _payload_aad(event_id, content_type, event_type)
-        return self._try(blob, lambda key: sealing.unseal(blob, key=key, place=place, aad=aad))
+        return self._try_each_key(
+            blob, lambda key: sealing.unseal(blob, key=key, place=place, aad=aad)
+        )
 
     def rewrap_payload(self, blob: bytes, *, event_id: UUID) -> tuple[str, bytes]:
-        """Rewrap a payload's data key with the sealing key. Raises like ``open_payload``.
+        """Rewrap a payload's data key with the sealing key. Raises like ``unseal_payload``.
 
         The payload is not decrypted, so the first ``sealing.MAX_HEADER_BYTES`` bytes are enough.
         """
-        return self.sealing_id, self._rewrap(blob, _event_key_binding(event_id))
+        return self.sealing_key_id, self._rewrap(blob, _data_key_aad(event_id))
 
     def seal(self, data: bytes, *, context: tuple[str, ...]) -> bytes:
         """Encrypt data, bound to a context such as ``("endpoint", subscription_id)``."""
@@ -194,10 +196,12 @@ class Keyring:
         place = sealing.join_length_prefixed("fencepost.secret.v1", *context)
         return sealing.seal(data, key=key, key_id=key_id, place=place, aad=place)
 
-    def open(self, blob: bytes, *, context: tuple[str, ...]) -> bytes:
-        """Decrypt the result of ``seal``, given the same context. Raises like ``open_payload``."""
+    def unseal(self, blob: bytes, *, context: tuple[str, ...]) -> bytes:
+        """Decrypt the result of ``seal`` with its context. Raises like ``unseal_payload``."""
         place = sealing.join_length_prefixed("fencepost.secret.v1", *context)
-        return self._try(blob, lambda key: sealing.unseal(blob, key=key, place=place, aad=place))
+        return self._try_each_key(
+            blob, lambda key: sealing.unseal(blob, key=key, place=place, aad=place)
+        )
 
     def rewrap(self, blob: bytes, *, context: tuple[str, ...]) -> bytes:
         """Rewrap the data key of a blob from ``seal`` with the current sealing key."""
@@ -212,7 +216,7 @@ class Keyring:
         return bytes((len(key_id),)) + key_id.encode("ascii") + digest
 
     def verify_mac(self, mac: bytes, *parts: str | bytes) -> bool:
-        """Return whether ``mac`` is a fingerprint of ``parts``. Raises like ``open_payload``."""
+        """Return whether ``mac`` is a fingerprint of ``parts``. Raises like ``unseal_payload``."""
         key_id = mac_key_id(mac)
         data = sealing.join_length_prefixed(*parts)
         digest = mac[1 + len(key_id) :]
@@ -221,7 +225,7 @@ class Keyring:
             for key in self._keys_with_id(key_id)
         )
 
-    def derive(self, key_id: str, purpose: str) -> list[bytes]:
+    def derive_subkeys(self, key_id: str, purpose: str) -> list[bytes]:
         """Derive a key for ``purpose`` from each key with this id, or raise KeyUnavailableError."""
         return [
             sealing.derive_key(key, sealing.join_length_prefixed(purpose, key_id))
@@ -246,7 +250,7 @@ class Keyring:
         keys = self._by_id.get(sealing.key_id_of(blob), [])
         return bool(keys) and not any(sealing.is_wrapped_by(key, blob) for key in keys)
 
-    def has(self, key_id: str) -> bool:
+    def has_key(self, key_id: str) -> bool:
         """Return whether a key is available."""
         try:
             self._keys_with_id(key_id.removesuffix(_DUPLICATE_ID_SUFFIX))
@@ -256,18 +260,18 @@ class Keyring:
 
     def _rewrap(self, blob: bytes, place: bytes) -> bytes:
         key_id, key = self._sealing_key()
-        return self._try(
+        return self._try_each_key(
             blob, lambda old: sealing.rewrap(blob, old_key=old, key=key, key_id=key_id, place=place)
         )
 
     def _sealing_key(self) -> tuple[str, bytes]:
-        if self._first is not None:
-            return self._first
+        if self._local_sealing_key is not None:
+            return self._local_sealing_key
         wrapped = cast("WrappedKeys", self.wrapped)
-        key_id = wrapped.sealing_id()
-        return key_id, wrapped.find(key_id)
+        key_id = wrapped.sealing_key_id()
+        return key_id, wrapped.get_key(key_id)
 
-    def _try(self, blob: bytes, use: Callable[[bytes], _T]) -> _T:
+    def _try_each_key(self, blob: bytes, use: Callable[[bytes], _T]) -> _T:
         """Call ``use`` with each key that has ``blob``'s key id, until one is the right key."""
         *others, last = self._keys_with_id(sealing.key_id_of(blob))
         for key in others:
@@ -282,7 +286,7 @@ class Keyring:
         if keys := self._by_id.get(key_id):
             return keys
         if self.wrapped is not None:
-            return [self.wrapped.find(key_id)]
+            return [self.wrapped.get_key(key_id)]
         raise KeyUnavailableError(
             f"key {key_id} sealed this and is not in {self._setting}: put it back"
         )
@@ -302,16 +306,16 @@ def mac_key_id(mac: bytes) -> str:
     return key_id
 
 
-def _key_check_string(purpose: Purpose, key_id: str, key: bytes) -> str:
+def _key_check_string(purpose: KeyPurpose, key_id: str, key: bytes) -> str:
     return f"{purpose}:{key_id}:{sealing.key_check_value(key).hex()}"
 
 
-def _event_key_binding(event_id: UUID) -> bytes:
-    return _EVENT_BINDING_PREFIX + event_id.bytes
+def _data_key_aad(event_id: UUID) -> bytes:
+    return _DATA_KEY_AAD_PREFIX + event_id.bytes
 
 
 def _payload_aad(event_id: UUID, content_type: str, event_type: str) -> bytes:
-    return _PAYLOAD_AAD_PREFIX + event_id.bytes + _bind_types(content_type, event_type)
+    return _PAYLOAD_AAD_PREFIX + event_id.bytes + _encode_types_for_aad(content_type, event_type)
 
 
 @dataclass(frozen=True, slots=True)
@@ -337,7 +341,7 @@ class ParsedKeySetting:
                 if entry.startswith(AWS_KMS_PREFIX):
                     _add_kms_key(entry.removeprefix(AWS_KMS_PREFIX), position, kms_keys)
                 else:
-                    _add_key(entry, position, keys)
+                    _add_local_key(entry, position, keys)
             except ValueError as error:
                 errors.append(f"{name}: {error}")
         if errors:
@@ -355,7 +359,7 @@ def _add_kms_key(kms_key: str, position: int, kms_keys: list[str]) -> None:
     kms_keys.append(kms_key)
 
 
-def _add_key(entry: str, position: int, keys: list[tuple[str, bytes]]) -> None:
+def _add_local_key(entry: str, position: int, keys: list[tuple[str, bytes]]) -> None:
     key_id, colon, encoded = entry.partition(":")
     if not colon or not sealing.KEY_ID_PATTERN.fullmatch(key_id):
         raise ValueError(
@@ -368,7 +372,7 @@ def _add_key(entry: str, position: int, keys: list[tuple[str, bytes]]) -> None:
         key = b""
     if len(key) != sealing.KEY_BYTES:
         problem = f"must be base64 of exactly {sealing.KEY_BYTES} bytes"
-    elif len(set(key)) < _MIN_DISTINCT_BYTES:
+    elif len(set(key)) < _MIN_DISTINCT_KEY_BYTES:
         problem = "is not random: make one with `openssl rand -base64 32`"
     elif (key_id, key) in keys:
         problem = "is given twice"

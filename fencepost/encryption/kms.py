@@ -23,10 +23,10 @@ log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 Client = Any  # a boto3 KMS client; boto3 has no type hints
 
-Purpose = Literal["payloads", "endpoints"]
+KeyPurpose = Literal["payloads", "endpoints"]
 """What a keyring encrypts. Producers get the payload keys, but never the endpoint keys."""
 
-SETTING_NAME_BY_PURPOSE: Final[Mapping[Purpose, str]] = MappingProxyType(
+SETTING_NAME_BY_PURPOSE: Final[Mapping[KeyPurpose, str]] = MappingProxyType(
     {"payloads": "FENCEPOST_KEYS", "endpoints": "FENCEPOST_ENDPOINT_KEYS"}
 )
 
@@ -34,10 +34,12 @@ _CONNECT_TIMEOUT_SECONDS: Final = 2
 _READ_TIMEOUT_SECONDS: Final = 3
 _MAX_CALL_ATTEMPTS: Final = 2
 _CALL_TIMEOUT_SECONDS: Final = 10  # includes fetching credentials from AWS STS or another program
-_REFRESH_SECONDS: Final = 300.0  # how often to check for a rotated key
+_KEY_REFRESH_SECONDS: Final = 300.0  # how often to check for a rotated key
 # After a failure, KMS is not called for this long, so that not every page and batch waits for it.
 _FAILURE_BACKOFF_SECONDS: Final = 5.0
-_RETRY_WAIT_SECONDS: Final = 1.0  # how long ``prefetch`` waits when it retries a failed key
+_PREFETCH_RETRY_WAIT_SECONDS: Final = (
+    1.0  # how long ``prefetch`` waits when it retries a failed key
+)
 
 _KEY_ERROR_HINTS: Final = MappingProxyType(
     {
@@ -84,10 +86,10 @@ class WrappedKey:
 class KeyStore(Protocol):
     """Storage for wrapped keys."""
 
-    def read(self, purpose: Purpose) -> Sequence[WrappedKey]:
+    def read(self, purpose: KeyPurpose) -> Sequence[WrappedKey]:
         """Return all keys for a purpose, newest first."""
 
-    def add(self, purpose: Purpose, key: WrappedKey) -> bool:
+    def add(self, purpose: KeyPurpose, key: WrappedKey) -> bool:
         """Store a key permanently. Return False if its number is already taken."""
 
 
@@ -115,10 +117,10 @@ class Kms:
         limit: float = _CALL_TIMEOUT_SECONDS,
     ) -> None:
         self._make_client = make_client or _make_client
-        self._limit = limit
+        self._timeout_seconds = limit
         self._clients: dict[str | None, Client] = {}
 
-    def make(self, kms_key: str, context: Mapping[str, str]) -> DataKey:
+    def generate_data_key(self, kms_key: str, context: Mapping[str, str]) -> DataKey:
         """Generate a key that is bound to ``context``. Requires kms:GenerateDataKey."""
         response = self._call("GenerateDataKey", kms_key, context, KeySpec="AES_256")
         return DataKey(response["Plaintext"], response["CiphertextBlob"], response["KeyId"])
@@ -150,10 +152,10 @@ class Kms:
             return response
 
         try:
-            return _run_in_daemon_thread(request).result(self._limit)
+            return _run_in_daemon_thread(request).result(self._timeout_seconds)
         except TimeoutError:
             raise _unavailable_error(
-                "no answer", f"it took longer than {self._limit:g} s"
+                "no answer", f"it took longer than {self._timeout_seconds:g} s"
             ) from None
         except exceptions.ClientError as error:
             code = error.response["Error"]["Code"]
@@ -224,43 +226,45 @@ class WrappedKeys:
     def __init__(
         self,
         kms_keys: Sequence[str],
-        purpose: Purpose,
+        purpose: KeyPurpose,
         *,
         kms: Kms,
         key_store: KeyStore | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._kms_keys = tuple(kms_keys)
-        self._purpose: Purpose = purpose
+        self._purpose: KeyPurpose = purpose
         self._kms = kms
         self._store = key_store
         self._clock = clock
         self._lock = threading.RLock()
-        self._opened: dict[str, bytes] = {}
-        self._primary: set[str] = set()  # ids of unwrapped keys that the first KMS key wraps
-        self._newest: WrappedKey | None = None  # the sealing key: the first KMS key's newest
+        self._unwrapped_keys: dict[str, bytes] = {}
+        self._primary_key_ids: set[str] = (
+            set()
+        )  # ids of unwrapped keys that the first KMS key wraps
+        self._sealing_key: WrappedKey | None = None  # the sealing key: the first KMS key's newest
         self._refresh_at = clock()
         self._prefetching: Future[None] | None = None
         self._is_prefetched = False
-        self._missed: set[str] = set()  # ids of keys that a caller needed but could not get
+        self._missed_key_ids: set[str] = set()  # ids of keys that a caller needed but could not get
         self._failures: dict[str | None, tuple[float, str]] = {}
         """When to retry, and the error, by key id. None stands for an outage or no sealing key."""
 
     @property
-    def purpose(self) -> Purpose:
+    def purpose(self) -> KeyPurpose:
         """What the keys encrypt."""
         return self._purpose
 
     @property
-    def trouble(self) -> str | None:
+    def load_error(self) -> str | None:
         """The reason why new keys cannot be loaded, or None."""
         return self._failures[None][1] if None in self._failures else None
 
     @property
-    def ids(self) -> tuple[str, ...]:
+    def loaded_key_ids(self) -> tuple[str, ...]:
         """The ids of the loaded keys, sealing key first."""
-        first = () if self._newest is None else (self._newest.id,)
-        return (*first, *(key_id for key_id in self._opened if key_id not in first))
+        first = () if self._sealing_key is None else (self._sealing_key.id,)
+        return (*first, *(key_id for key_id in self._unwrapped_keys if key_id not in first))
 
     @property
     def needs_load(self) -> bool:
@@ -281,7 +285,7 @@ class WrappedKeys:
         self._is_prefetched = True
         # Keys wrapped by a retired KMS key fail forever, so retry a failed key only if a caller
         # has actually tried to use it.
-        unneeded_ids = set(self._failures) - self._missed - {None}
+        unneeded_ids = set(self._failures) - self._missed_key_ids - {None}
         due_ids = [
             each for each in wanted if each not in unneeded_ids and self._should_refresh(each)
         ]
@@ -297,42 +301,42 @@ class WrappedKeys:
         future = self._prefetching
         if future is None or future.done():
             future = self._prefetching = _run_in_daemon_thread(refresh_due_keys)
-        timeout = _RETRY_WAIT_SECONDS if is_retry else None
+        timeout = _PREFETCH_RETRY_WAIT_SECONDS if is_retry else None
         if wait([future], timeout).done:
             future.result()
 
-    def sealing_id(self) -> str:
+    def sealing_key_id(self) -> str:
         """Return the newest key id under the first KMS key, or raise KeyUnavailableError."""
-        self._fetch_on_use(None)
-        if self._newest is None:
-            raise KeyUnavailableError(self.trouble or "this process has not read its keys yet")
-        return self._newest.id
+        self._load_on_demand(None)
+        if self._sealing_key is None:
+            raise KeyUnavailableError(self.load_error or "this process has not read its keys yet")
+        return self._sealing_key.id
 
-    def find(self, key_id: str) -> bytes:
+    def get_key(self, key_id: str) -> bytes:
         """Return a key, loading it if necessary, or raise KeyUnavailableError."""
-        self._fetch_on_use(key_id)
-        if key_id not in self._opened:
-            self._missed.add(key_id)
+        self._load_on_demand(key_id)
+        if key_id not in self._unwrapped_keys:
+            self._missed_key_ids.add(key_id)
             _, why = self._failures.get(key_id) or self._failures.get(None) or (0, "put it back")
             raise KeyUnavailableError(f"key {key_id} sealed this and is not here: {why}")
-        return self._opened[key_id]
+        return self._unwrapped_keys[key_id]
 
-    def renew(self) -> str:
+    def rotate_sealing_key(self) -> str:
         """Create a new sealing key and return its id. On failure, the old key stays in use."""
         if self._store is None:
             raise ValueError("a producer's keyring cannot create keys")
         with self._lock:
             self._create_key(self._store, self._store.read(self._purpose), {})
-            return self.sealing_id()
+            return self.sealing_key_id()
 
-    def _fetch_on_use(self, missing: str | None) -> None:
+    def _load_on_demand(self, missing: str | None) -> None:
         """Load a key that is missing or stale, unless ``prefetch`` is responsible for it.
 
         Once ``prefetch`` has been called, this loads only keys that were never tried.
         """
         if self._store is None or not self._should_refresh(missing):
             return
-        is_cached = missing is None and self._newest is not None
+        is_cached = missing is None and self._sealing_key is not None
         if not (self._is_prefetched and (is_cached or self._has_load_failed(missing))):
             self._refresh(self._store.read, missing)
 
@@ -342,19 +346,21 @@ class WrappedKeys:
     def _should_refresh(self, missing: str | None) -> bool:
         """Return whether a key is missing or the cache is stale, and no retry pause is active."""
         now = self._clock()
-        is_current = now < self._refresh_at if missing is None else missing in self._opened
+        is_current = now < self._refresh_at if missing is None else missing in self._unwrapped_keys
         if is_current:
             return False
         return all(now >= self._failures.get(what, (now,))[0] for what in (None, missing))
 
     def _refresh(
-        self, read: Callable[[Purpose], Sequence[WrappedKey]], missing: str | None
+        self, read: Callable[[KeyPurpose], Sequence[WrappedKey]], missing: str | None
     ) -> None:
         with self._lock:
             if not self._should_refresh(missing):
                 return  # another thread refreshed the keys while this one waited for the lock
             try:
-                self._unwrap(self._restore_sealing_key(read(self._purpose)), missing)
+                self._unwrap_and_pick_sealing_key(
+                    self._restore_sealing_key(read(self._purpose)), missing
+                )
             except (KmsUnavailableError, DatabaseUnavailableError) as error:
                 self._record_failure(None, str(error))
             except KeyUnavailableError as error:
@@ -362,7 +368,7 @@ class WrappedKeys:
             else:
                 if self._failures.pop(None, None):
                     log.info("keys.available purpose=%s", self._purpose)
-                self._refresh_at = self._clock() + _REFRESH_SECONDS
+                self._refresh_at = self._clock() + _KEY_REFRESH_SECONDS
 
     def _record_failure(self, missing: str | None, why: str) -> None:
         if self._failures.get(missing, (0, ""))[1] != why:
@@ -374,7 +380,7 @@ class WrappedKeys:
 
         Otherwise other processes could never decrypt the data that it sealed since.
         """
-        sealing_key = self._newest
+        sealing_key = self._sealing_key
         if (
             self._store is None
             or sealing_key is None
@@ -384,13 +390,17 @@ class WrappedKeys:
         self._store.add(self._purpose, replace(sealing_key, number=_next_key_number(stored)))
         return self._store.read(self._purpose)
 
-    def _unwrap(self, stored: Sequence[WrappedKey], missing: str | None) -> None:
+    def _unwrap_and_pick_sealing_key(
+        self, stored: Sequence[WrappedKey], missing: str | None
+    ) -> None:
         """Unwrap newer keys and the missing one, then choose the sealing key."""
         refused = self._unwrap_new_and_missing(stored, missing)
-        if missing is not None and missing not in self._opened:
+        if missing is not None and missing not in self._unwrapped_keys:
             raise KeyUnavailableError("it is neither in the settings nor in the database")
-        self._newest = next((entry for entry in stored if entry.id in self._primary), None)
-        if self._newest is None and missing is None:
+        self._sealing_key = next(
+            (entry for entry in stored if entry.id in self._primary_key_ids), None
+        )
+        if self._sealing_key is None and missing is None:
             if self._store is None:
                 detail = "; ".join(map(str, refused.values()))
                 raise KeyUnavailableError(
@@ -405,21 +415,21 @@ class WrappedKeys:
 
         If KMS refuses ``missing``, the error is raised instead.
         """
-        newest_number = 0 if self._newest is None else self._newest.number
+        newest_number = 0 if self._sealing_key is None else self._sealing_key.number
         refused: dict[str, KmsRefusedError] = {}
         for entry in stored:
-            if entry.id not in self._opened and (
+            if entry.id not in self._unwrapped_keys and (
                 entry.number > newest_number or entry.id == missing
             ):
                 try:
-                    self._open(entry)
+                    self._unwrap_key(entry)
                 except KmsRefusedError as error:
                     refused[entry.kms_key] = error
                     if entry.id == missing:
                         raise
         return refused
 
-    def _open(self, entry: WrappedKey) -> None:
+    def _unwrap_key(self, entry: WrappedKey) -> None:
         refusals = []
         for kms_key in self._kms_keys:
             try:
@@ -427,9 +437,9 @@ class WrappedKeys:
             except KmsRefusedError as error:
                 refusals.append(str(error))
             else:
-                self._opened[entry.id] = key
+                self._unwrapped_keys[entry.id] = key
                 if kms_key == self._kms_keys[0]:
-                    self._primary.add(entry.id)
+                    self._primary_key_ids.add(entry.id)
                 return
         raise KmsRefusedError("; ".join(refusals))
 
@@ -442,18 +452,20 @@ class WrappedKeys:
         """Create a key under the first KMS key. Raise if KMS has refused to decrypt with that."""
         key_id = f"kms-{secrets.token_hex(4)}"
         try:
-            data_key = self._kms.make(self._kms_keys[0], self._encryption_context(key_id))
+            data_key = self._kms.generate_data_key(
+                self._kms_keys[0], self._encryption_context(key_id)
+            )
         except KmsRefusedError as error:
             raise next(iter(refused.values()), error) from error
         if data_key.kms_key in refused:
             raise refused[data_key.kms_key]
         entry = WrappedKey(key_id, _next_key_number(stored), data_key.kms_key, data_key.wrapped)
         if key_store.add(self._purpose, entry):
-            self._opened[key_id] = data_key.key
-            self._primary.add(key_id)
-            self._newest = entry
+            self._unwrapped_keys[key_id] = data_key.key
+            self._primary_key_ids.add(key_id)
+            self._sealing_key = entry
         else:  # another process stored a new key first, so use that key
-            self._unwrap(key_store.read(self._purpose), None)
+            self._unwrap_and_pick_sealing_key(key_store.read(self._purpose), None)
 
     def _encryption_context(self, key_id: str) -> Mapping[str, str]:
         """Return the encryption context, which KMS enforces, logs and exposes to policies."""

@@ -14,6 +14,6 @@ def seal_refs(keyring: Keyring, event_id: UUID, refs: Mapping[str, str]) -> byte
     return keyring.seal(json.dumps(dict(refs)).encode(), context=("references", str(event_id)))
 
 
-def open_refs(keyring: Keyring, event_id: UUID, blob: bytes) -> dict[str, str]:
-    """Reverse ``seal_refs``. Raises like ``Keyring.open``."""
-    return dict(json.loads(keyring.open(blob, context=("references", str(event_id)))))
+def unseal_refs(keyring: Keyring, event_id: UUID, blob: bytes) -> dict[str, str]:
+    """Reverse ``seal_refs``. Raises like ``Keyring.unseal``."""
+    return dict(json.loads(keyring.unseal(blob, context=("references", str(event_id)))))

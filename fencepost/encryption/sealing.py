@@ -48,14 +48,14 @@ _WRAPPED_KEY_BYTES: Final = KEY_BYTES + _TAG_BYTES
 MAX_HEADER_BYTES: Final = 6 + MAX_KEY_ID_LENGTH + _NONCE_BYTES + _WRAPPED_KEY_BYTES
 """The maximum header size. Rewrapping needs only this many bytes of a blob."""
 
-_KEY_CHECK_BYTES: Final = 4
-_MAX_FLIPPED_BITS: Final = 4
+_KEY_CHECK_VALUE_BYTES: Final = 4
+_MAX_CORRUPT_CHECK_BITS: Final = 4
 """A check value that differs in at most this many bits counts as corrupted, not as another key's.
 
 The check values of two different keys are this close only once in 100,000 times.
 """
 
-_DAMAGED_MESSAGE: Final = "this ciphertext was changed, moved or cut"
+_DAMAGED_CIPHERTEXT_MESSAGE: Final = "this ciphertext was changed, moved or cut"
 
 
 class WrongKeyError(KeyUnavailableError):
@@ -114,13 +114,13 @@ def unseal(blob: bytes, *, key: bytes, place: bytes, aad: bytes) -> bytes:
     key_id = key_id_of(blob)
     start = 6 + len(key_id) + _NONCE_BYTES + _WRAPPED_KEY_BYTES
     if len(blob) < start + _NONCE_BYTES + _TAG_BYTES:
-        raise UndecryptableError(_DAMAGED_MESSAGE)
+        raise UndecryptableError(_DAMAGED_CIPHERTEXT_MESSAGE)
     data_key = _unwrap_data_key(blob, key, key_id, place)
     nonce = blob[start : start + _NONCE_BYTES]
     try:
         return AESGCM(data_key).decrypt(nonce, blob[start + _NONCE_BYTES :], aad)
     except InvalidTag:
-        raise UndecryptableError(_DAMAGED_MESSAGE) from None
+        raise UndecryptableError(_DAMAGED_CIPHERTEXT_MESSAGE) from None
 
 
 def rewrap(blob: bytes, *, old_key: bytes, key: bytes, key_id: str, place: bytes) -> bytes:
@@ -145,20 +145,25 @@ def _read_key_id(blob: bytes) -> str:
         )
     key_id = blob[6:end].decode("ascii", "replace")
     if not KEY_ID_PATTERN.fullmatch(key_id):
-        raise UndecryptableError(_DAMAGED_MESSAGE)
+        raise UndecryptableError(_DAMAGED_CIPHERTEXT_MESSAGE)
     return key_id
 
 
 def is_wrapped_by(key: bytes, blob: bytes) -> bool:
     """Return whether ``key`` wraps ``blob``, without decrypting it."""
     start = _offset_after_key_id(blob)
-    return blob[start : start + _KEY_CHECK_BYTES] == key_check_value(key)[:_KEY_CHECK_BYTES]
+    return (
+        blob[start : start + _KEY_CHECK_VALUE_BYTES]
+        == key_check_value(key)[:_KEY_CHECK_VALUE_BYTES]
+    )
 
 
 def _wrap_data_key(data_key: bytes, *, key: bytes, key_id: str, place: bytes) -> bytes:
     label = bytes((len(key_id),)) + key_id.encode("ascii")
     check = zlib.crc32(bytes((_FORMAT_VERSION,)) + label)
-    nonce = key_check_value(key)[:_KEY_CHECK_BYTES] + os.urandom(_NONCE_BYTES - _KEY_CHECK_BYTES)
+    nonce = key_check_value(key)[:_KEY_CHECK_VALUE_BYTES] + os.urandom(
+        _NONCE_BYTES - _KEY_CHECK_VALUE_BYTES
+    )
     aad = join_length_prefixed("fencepost.data-key.v1", place, key_id)
     wrapped = AESGCM(derive_key(key, aad)).encrypt(nonce, data_key, aad)
     return bytes((_FORMAT_VERSION,)) + check.to_bytes(4, "big") + label + nonce + wrapped
@@ -169,16 +174,16 @@ def _unwrap_data_key(blob: bytes, key: bytes, key_id: str, place: bytes) -> byte
     nonce_end = start + _NONCE_BYTES
     end = start + _NONCE_BYTES + _WRAPPED_KEY_BYTES
     if len(blob) < end:
-        raise UndecryptableError(_DAMAGED_MESSAGE)
+        raise UndecryptableError(_DAMAGED_CIPHERTEXT_MESSAGE)
     aad = join_length_prefixed("fencepost.data-key.v1", place, key_id)
     try:
         return AESGCM(derive_key(key, aad)).decrypt(blob[start:nonce_end], blob[nonce_end:end], aad)
     except InvalidTag:
         # A few flipped bits in the check value mean corruption, not a different key.
-        key_check = int.from_bytes(key_check_value(key)[:_KEY_CHECK_BYTES], "big")
-        blob_check = int.from_bytes(blob[start : start + _KEY_CHECK_BYTES], "big")
-        if (key_check ^ blob_check).bit_count() <= _MAX_FLIPPED_BITS:
-            raise UndecryptableError(_DAMAGED_MESSAGE) from None
+        key_check = int.from_bytes(key_check_value(key)[:_KEY_CHECK_VALUE_BYTES], "big")
+        blob_check = int.from_bytes(blob[start : start + _KEY_CHECK_VALUE_BYTES], "big")
+        if (key_check ^ blob_check).bit_count() <= _MAX_CORRUPT_CHECK_BITS:
+            raise UndecryptableError(_DAMAGED_CIPHERTEXT_MESSAGE) from None
         raise WrongKeyError(f"another key that is also called {key_id} sealed this") from None
 
 
@@ -186,8 +191,8 @@ def _offset_after_key_id(blob: bytes) -> int:
     """Verify the header's CRC and return the offset just after the key id."""
     label = blob[5:6]
     if not label or not 1 <= label[0] <= MAX_KEY_ID_LENGTH or blob[0] < 1:
-        raise UndecryptableError(_DAMAGED_MESSAGE)
+        raise UndecryptableError(_DAMAGED_CIPHERTEXT_MESSAGE)
     end = 6 + label[0]
     if len(blob) < end or zlib.crc32(blob[:1] + blob[5:end]) != int.from_bytes(blob[1:5], "big"):
-        raise UndecryptableError(_DAMAGED_MESSAGE)
+        raise UndecryptableError(_DAMAGED_CIPHERTEXT_MESSAGE)
     return end

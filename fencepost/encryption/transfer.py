@@ -26,16 +26,19 @@ _PUBLIC_KEY_PREFIX: Final = "fppk:"
 
 
 @dataclass(frozen=True, slots=True)
-class Recipient:
+class RecipientPublicKey:
     """An installation's public key. ``str`` returns the text that ``parse`` reads."""
 
     key_id: str
     key: X25519PublicKey
 
     @classmethod
-    def of(cls, keyring: Keyring) -> Self:
+    def from_keyring(cls, keyring: Keyring) -> Self:
         """Return the public key that belongs to the keyring's sealing key."""
-        return cls(keyring.sealing_id, _private_keys(keyring, keyring.sealing_id)[0].public_key())
+        return cls(
+            keyring.sealing_key_id,
+            _derive_private_keys(keyring, keyring.sealing_key_id)[0].public_key(),
+        )
 
     @classmethod
     def parse(cls, text: str) -> Self:
@@ -62,10 +65,10 @@ class Recipient:
 
 
 def unseal(keyring: Keyring, sealed: str) -> str:
-    """Decrypt the result of ``Recipient.seal``, or raise UndecryptableError."""
+    """Decrypt the result of ``RecipientPublicKey.seal``, or raise UndecryptableError."""
     with suppress(ValueError, KeyUnavailableError):
         key_id, blob = _split_key_id_and_data(sealed)
-        for key in _private_keys(keyring, key_id):
+        for key in _derive_private_keys(keyring, key_id):
             with suppress(InvalidTag):
                 return _HPKE_SUITE.decrypt(blob, key, _KEY_PURPOSE_LABEL.encode()).decode()
     raise UndecryptableError(
@@ -74,10 +77,10 @@ def unseal(keyring: Keyring, sealed: str) -> str:
     )
 
 
-def _private_keys(keyring: Keyring, key_id: str) -> list[X25519PrivateKey]:
+def _derive_private_keys(keyring: Keyring, key_id: str) -> list[X25519PrivateKey]:
     return [
         X25519PrivateKey.from_private_bytes(key)
-        for key in keyring.derive(key_id, _KEY_PURPOSE_LABEL)
+        for key in keyring.derive_subkeys(key_id, _KEY_PURPOSE_LABEL)
     ]
 
 

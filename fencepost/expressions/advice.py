@@ -7,7 +7,7 @@ import re
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from fencepost.expressions.signatures import DATE_PART_METHODS, JSON_TYPES, SIGNATURES, Types
+from fencepost.expressions.signatures import DATE_PART_METHODS, JSON_TYPES, SIGNATURES, CelTypes
 from fencepost.expressions.syntax import RELATIONAL_OPERATORS, ExpressionError, Node, tokenize
 
 NOT_A_CONDITION_MESSAGE: Final = (
@@ -22,7 +22,7 @@ _PARSER_ERROR_PATTERN: Final = re.compile(
     r"(?:missing (?P<missing>'.+?') at|(?P<unknown>token recognition error at:)|[a-z ]+ input)"
     r" '(?P<text>.*)'"
 )
-_OTHER_LANGUAGES_SYNTAX: Final = {
+_ADVICE_FOR_NON_CEL_SYNTAX: Final = {
     token: advice
     for words, advice in {
         "= ===": "compare with ==",
@@ -37,13 +37,13 @@ _OTHER_LANGUAGES_SYNTAX: Final = {
     }.items()
     for token in words.split()
 }
-_SUGGESTED_NAMES: Final = {
+_CEL_NAME_BY_FOREIGN_NAME: Final = {
     "none": "null", "nil": "null", "null": "null", "undefined": "null", "true": "true",
     "false": "false", "len": "size", "length": "size", "includes": "contains", "str": "string",
     "tostring": "string", "tolowercase": "lowerAscii", "lower": "lowerAscii", "now": "event.time",
     "touppercase": "upperAscii", "upper": "upperAscii", "some": "exists", "every": "all",
 }  # fmt: skip
-_ARGUMENT_ADVICE: Final = {
+_ARGUMENT_ADVICE_BY_FUNCTION: Final = {
     "timestamp": 'takes seconds since 1970, or a time such as "2026-01-31T12:00:00Z"',
     "duration": 'takes a text such as "1h30m" in h, m, s, ms, us or ns, of at most 292 years',
     "matches": "needs a valid regular expression, without look-around or back references",
@@ -64,10 +64,10 @@ def syntax_error(text: str, error: ValueError) -> ExpressionError:
     foreign_tokens = [
         word
         for n, word in enumerate(words)
-        if word in _OTHER_LANGUAGES_SYNTAX and words[n - 1] != "."
+        if word in _ADVICE_FOR_NON_CEL_SYNTAX and words[n - 1] != "."
     ]
     if foreign_tokens:
-        message += f"; {_OTHER_LANGUAGES_SYNTAX[foreign_tokens[0]]}"
+        message += f"; {_ADVICE_FOR_NON_CEL_SYNTAX[foreign_tokens[0]]}"
     return ExpressionError(message)
 
 
@@ -90,7 +90,7 @@ def unknown_name_error(node: Node, what: str, known: Collection[str]) -> Express
     """Return the error for a name that does not exist."""
     close_matches = difflib.get_close_matches(node.name, known, n=1)
     closest = close_matches[0] if close_matches else None
-    suggestion = _SUGGESTED_NAMES.get(node.name.lower()) or closest
+    suggestion = _CEL_NAME_BY_FOREIGN_NAME.get(node.name.lower()) or closest
     if suggestion:
         fix = f"did you mean {suggestion}?"
     elif what == "variable":
@@ -100,7 +100,7 @@ def unknown_name_error(node: Node, what: str, known: Collection[str]) -> Express
     return ExpressionError(f"there is no {what} {node.name!r}; {fix}", node.at)
 
 
-def describe_types(types: Types) -> str:
+def describe_types(types: CelTypes) -> str:
     """Describe a set of CEL types for an error message, such as ``int or string``."""
     if types >= JSON_TYPES:
         return "a JSON value"
@@ -108,45 +108,51 @@ def describe_types(types: Types) -> str:
     return " or ".join(sorted(names))
 
 
-def not_a_condition_error(part: Node, types: Types) -> ExpressionError:
+def not_a_condition_error(part: Node, types: CelTypes) -> ExpressionError:
     """Return the error for a non-boolean value that is used as a condition."""
     fix = "write out each comparison" if part.kind == "literal" else "compare it with == or != null"
     return ExpressionError(
-        f"{part.quote} is {_types_with_article(types)}, not true or false; {fix}", part.start
+        f"{part.source_excerpt} is {_describe_types_with_article(types)}, not true or false; {fix}",
+        part.start,
     )
 
 
-def operand_type_error(node: Node, types: Sequence[Types]) -> ExpressionError:
+def operand_type_error(node: Node, types: Sequence[CelTypes]) -> ExpressionError:
     """Return the error for an operator or function whose operands have the wrong types."""
     return ExpressionError(_operand_type_message(node, types), node.at)
 
 
-def _operand_type_message(node: Node, types: Sequence[Types]) -> str:  # noqa: PLR0911 - a return per mistake
+def _operand_type_message(node: Node, types: Sequence[CelTypes]) -> str:  # noqa: PLR0911 - a return per mistake
     for part, part_types in zip(node.parts, types, strict=False):
         if part_types == {"null"} and part.kind != "literal":
-            return f"{part.quote} is null; test {part.quote} != null first"
+            return f"{part.source_excerpt} is null; test {part.source_excerpt} != null first"
         if part_types == {"large"}:
-            return f"{part.quote} has more than 64 bits; use string(), or double() to round it"
+            advice = "use string(), or double() to round it"
+            return f"{part.source_excerpt} has more than 64 bits; {advice}"
     if node.kind in {"field", "has"}:
         fix = "; use size()" if node.name in {"length", "size", "count"} else ""
-        return f"{node.parts[0].quote} is {_types_with_article(types[0])}, which has no fields{fix}"
+        actual_type = _describe_types_with_article(types[0])
+        return f"{node.parts[0].source_excerpt} is {actual_type}, which has no fields{fix}"
     if node.kind == "loop":
-        type_text = _types_with_article(types[0])
-        return f"{node.name}() needs a list or map, and {node.parts[0].quote} is {type_text}"
+        type_text = _describe_types_with_article(types[0])
+        return (
+            f"{node.name}() needs a list or map, and {node.parts[0].source_excerpt} is {type_text}"
+        )
     type_texts = [describe_types(part_types) for part_types in types]
     if node.kind == "call":
         forms = " or ".join(f"({form.partition(':')[0]})" for form in SIGNATURES[node.name])
         return f"{node.name}() takes {forms}, not ({', '.join(type_texts)})"
     if node.name == "[]":
-        type_text = _types_with_article(types[0])
-        return f"{node.parts[0].quote} is {type_text}, which has no index of type {type_texts[1]}"
+        type_text = _describe_types_with_article(types[0])
+        operand = node.parts[0].source_excerpt
+        return f"{operand} is {type_text}, which has no index of type {type_texts[1]}"
     operation = (
         f" {node.name} ".join(type_texts) if len(type_texts) > 1 else f"{node.name}{type_texts[0]}"
     )
     return f"{operation} is not defined; {_conversion_advice(node, types)}"
 
 
-def _conversion_advice(node: Node, types: Sequence[Types]) -> str:
+def _conversion_advice(node: Node, types: Sequence[CelTypes]) -> str:
     if node.name in RELATIONAL_OPERATORS and node.parts[0].name in RELATIONAL_OPERATORS:
         return "join two comparisons with &&"
     if node.name == "in" and types[1] == {"string"}:
@@ -163,7 +169,8 @@ def _conversion_advice(node: Node, types: Sequence[Types]) -> str:
 def operand_value_error(node: Node) -> ExpressionError:
     """Return the error for operands that have the right types but invalid values."""
     if node.kind == "call":
-        message = f"{node.name}() {_ARGUMENT_ADVICE.get(node.name, 'cannot take these arguments')}"
+        advice = _ARGUMENT_ADVICE_BY_FUNCTION.get(node.name, "cannot take these arguments")
+        message = f"{node.name}() {advice}"
     elif node.kind == "map":
         message = "the keys of a map must be strings, ints or bools, and must differ"
     else:
@@ -171,7 +178,7 @@ def operand_value_error(node: Node) -> ExpressionError:
     return ExpressionError(message, node.at)
 
 
-def _types_with_article(types: Types) -> str:
+def _describe_types_with_article(types: CelTypes) -> str:
     words = describe_types(types)
     if words.startswith(("a ", "null")):
         return words

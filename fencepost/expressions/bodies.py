@@ -16,7 +16,7 @@ from fencepost.expressions.values import to_json
 _FORM_CONTENT_TYPE: Final = "application/x-www-form-urlencoded"
 
 
-def to_body(value: object, content_type: str | None) -> tuple[str, bytes]:
+def encode_request_body(value: object, content_type: str | None) -> tuple[str, bytes]:
     """Encode a transformation's result as a content type and a body. A string is sent unchanged."""
     if isinstance(value, str):
         return content_type or "text/plain; charset=utf-8", value.encode()

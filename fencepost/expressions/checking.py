@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from fencepost.expressions import advice
-from fencepost.expressions.functions import MAX_DURATION
+from fencepost.expressions.functions import MAX_CEL_DURATION
 from fencepost.expressions.programs import evaluate, parse_expression
 from fencepost.expressions.signatures import (
     ALL_TYPES,
@@ -15,7 +15,7 @@ from fencepost.expressions.signatures import (
     JSON_TYPES,
     NUMBER_TYPES,
     SIGNATURES,
-    Types,
+    CelTypes,
     result_types_of,
 )
 from fencepost.expressions.syntax import (
@@ -23,21 +23,21 @@ from fencepost.expressions.syntax import (
     ExpressionError,
     Node,
     strip_parentheses,
-    uint_keys,
+    uint_literal_map_keys,
 )
 from fencepost.expressions.values import to_json
 
-_BOOL_TYPE = Types({"bool"})
-_STRING_TYPE = Types({"string"})
+_BOOL_TYPE = CelTypes({"bool"})
+_STRING_TYPE = CelTypes({"string"})
 _EVENT_FIELD_TYPES: Final = {
     "id": _STRING_TYPE,
-    "refs": Types({"map"}),
+    "refs": CelTypes({"map"}),
     "tenant": _STRING_TYPE | {"null"},
-    "time": Types({"timestamp"}),
+    "time": CelTypes({"timestamp"}),
     "type": _STRING_TYPE,
 }
 # The type of the variable `event`. It is compared with `is`, to tell the event from other maps.
-_EVENT_VARIABLE_TYPE: Final = Types({"map"})
+_EVENT_VARIABLE_TYPE: Final = CelTypes({"map"})
 _VARIABLE_TYPES: Final = {"event": _EVENT_VARIABLE_TYPE, "payload": JSON_TYPES | {"bytes"}}
 _TYPE_NAMES: Final = "bool bytes double int list map null_type string type uint".split()  # noqa: SIM905
 _FUNCTION_NAMES: Final = {name for name in SIGNATURES if name[0].isalpha()} - {"in"} | {
@@ -61,11 +61,11 @@ def check_statically(purpose: str, text: str) -> None:
     if purpose == "transform":
         if not types & {"map", "list", "string"}:
             raise ExpressionError(advice.NOT_A_BODY_MESSAGE)
-        _check_body(tree)
+        _check_result_fits_json(tree)
     _evaluate_constant_parts(tree)
 
 
-def _infer_types(node: Node, variables: Mapping[str, Types]) -> Types:
+def _infer_types(node: Node, variables: Mapping[str, CelTypes]) -> CelTypes:
     """Return the types that a node may have."""
     if node.kind == "loop":
         return _infer_loop_types(node, variables)
@@ -77,27 +77,29 @@ def _infer_types(node: Node, variables: Mapping[str, Types]) -> Types:
     short_circuit_text = {"&&": "false", "||": "true"}.get(node.name)
     if any(part.text == short_circuit_text for part in node.parts) and _is_constant(node):
         return _BOOL_TYPE  # a constant && or || short-circuits, so skip its other operands
-    keys = uint_keys(node)
-    types = tuple(Types({"int"}) if p in keys else _infer_types(p, variables) for p in node.parts)
-    return _infer_from_parts(node, types, variables)
+    keys = uint_literal_map_keys(node)
+    types = tuple(
+        CelTypes({"int"}) if p in keys else _infer_types(p, variables) for p in node.parts
+    )
+    return _infer_types_from_operands(node, types, variables)
 
 
-def _infer_from_parts(  # noqa: PLR0911 - a return per kind of node
-    node: Node, types: tuple[Types, ...], variables: Mapping[str, Types]
-) -> Types:
+def _infer_types_from_operands(  # noqa: PLR0911 - a return per kind of node
+    node: Node, types: tuple[CelTypes, ...], variables: Mapping[str, CelTypes]
+) -> CelTypes:
     match node.kind:
         case "literal":
-            return Types({node.name})
+            return CelTypes({node.name})
         case "name" if node.name in variables:
             return variables[node.name]
         case "name" if node.name in _TYPE_NAMES:
-            return Types({"type"})
+            return CelTypes({"type"})
         case "name":
             raise advice.unknown_name_error(node, "variable", variables)
         case "group":
             return types[0]
         case "list":
-            return Types({"list"})
+            return CelTypes({"list"})
         case "map":
             return _infer_map_types(node, types)
         case "field" | "has":
@@ -106,7 +108,7 @@ def _infer_from_parts(  # noqa: PLR0911 - a return per kind of node
             return _infer_call_types(node, types)
 
 
-def _infer_field_types(node: Node, container_types: Types) -> Types:
+def _infer_field_types(node: Node, container_types: CelTypes) -> CelTypes:
     if "map" not in container_types:
         raise advice.operand_type_error(node, [container_types])
     if container_types is _EVENT_VARIABLE_TYPE and node.name not in _EVENT_FIELD_TYPES:
@@ -118,12 +120,12 @@ def _infer_field_types(node: Node, container_types: Types) -> Types:
     return _infer_item_types(container_types)
 
 
-def _infer_item_types(container_types: Types) -> Types:
+def _infer_item_types(container_types: CelTypes) -> CelTypes:
     """Return the possible types of a list's or map's items: JSON in the payload, otherwise any."""
     return JSON_TYPES if container_types in (JSON_TYPES, _VARIABLE_TYPES["payload"]) else ALL_TYPES
 
 
-def _infer_loop_types(node: Node, variables: Mapping[str, Types]) -> Types:
+def _infer_loop_types(node: Node, variables: Mapping[str, CelTypes]) -> CelTypes:
     collection, variable, *bodies = node.parts
     types = _infer_types(collection, variables)
     if not types & {"list", "map"}:
@@ -135,11 +137,11 @@ def _infer_loop_types(node: Node, variables: Mapping[str, Types]) -> Types:
     if node.name == "map":
         _infer_types(bodies.pop(), loop_variables)
     for body in bodies:
-        _require_condition(body, _infer_types(body, loop_variables))
-    return Types({"list"}) if node.name in {"map", "filter"} else _BOOL_TYPE
+        _require_bool_type(body, _infer_types(body, loop_variables))
+    return CelTypes({"list"}) if node.name in {"map", "filter"} else _BOOL_TYPE
 
 
-def _infer_map_types(node: Node, types: tuple[Types, ...]) -> Types:
+def _infer_map_types(node: Node, types: tuple[CelTypes, ...]) -> CelTypes:
     literal_keys = set()
     for key, key_types in zip(node.parts[::2], types[::2], strict=True):
         # Refuse uint keys in a map, because the CEL library treats 1u and 1 as different keys.
@@ -148,12 +150,12 @@ def _infer_map_types(node: Node, types: tuple[Types, ...]) -> Types:
         if key.kind == "literal":
             value = repr(evaluate(key, {}))
             if value in literal_keys:
-                raise ExpressionError(f"the key {key.quote} is repeated", key.start)
+                raise ExpressionError(f"the key {key.source_excerpt} is repeated", key.start)
             literal_keys.add(value)
-    return Types({"map"})
+    return CelTypes({"map"})
 
 
-def _infer_call_types(node: Node, types: tuple[Types, ...]) -> Types:
+def _infer_call_types(node: Node, types: tuple[CelTypes, ...]) -> CelTypes:
     if node.name in {"&&", "||", "!", "?"}:
         return _infer_logical_op_types(node, types)
     result = result_types_of(node.name, types)
@@ -161,46 +163,46 @@ def _infer_call_types(node: Node, types: tuple[Types, ...]) -> Types:
         raise advice.operand_type_error(node, types)
     if node.name in {"==", "!="} and not _may_be_equal(*types):
         raise advice.operand_type_error(node, types)
-    _refuse_pitfalls(node, types, result)
+    _refuse_misleading_calls(node, types, result)
     if node.name == "[]":
         return _infer_item_types(types[0])
     return types[0] if node.name == "dyn" else result
 
 
-def _infer_logical_op_types(node: Node, types: tuple[Types, ...]) -> Types:
+def _infer_logical_op_types(node: Node, types: tuple[CelTypes, ...]) -> CelTypes:
     if node.name == "?":
-        _require_condition(node.parts[0], types[0])
+        _require_bool_type(node.parts[0], types[0])
         return types[1] | types[2]
     for part, part_types in zip(node.parts, types, strict=True):
-        _require_condition(part, part_types)
+        _require_bool_type(part, part_types)
     return _BOOL_TYPE
 
 
-def _refuse_pitfalls(node: Node, types: tuple[Types, ...], result: Types) -> None:
+def _refuse_misleading_calls(node: Node, types: tuple[CelTypes, ...], result: CelTypes) -> None:
     """Refuse calls whose types fit, but that cannot do what their author expects."""
     if node.name in _ROUNDING_FUNCTIONS and types[0] == {"int"}:
         raise ExpressionError("an int is whole already; use double() before dividing", node.at)
     if node.name == "getMilliseconds" and types[0] == {"duration"}:
         raise ExpressionError("CEL's libraries disagree on this; use getSeconds()", node.at)
     is_fixed_span = node.kind == "operator" and result == {"duration"} and _is_constant(node)
-    if is_fixed_span and abs(evaluate(node, {})) > MAX_DURATION:
+    if is_fixed_span and abs(evaluate(node, {})) > MAX_CEL_DURATION:
         raise ExpressionError("a duration is at most 292 years long", node.at)
     if node.name in {"/", "%"} and node.parts[1].text == "0":
         raise advice.operand_value_error(node)
 
 
-def _may_be_equal(left: Types, right: Types) -> bool:
+def _may_be_equal(left: CelTypes, right: CelTypes) -> bool:
     return bool(
         left & right or (left & NUMBER_TYPES and right & NUMBER_TYPES) or {"null"} in (left, right)
     )
 
 
-def _require_condition(node: Node, types: Types) -> None:
+def _require_bool_type(node: Node, types: CelTypes) -> None:
     if "bool" not in types:
         raise advice.not_a_condition_error(node, types)
 
 
-def _check_body(node: Node) -> None:
+def _check_result_fits_json(node: Node) -> None:
     """Refuse map keys and constants in a transformation's result that JSON cannot represent."""
     node = strip_parentheses(node)
     if _is_constant(node):
@@ -211,7 +213,7 @@ def _check_body(node: Node) -> None:
             if "string" not in _infer_types(key, _VARIABLE_TYPES):
                 raise ExpressionError("the keys of a map must be strings", key.start)
         for part in node.parts:
-            _check_body(part)
+            _check_result_fits_json(part)
 
 
 def _evaluate_constant_parts(node: Node) -> None:

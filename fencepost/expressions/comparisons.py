@@ -15,17 +15,17 @@ from typing import Any, Final, NamedTuple
 
 from fencepost.expressions.sandbox import (
     MATCHED_RESULT,
-    Job,
-    Matched,
-    Rejected,
+    EvaluationJob,
+    FilterMatched,
+    FilterRejected,
     build_event_variable,
 )
 from fencepost.expressions.source import find_fields_used
 from fencepost.expressions.syntax import ExpressionError, Node, parse
 from fencepost.expressions.values import decode_payload
 
-_MAX_FILTER_LENGTH = 200
-_MAX_PAYLOAD_BYTES = 16_384
+_MAX_SIMPLE_FILTER_LENGTH = 200
+_MAX_FAST_PATH_PAYLOAD_BYTES = 16_384
 _LITERAL_PATTERN: Final = re.compile(r"""true|false|-?(?:0|[1-9][0-9]{0,14})|"[^"\\]*"|'[^'\\]*'""")
 _COMPARISON_FUNCTIONS: Final[Mapping[tuple[str, type], Callable[[Any, Any], bool]]] = {
     **{("==", type_): operator.eq for type_ in (bool, int, str)},
@@ -42,14 +42,14 @@ class _Comparison(NamedTuple):
     path: tuple[str, ...]
     test: Callable[[Any, Any], bool]
     constant: object
-    if_false: Rejected
+    if_false: FilterRejected
 
 
-def evaluate_simple_filter(job: Job) -> Matched | Rejected | None:
+def evaluate_simple_filter(job: EvaluationJob) -> FilterMatched | FilterRejected | None:
     """Return a simple filter's result, or None if the evaluator process is needed."""
-    if job.purpose != "filter" or len(job.text) > _MAX_FILTER_LENGTH:
+    if job.purpose != "filter" or len(job.text) > _MAX_SIMPLE_FILTER_LENGTH:
         return None
-    if len(job.subject.payload) > _MAX_PAYLOAD_BYTES:
+    if len(job.subject.payload) > _MAX_FAST_PATH_PAYLOAD_BYTES:
         return None
     comparisons = _parse_comparisons(job.text)
     if not comparisons:
@@ -92,4 +92,4 @@ def _node_to_comparison(node: Node) -> _Comparison:
         raise ValueError(node.text)
     constant = text[1:-1] if literal.name == "string" else json.loads(text)
     test = _COMPARISON_FUNCTIONS[node.name, type(constant)]
-    return _Comparison((field.name, *path), test, constant, Rejected(node.text))
+    return _Comparison((field.name, *path), test, constant, FilterRejected(node.text))

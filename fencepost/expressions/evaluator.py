@@ -23,16 +23,16 @@ import msgspec
 
 from fencepost.errors import InvalidInputError
 from fencepost.expressions import advice
-from fencepost.expressions.bodies import to_body
+from fencepost.expressions.bodies import encode_request_body
 from fencepost.expressions.checking import check_statically
-from fencepost.expressions.functions import FUNCTIONS
+from fencepost.expressions.functions import CEL_FUNCTIONS
 from fencepost.expressions.library import cel
 from fencepost.expressions.programs import FailureFinder, compile_program, parse_expression
 from fencepost.expressions.syntax import ExpressionError, Node
-from fencepost.expressions.values import read_payload
+from fencepost.expressions.values import payload_to_cel_value
 
 _LARGE_PAYLOAD_BYTES: Final = 16_384
-_UNCOUNTED_COMPILE_SECONDS = 0.01
+_UNCHARGED_COMPILE_SECONDS = 0.01
 """This much compile time is not charged to a job, because later jobs reuse the compiled program."""
 _MAX_COMPILE_SECONDS = 0.25
 _FAILURE_KIND_BY_SIGNAL: Final = {
@@ -64,12 +64,12 @@ class Evaluator:
     """Evaluates jobs within limits of processor time and result size."""
 
     def __init__(self, result_bytes: int) -> None:
-        self._result_bytes = result_bytes
-        self._context = cel.Context(functions=FUNCTIONS)
+        self._max_result_bytes = result_bytes
+        self._context = cel.Context(functions=CEL_FUNCTIONS)
         self._variables: dict[str, object] = {}
         self._payload: bytes | None = None
         self._fields: list[str] | None = None
-        self._has_large = False
+        self._has_large_ints = False
 
     def run(
         self, job: Sequence[Any], payload: bytes, limits: Sequence[float]
@@ -86,7 +86,7 @@ class Evaluator:
             compile_limit = overhead_seconds if purpose == "schema" else _MAX_COMPILE_SECONDS
             _set_cpu_time_limit(compile_limit)
             work = self._compile(purpose, text, content_type, overhead_seconds)
-            began = min(began + _UNCOUNTED_COMPILE_SECONDS, time.thread_time())
+            began = min(began + _UNCHARGED_COMPILE_SECONDS, time.thread_time())
             is_large = len(payload) > _LARGE_PAYLOAD_BYTES
             load_limit = overhead_seconds if is_large else seconds
             _set_cpu_time_limit(load_limit)
@@ -118,10 +118,13 @@ class Evaluator:
         self, purpose: str, text: str, content_type: str | None, overhead_seconds: float
     ) -> Callable[[bytes], object]:
         if purpose == "schema":
-            from fencepost.catalogue.json_schemas import compile_stored_schema, find_mismatch  # noqa: PLC0415 - large
+            from fencepost.catalogue.json_schemas import (  # noqa: PLC0415  # slow to import
+                compile_stored_schema,
+                find_schema_violation,
+            )
 
             validator = compile_stored_schema(text)
-            return lambda payload: find_mismatch(validator, payload)
+            return lambda payload: find_schema_violation(validator, payload)
         if purpose.startswith("check "):
             parse_expression(text)
             return lambda _: check_statically(purpose.removeprefix("check "), text)
@@ -141,7 +144,7 @@ class Evaluator:
         is_loaded = payload is self._payload and self._fields in (None, fields)
         if not is_loaded:
             self._payload = None
-            value, self._has_large = read_payload(payload, fields)
+            value, self._has_large_ints = payload_to_cel_value(payload, fields)
             self._set_variable("payload", value)
             self._payload = payload
             self._fields = fields
@@ -154,7 +157,7 @@ class Evaluator:
         """Return the first false condition, or None. As in CEL, false wins over errors."""
         failed_node = None
         is_boolean = True
-        for node, condition in _compile_programs("filter", text, has_large=self._has_large):
+        for node, condition in _compile_programs("filter", text, has_large=self._has_large_ints):
             try:
                 value = condition.execute(self._context)
             except Exception:  # noqa: BLE001 - _cause finds the reason below
@@ -173,19 +176,21 @@ class Evaluator:
         self, text: str, configured_type: str | None, overhead_seconds: float
     ) -> tuple[str, bytes]:
         """Run a transformation, and return the content type and body of the request."""
-        ((node, transformation),) = _compile_programs("transform", text, has_large=self._has_large)
+        ((node, transformation),) = _compile_programs(
+            "transform", text, has_large=self._has_large_ints
+        )
         try:
             value = transformation.execute(self._context)
         except Exception:  # noqa: BLE001 - the library raises many kinds
             raise self._find_failure_cause(node, overhead_seconds) from None
-        content_type, body = to_body(value, configured_type)
-        if len(body) > self._result_bytes:
-            raise ExpressionError(f"the result is larger than {self._result_bytes:,} bytes")
+        content_type, body = encode_request_body(value, configured_type)
+        if len(body) > self._max_result_bytes:
+            raise ExpressionError(f"the result is larger than {self._max_result_bytes:,} bytes")
         return content_type, body
 
     def _find_failure_cause(self, node: Node, overhead_seconds: float) -> ExpressionError:
         _set_cpu_time_limit(overhead_seconds)
-        return FailureFinder(self._variables, has_large=self._has_large).cause(node)
+        return FailureFinder(self._variables, has_large=self._has_large_ints).find_cause(node)
 
 
 def _send_result(parent: socket.socket, kind: str, value: object, seconds: float) -> None:
@@ -193,7 +198,7 @@ def _send_result(parent: socket.socket, kind: str, value: object, seconds: float
     parent.sendall(len(data).to_bytes(4) + data)
 
 
-def _serve(
+def _serve_job_batches(
     parent: socket.socket, evaluator: Evaluator, is_busy: mmap.mmap, max_memory_bytes: int
 ) -> int:
     """Run each batch's jobs until its time budget is spent, and return the exit status."""
@@ -243,7 +248,7 @@ def main(memory_bytes: int, result_bytes: int, niceness: int) -> None:
         while True:
             is_busy[0] = False
             if (pid := os.fork()) == 0:
-                os._exit(_serve(parent, evaluator, is_busy, memory_bytes))
+                os._exit(_serve_job_batches(parent, evaluator, is_busy, memory_bytes))
             status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
             if is_busy[0] and status in _FAILURE_KIND_BY_SIGNAL:
                 _send_result(parent, _FAILURE_KIND_BY_SIGNAL[status], None, 0)

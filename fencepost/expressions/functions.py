@@ -17,17 +17,17 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from fencepost.expressions.library import stdlib
-from fencepost.expressions.signatures import Types, result_types_of
+from fencepost.expressions.signatures import CelTypes, result_types_of
 from fencepost.expressions.values import (
     EXACT_INTEGER_RANGE,
     are_equal,
+    cel_type_name,
     is_wrapped_large_int,
     to_json,
-    type_name,
     unwrap_large_ints,
 )
 
-MAX_DURATION: Final = timedelta(microseconds=2**63 // 1000)
+MAX_CEL_DURATION: Final = timedelta(microseconds=2**63 // 1000)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _INT64_RANGE: Final = range(-(2**63), 2**63)
 _TIMESTAMP_PATTERN: Final = re.compile(
@@ -62,7 +62,7 @@ def _fail_unless(condition: object) -> bool:
 # Times are returned to the CEL library as text, because Python's types lack nanoseconds.
 
 
-def _timestamp_text(value: object, text: str) -> str:
+def _format_utc_timestamp(value: object, text: str) -> str:
     """Return a timestamp as UTC text, or the library's getHours() etc. would use its offset."""
     fraction = ""
     if type(value) is int:
@@ -102,12 +102,12 @@ def _fix_string_conversion(value: object, text: str) -> str:
     if isinstance(value, bytes):
         return str(unwrap_large_ints(value)) if is_wrapped_large_int(value) else value.decode()
     if isinstance(value, timedelta):
-        _fail_unless(abs(value) <= MAX_DURATION)
+        _fail_unless(abs(value) <= MAX_CEL_DURATION)
         # The CEL library wraps a negative duration's length around at 2**64 ns; undo that.
         length = min(_duration_nanoseconds(text), 2**64 - _duration_nanoseconds(text))
         sign = "-" if text.startswith("-") else ""
         return f"{sign}{Decimal(length).scaleb(-9).normalize():f}s"
-    return _timestamp_text(value, text) if isinstance(value, datetime) else text
+    return _format_utc_timestamp(value, text) if isinstance(value, datetime) else text
 
 
 def _get_date_part_in_zone(read: Callable[[datetime], int], at: datetime, name: str) -> int:
@@ -132,7 +132,7 @@ def _contains_all(items: list[object], others: list[object]) -> bool:
     return all(_contains(items, other) for other in others)
 
 
-def _distinct(items: list[object]) -> list[object]:
+def _distinct_items(items: list[object]) -> list[object]:
     unique_items: list[object] = []
     for item in items:
         if not _contains(unique_items, item):
@@ -150,7 +150,9 @@ def _call_if_comparable(function: Callable[[list[Any]], object], *arguments: Any
 
 def _compare(one: object, other: object) -> float:
     """Return -1, 0 or 1 by the order of two values, or NaN. Handles integers beyond 64 bits."""
-    _fail_unless(result_types_of("<", (Types({type_name(one)}), Types({type_name(other)}))))
+    _fail_unless(
+        result_types_of("<", (CelTypes({cel_type_name(one)}), CelTypes({cel_type_name(other)})))
+    )
     left = unwrap_large_ints(one)
     right = unwrap_large_ints(other)
     if left == right:
@@ -170,7 +172,9 @@ def _with_type_checks(name: str, function: Callable[..., object]) -> Callable[..
     """Wrap a function to check its argument types, and that an integer result fits in 64 bits."""
 
     def checked_call(*arguments: object) -> object:
-        _fail_unless(result_types_of(name, tuple(Types({type_name(one)}) for one in arguments)))
+        _fail_unless(
+            result_types_of(name, tuple(CelTypes({cel_type_name(one)}) for one in arguments))
+        )
         result = function(*arguments)
         if isinstance(result, int) and result not in _INT64_RANGE:
             _fail_unless(result in EXACT_INTEGER_RANGE and name not in {"math.abs", "sum"})
@@ -179,14 +183,14 @@ def _with_type_checks(name: str, function: Callable[..., object]) -> Callable[..
     return checked_call
 
 
-_PUBLIC_FUNCTIONS: Final[dict[str, Callable[..., Any]]] = {
+_USER_CALLABLE_FUNCTIONS: Final[dict[str, Callable[..., Any]]] = {
     **stdlib.STDLIB_FUNCTIONS,
     **{name: partial(_get_date_part_in_zone, read) for name, read in _DATE_PART_GETTERS.items()},
     **dict.fromkeys(("min", "math.least"), partial(_call_if_comparable, min)),
     **dict.fromkeys(("max", "math.greatest"), partial(_call_if_comparable, max)),
     "sort": partial(_call_if_comparable, sorted),
     "contains": _contains,
-    "distinct": _distinct,
+    "distinct": _distinct_items,
     "first": lambda items: items[0],
     "last": lambda items: items[-1],
     "sets.contains": _contains_all,
@@ -201,17 +205,20 @@ _PUBLIC_FUNCTIONS: Final[dict[str, Callable[..., Any]]] = {
     "truncate": _truncate,
 }
 
-FUNCTIONS: Final[dict[str, Callable[..., Any]]] = {
-    **{name: _with_type_checks(name, function) for name, function in _PUBLIC_FUNCTIONS.items()},
+CEL_FUNCTIONS: Final[dict[str, Callable[..., Any]]] = {
+    **{
+        name: _with_type_checks(name, function)
+        for name, function in _USER_CALLABLE_FUNCTIONS.items()
+    },
     "_size": len,
     "_position": list.index,
     "_string": _fix_string_conversion,
-    "_timestamp": _timestamp_text,
+    "_timestamp": _format_utc_timestamp,
     "_is_duration_text": _is_duration_text,
     "_can_negate": lambda value: _fail_unless(
         not isinstance(value, bool) and value != _INT64_RANGE.start
     ),
-    "_are_distinct": lambda keys: _fail_unless(len(_distinct(keys)) == len(keys)),
+    "_are_distinct": lambda keys: _fail_unless(len(_distinct_items(keys)) == len(keys)),
     "_is_large": is_wrapped_large_int,
     "_compare": _compare,
     "_equal": are_equal,

@@ -20,8 +20,8 @@ from fencepost.expressions.sandbox import (
     EVALUATOR_DOWN_RESULT,
     OUT_OF_MEMORY_RESULT,
     TOO_SLOW_RESULT,
-    Job,
-    Result,
+    EvaluationJob,
+    EvaluationResult,
     Sandbox,
     TransformedBody,
 )
@@ -32,23 +32,25 @@ QUICK_JOB_MAX_SECONDS: Final = 0.005
 TIME_SLICE_SECONDS: Final = 0.002
 """A lane picks the next tenant after this much processor time, or after one longer job."""
 
-INLINE_FREE_JOB_SECONDS = 0.0005
+UNCHARGED_SECONDS_PER_JOB = 0.0005
 """Processor time per job that ``evaluate_quick_jobs`` does not count: about a delivery's cost."""
-INLINE_BUDGET_SECONDS = 0.01
+QUICK_BATCH_BUDGET_SECONDS = 0.01
 """The total processor time that one call of ``evaluate_quick_jobs`` may count before it stops."""
 
 _MIN_JOB_COST_SECONDS: Final = 0.00002
-_PAYLOAD_BYTES_PER_SECOND: Final = 50_000_000  # the assumed rate of encrypting and storing a body
+_ASSUMED_STORE_BYTES_PER_SECOND: Final = (
+    50_000_000  # the assumed rate of encrypting and storing a body
+)
 _COST_DECAY_FACTOR: Final = 0.75
-_MAX_COST_ENTRIES: Final = 20_000
+_MAX_COST_ESTIMATES_KEPT: Final = 20_000
 
 
 @dataclass(eq=False, slots=True)
 class QueuedJob:
     """A job that is queued in a lane, with its result once it has run."""
 
-    job: Job
-    result: Result | None = None
+    job: EvaluationJob
+    result: EvaluationResult | None = None
     is_slow: bool = False
 
 
@@ -61,28 +63,30 @@ class CostEstimator:
 
     def __init__(self) -> None:
         # The estimated seconds for each expression and each owner, least recently run first.
-        self._known: dict[object, float] = {}
+        self._estimates: dict[object, float] = {}
 
-    def of(self, job: Job) -> float:
+    def estimate_seconds(self, job: EvaluationJob) -> float:
         """Return the seconds that a job will probably take."""
-        estimate = self._known.get((job.owner, job.purpose, hash(job.text)))
-        return self._known.get(job.owner, _MIN_JOB_COST_SECONDS) if estimate is None else estimate
+        estimate = self._estimates.get((job.owner, job.purpose, hash(job.text)))
+        return (
+            self._estimates.get(job.owner, _MIN_JOB_COST_SECONDS) if estimate is None else estimate
+        )
 
-    def note(self, job: Job, seconds: float) -> None:
+    def record_cost(self, job: EvaluationJob, seconds: float) -> None:
         """Update the estimate with the processor time that a job took."""
         expression_key = job.owner, job.purpose, hash(job.text)
         keys: tuple[object, ...] = (
-            (expression_key,) if expression_key in self._known else (expression_key, job.owner)
+            (expression_key,) if expression_key in self._estimates else (expression_key, job.owner)
         )
         for key in keys:
             expected = max(
-                seconds, _MIN_JOB_COST_SECONDS, _COST_DECAY_FACTOR * self._known.get(key, 0)
+                seconds, _MIN_JOB_COST_SECONDS, _COST_DECAY_FACTOR * self._estimates.get(key, 0)
             )
-            put_with_eviction(self._known, key, expected, limit=_MAX_COST_ENTRIES)
+            put_with_eviction(self._estimates, key, expected, limit=_MAX_COST_ESTIMATES_KEPT)
 
 
 @dataclass(slots=True)
-class _Lane:
+class _FairJobQueue:
     """A start-time fair queue of tasks by owner. An owner earns no credit while idle."""
 
     sandbox: Sandbox
@@ -91,17 +95,17 @@ class _Lane:
     used: dict[str | None, float] = field(default_factory=dict)
     level: float = 0.0
 
-    def queue(self, owner: str | None) -> deque[QueuedJob]:
+    def queue_of_owner(self, owner: str | None) -> deque[QueuedJob]:
         if owner not in self.queues:
             self.queues[owner] = deque()
             self.used[owner] = max(self.used.get(owner, 0), self.level)
         return self.queues[owner]
 
-    def take(self, cost: Callable[[Job], float]) -> list[QueuedJob]:
+    def take_next_jobs(self, cost: Callable[[EvaluationJob], float]) -> list[QueuedJob]:
         """Dequeue the tasks for one turn, whose time is divided equally among the owners."""
         owners = sorted(self.queues, key=lambda o: self.used[o] + cost(self.queues[o][0].job))
         self.level = min(self.used[owner] for owner in owners)
-        if len(self.used) > len(owners) + _MAX_COST_ENTRIES:
+        if len(self.used) > len(owners) + _MAX_COST_ESTIMATES_KEPT:
             self.used = {owner: self.used[owner] for owner in owners}
         tasks = []
         total = 0.0
@@ -118,11 +122,11 @@ class _Lane:
         return tasks
 
 
-class Lanes:
+class EvaluationScheduler:
     """The quick and the slow lane. Thread-safe. Whoever submits jobs must also run the lanes."""
 
     def __init__(self, make_sandbox: Callable[..., Sandbox] = Sandbox) -> None:
-        self._lanes = {slow: _Lane(make_sandbox(is_gentle=slow)) for slow in (False, True)}
+        self._lanes = {slow: _FairJobQueue(make_sandbox(is_gentle=slow)) for slow in (False, True)}
         self._costs = CostEstimator()
         self._changed = threading.Condition()
 
@@ -136,7 +140,7 @@ class Lanes:
         with self._changed:
             for task in tasks:
                 task.is_slow |= not self._cost_if_quick(task.job)
-                self._lanes[task.is_slow].queue(task.job.owner).append(task)
+                self._lanes[task.is_slow].queue_of_owner(task.job.owner).append(task)
 
     def withdraw_waiting_tasks(self, tasks: Iterable[QueuedJob]) -> list[QueuedJob]:
         """Remove the given tasks from their queues if they are still waiting, and return those."""
@@ -156,21 +160,21 @@ class Lanes:
         """Return whether any task waits in a lane."""
         return bool(self._lanes[is_slow].queues)
 
-    def step(self, *, is_slow: bool) -> list[QueuedJob]:
+    def run_next_time_slice(self, *, is_slow: bool) -> list[QueuedJob]:
         """Run one time slice of a lane, unless another thread is. Return the finished tasks."""
         lane = self._lanes[is_slow]
         with self._changed:
             if lane.is_busy or not lane.queues:
                 return []
-            estimate_cost = self._costs.of if is_slow else self._cost_if_quick
-            tasks = lane.take(estimate_cost)
+            estimate_cost = self._costs.estimate_seconds if is_slow else self._cost_if_quick
+            tasks = lane.take_next_jobs(estimate_cost)
             if not is_slow:  # a queued task's expression may have proved slow in the meantime
                 self.submit([task for task in tasks if not self._cost_if_quick(task.job)])
                 tasks = [task for task in tasks if not task.is_slow]
                 if not tasks:
                     return []
             lane.is_busy = True
-        results: Sequence[tuple[Result | None, float]] = ()
+        results: Sequence[tuple[EvaluationResult | None, float]] = ()
         try:
             results = self._run_time_slice([task.job for task in tasks], is_slow=is_slow)
         finally:
@@ -182,9 +186,9 @@ class Lanes:
 
     def _requeue_unfinished_tasks(
         self,
-        lane: _Lane,
+        lane: _FairJobQueue,
         tasks: Sequence[QueuedJob],
-        results: Sequence[tuple[Result | None, float]],
+        results: Sequence[tuple[EvaluationResult | None, float]],
     ) -> None:
         """Move tasks that ran out of time to the slow lane, and requeue those not reached."""
         for task, (result, seconds) in zip(tasks, results, strict=False):
@@ -194,13 +198,13 @@ class Lanes:
                 task.is_slow = True
                 self.submit([task])
         for task in reversed(tasks[len(results) :]):
-            lane.queue(task.job.owner).appendleft(task)
+            lane.queue_of_owner(task.job.owner).appendleft(task)
 
-    def run(self, jobs: Sequence[Job]) -> list[Result]:
+    def run(self, jobs: Sequence[EvaluationJob]) -> list[EvaluationResult]:
         """Return the result of each job. While waiting, a thread also runs other threads' jobs."""
-        return [self._run(QueuedJob(job)) for job in jobs]
+        return [self._run_until_done(QueuedJob(job)) for job in jobs]
 
-    def _run(self, task: QueuedJob) -> Result:
+    def _run_until_done(self, task: QueuedJob) -> EvaluationResult:
         self.submit([task])
         while True:
             with self._changed:
@@ -208,14 +212,14 @@ class Lanes:
                     self._changed.wait()
                 if task.result is not None:
                     return task.result
-            self.step(is_slow=task.is_slow)
+            self.run_next_time_slice(is_slow=task.is_slow)
 
-    def evaluate_quick_jobs(self, jobs: Sequence[Job]) -> list[Result | None]:
+    def evaluate_quick_jobs(self, jobs: Sequence[EvaluationJob]) -> list[EvaluationResult | None]:
         """Return the results of the jobs that are quick, and None for the rest."""
-        results: list[Result | None] = [evaluate_simple_filter(job) for job in jobs]
+        results: list[EvaluationResult | None] = [evaluate_simple_filter(job) for job in jobs]
         pending = deque(n for n, result in enumerate(results) if result is None)
         deferred = set()
-        seconds_left = INLINE_BUDGET_SECONDS
+        seconds_left = QUICK_BATCH_BUDGET_SECONDS
         while pending and seconds_left > 0:
             slice_indexes = []
             total = 0.0
@@ -223,7 +227,7 @@ class Lanes:
                 while pending and total < TIME_SLICE_SECONDS:
                     n = pending.popleft()
                     cost = self._cost_if_quick(jobs[n])
-                    if cost > INLINE_FREE_JOB_SECONDS and n not in deferred:
+                    if cost > UNCHARGED_SECONDS_PER_JOB and n not in deferred:
                         deferred.add(n)
                         pending.append(n)
                     elif cost:
@@ -238,35 +242,37 @@ class Lanes:
                 if result is EVALUATOR_DOWN_RESULT:
                     return results
                 results[n] = result
-                seconds_left -= max(0, seconds - INLINE_FREE_JOB_SECONDS)
+                seconds_left -= max(0, seconds - UNCHARGED_SECONDS_PER_JOB)
             pending.extendleft(reversed(slice_indexes[len(slice_results) :]))
         return results
 
-    def _cost_if_quick(self, job: Job) -> float:
+    def _cost_if_quick(self, job: EvaluationJob) -> float:
         """Return a job's estimated cost, or 0 if the job belongs in the slow lane."""
-        cost = self._costs.of(job)
+        cost = self._costs.estimate_seconds(job)
         return cost if cost < QUICK_JOB_MAX_SECONDS else 0
 
     def _run_time_slice(
-        self, jobs: Sequence[Job], *, is_slow: bool
-    ) -> list[tuple[Result | None, float]]:
+        self, jobs: Sequence[EvaluationJob], *, is_slow: bool
+    ) -> list[tuple[EvaluationResult | None, float]]:
         """Run jobs for one turn, and return results and costs. None means "needs the slow lane"."""
         limits = {} if is_slow else {"limit": QUICK_JOB_MAX_SECONDS, "spare": QUICK_JOB_MAX_SECONDS}
-        responses = self._lanes[is_slow].sandbox.run_some(jobs, budget=TIME_SLICE_SECONDS, **limits)
-        results: list[tuple[Result | None, float]] = []
+        responses = self._lanes[is_slow].sandbox.run_within_time_budget(
+            jobs, budget=TIME_SLICE_SECONDS, **limits
+        )
+        results: list[tuple[EvaluationResult | None, float]] = []
         with self._changed:
             for job, (result, seconds) in zip(jobs, responses, strict=False):
                 size = len(result.data) if isinstance(result, TransformedBody) else 0
-                cost = seconds + size / _PAYLOAD_BYTES_PER_SECOND
+                cost = seconds + size / _ASSUMED_STORE_BYTES_PER_SECOND
                 is_stopped = not is_slow and result in (TOO_SLOW_RESULT, OUT_OF_MEMORY_RESULT)
                 if is_stopped:
-                    self._costs.note(job, 2 * cost)
+                    self._costs.record_cost(job, 2 * cost)
                     results.append((None, cost))
                 else:
-                    self._costs.note(job, cost)
+                    self._costs.record_cost(job, cost)
                     results.append((result, cost))
         return results
 
 
-shared: Final = Lanes()
+shared_scheduler: Final = EvaluationScheduler()
 """The lanes for validating and trying out expressions. A worker has its own."""

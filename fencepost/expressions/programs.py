@@ -9,24 +9,24 @@ from functools import lru_cache
 from typing import Any, Final
 
 from fencepost.expressions import advice
-from fencepost.expressions.functions import FUNCTIONS
+from fencepost.expressions.functions import CEL_FUNCTIONS
 from fencepost.expressions.library import cel
-from fencepost.expressions.rewriting import rewrite
-from fencepost.expressions.signatures import SIGNATURES, Types, result_types_of
+from fencepost.expressions.rewriting import rewrite_with_workarounds
+from fencepost.expressions.signatures import SIGNATURES, CelTypes, result_types_of
 from fencepost.expressions.syntax import ExpressionError, Node, parse, strip_parentheses
-from fencepost.expressions.values import type_name
+from fencepost.expressions.values import cel_type_name
 
-_CAUSE_SEARCH_SECONDS: Final = 0.1
+_FAILURE_SEARCH_LIMIT_SECONDS: Final = 0.1
 """Processor time for finding the cause of a failure. After that the message is less precise."""
 
-_compile = lru_cache(maxsize=4096)(cel.compile)
+_cached_cel_compile = lru_cache(maxsize=4096)(cel.compile)
 
 
 @lru_cache(maxsize=4096)
 def parse_expression(text: str) -> Node:
     """Return the tree of an expression, or raise ExpressionError for its syntax."""
     try:
-        _compile(text)
+        _cached_cel_compile(text)
     except ValueError as error:
         raise advice.syntax_error(text, error) from None
     return parse(text)
@@ -35,7 +35,7 @@ def parse_expression(text: str) -> Node:
 def compile_program(node: Node, *, has_large: bool = False) -> cel.Program:
     """Compile a subexpression, after ``rewrite`` has worked around the library's bugs."""
     try:
-        return _compile(rewrite(node, has_large=has_large))
+        return _cached_cel_compile(rewrite_with_workarounds(node, has_large=has_large))
     except ValueError:
         raise ExpressionError("it is nested too deeply") from None
 
@@ -44,9 +44,9 @@ def evaluate(node: Node, variables: Mapping[str, object]) -> Any:  # noqa: ANN40
     """Return the value of a part of an expression, or raise ExpressionError."""
     finder = FailureFinder(variables)
     try:
-        return finder.value(node)
+        return finder.evaluate_node(node)
     except Exception:  # noqa: BLE001 - the library raises many kinds
-        raise finder.cause(node) from None
+        raise finder.find_cause(node) from None
 
 
 class FailureFinder:
@@ -56,22 +56,22 @@ class FailureFinder:
     """
 
     def __init__(self, variables: Mapping[str, object], *, has_large: bool = False) -> None:
-        self._context = cel.Context(dict(variables), FUNCTIONS)
-        self._has_large = has_large
-        self._until = time.thread_time() + _CAUSE_SEARCH_SECONDS
+        self._context = cel.Context(dict(variables), CEL_FUNCTIONS)
+        self._has_large_ints = has_large
+        self._deadline = time.thread_time() + _FAILURE_SEARCH_LIMIT_SECONDS
 
-    def value(self, node: Node) -> Any:  # noqa: ANN401 - any value
+    def evaluate_node(self, node: Node) -> Any:  # noqa: ANN401 - any value
         """Evaluate a subexpression. The CEL library's exceptions pass through."""
-        return compile_program(node, has_large=self._has_large).execute(self._context)
+        return compile_program(node, has_large=self._has_large_ints).execute(self._context)
 
-    def cause(self, node: Node) -> ExpressionError:
+    def find_cause(self, node: Node) -> ExpressionError:
         """Return the error of the innermost subexpression that fails."""
         try:
-            return self._find_error_in_parts(node)
+            return self._find_error_in_operands(node)
         except ExpressionError as error:
             return error
 
-    def _find_error_in_parts(self, node: Node) -> ExpressionError:
+    def _find_error_in_operands(self, node: Node) -> ExpressionError:
         if node.kind == "loop":
             return self._find_error_in_loop(node)
         if node.name == "?":
@@ -103,11 +103,11 @@ class FailureFinder:
         return value
 
     def _evaluate_operand(self, node: Node) -> Any:  # noqa: ANN401 - any value
-        if time.thread_time() > self._until:
+        if time.thread_time() > self._deadline:
             raise _unknown_cause_error(node)
         with suppress(Exception):
-            return self.value(node)
-        raise self._find_error_in_parts(node)
+            return self.evaluate_node(node)
+        raise self._find_error_in_operands(node)
 
 
 def _error_for_operands(node: Node, values: list[Any]) -> ExpressionError:
@@ -130,13 +130,15 @@ def _missing_item_error(node: Node, container: object) -> ExpressionError:
     if isinstance(container, list):
         return ExpressionError("a list is too short for its index; test size() first", node.at)
     key = strip_parentheses(node.parts[1])
-    key_text = key.quote if key.kind == "literal" else "that is looked up"
+    key_text = key.source_excerpt if key.kind == "literal" else "that is looked up"
     return ExpressionError(f"a map lacks the key {key_text}; test for it with 'in'", node.at)
 
 
 def _unknown_cause_error(node: Node) -> ExpressionError:
-    return ExpressionError(f"{node.quote} fails; look for a missing field or a null", node.start)
+    return ExpressionError(
+        f"{node.source_excerpt} fails; look for a missing field or a null", node.start
+    )
 
 
-def _types_of_value(value: object) -> Types:
-    return Types({type_name(value)})
+def _types_of_value(value: object) -> CelTypes:
+    return CelTypes({cel_type_name(value)})

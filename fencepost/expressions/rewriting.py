@@ -5,18 +5,25 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from fencepost.expressions.syntax import ORDERING_OPERATORS, Node, rewrite_child_nodes, uint_keys
+from fencepost.expressions.syntax import (
+    ORDERING_OPERATORS,
+    Node,
+    rewrite_child_nodes,
+    uint_literal_map_keys,
+)
 
 _MIN_MAX_FUNCTIONS: Final = frozenset({"min", "max", "math.least", "math.greatest"})
 
 
-def rewrite(node: Node, *, has_large: bool = False) -> str:
+def rewrite_with_workarounds(node: Node, *, has_large: bool = False) -> str:
     """Return an expression's text with workarounds for CEL library bugs; see ``functions.py``.
 
     ``has_large`` is for a payload with wrapped integers, which the library cannot compare.
     """
-    parts = {part.start: rewrite(part, has_large=has_large) for part in node.parts}
-    for key in uint_keys(node):  # convert to int: the CEL library treats keys 1u and 1 as different
+    parts = {part.start: rewrite_with_workarounds(part, has_large=has_large) for part in node.parts}
+    for key in uint_literal_map_keys(
+        node
+    ):  # convert to int: the CEL library treats keys 1u and 1 as different
         parts[key.start] = f"({key.text} <= 9223372036854775807u ? int({key.text}) : {key.text})"
     if has_large and node.kind in {"call", "operator"} and node.name in {"+", "size", "bytes"}:
         # An integer beyond 64 bits is passed as bytes, which +, size() and bytes() would accept.

@@ -35,11 +35,11 @@ MAX_CPU_SECONDS: Final = 0.1
 MAX_MEMORY_BYTES: Final = 256 * 1024 * 1024
 MAX_RESULT_BYTES: Final = 1024 * 1024
 
-_MAX_OVERHEAD_SECONDS: Final = 5.0
+_MAX_LOAD_OR_DIAGNOSE_SECONDS: Final = 5.0
 """The separate time limit for loading a large payload, and for finding the cause of a failure."""
 _REPLY_TIMEOUT_SECONDS: Final = 60.0
 _MAX_BATCH_BYTES: Final = 4 * 1024 * 1024  # payload bytes sent to the evaluator in one batch
-_NICENESS: Final = 10
+_LOW_PRIORITY_NICENESS: Final = 10
 
 _EVENT_FIELD_GETTERS: Final[Mapping[str, Callable[[InputEvent], object]]] = {
     "id": lambda event: event.id,
@@ -48,7 +48,7 @@ _EVENT_FIELD_GETTERS: Final[Mapping[str, Callable[[InputEvent], object]]] = {
     "type": lambda event: type_of_test_event(event.event_type) or event.event_type,
 }
 
-Purpose = Literal["filter", "transform"]
+ExpressionKind = Literal["filter", "transform"]
 
 
 class InputEvent(NamedTuple):
@@ -62,10 +62,10 @@ class InputEvent(NamedTuple):
     refs: Mapping[str, str] = MappingProxyType({})
 
 
-class Job(NamedTuple):
+class EvaluationJob(NamedTuple):
     """An expression or schema to run on an event. ``owner`` is the tenant charged for the time."""
 
-    purpose: Purpose | Literal["check filter", "check transform", "schema"]
+    purpose: ExpressionKind | Literal["check filter", "check transform", "schema"]
     text: str
     subject: InputEvent
     owner: str | None = None
@@ -73,12 +73,12 @@ class Job(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Matched:
+class FilterMatched:
     """The filter is true, or the schema or expression check has passed."""
 
 
 @dataclass(frozen=True, slots=True)
-class Rejected:
+class FilterRejected:
     """A filter is false, or a payload breaks its schema. ``condition`` says which part failed."""
 
     condition: str
@@ -93,34 +93,36 @@ class TransformedBody:
 
 
 @dataclass(frozen=True, slots=True)
-class Failed:
+class EvaluationFailed:
     """The expression has no result for this event. The message contains nothing of the payload."""
 
     message: str
 
 
 @dataclass(frozen=True, slots=True)
-class Postponed:
+class EvaluationPostponed:
     """The expression was not evaluated, for a temporary reason."""
 
     why: str
     delay: timedelta = timedelta(seconds=30)
 
 
-Result = Matched | Rejected | TransformedBody | Failed | Postponed
+EvaluationResult = (
+    FilterMatched | FilterRejected | TransformedBody | EvaluationFailed | EvaluationPostponed
+)
 
-TOO_SLOW_RESULT: Final = Failed(
+TOO_SLOW_RESULT: Final = EvaluationFailed(
     f"it takes longer than {MAX_CPU_SECONDS * 1000:.0f} ms; avoid nested loops, and map() or"
     " filter() on"
     " long lists"
 )
-OUT_OF_MEMORY_RESULT: Final = Failed(
+OUT_OF_MEMORY_RESULT: Final = EvaluationFailed(
     f"it needs more than {MAX_MEMORY_BYTES >> 20} MB of memory; build smaller values"
 )
-EVALUATOR_DOWN_RESULT: Final = Postponed(
+EVALUATOR_DOWN_RESULT: Final = EvaluationPostponed(
     "the process that evaluates expressions does not run; see the log"
 )
-MATCHED_RESULT: Final = Matched()
+MATCHED_RESULT: Final = FilterMatched()
 
 
 def build_event_variable(subject: InputEvent, fields_used: FieldsUsed) -> dict[str, object]:
@@ -158,7 +160,7 @@ class _EvaluatorProcess:
             )
 
     def ask(
-        self, jobs: Sequence[Job], budget: float, limits: tuple[float, float]
+        self, jobs: Sequence[EvaluationJob], budget: float, limits: tuple[float, float]
     ) -> Iterator[tuple[str, Any, float]]:
         """Yield responses for the jobs that ran. Raise OSError if the process dies or hangs."""
         payloads: dict[int, tuple[int, bytes]] = {}
@@ -216,54 +218,54 @@ class Sandbox:
     """
 
     def __init__(self, *, is_gentle: bool = False) -> None:
-        self._niceness = _NICENESS if is_gentle else 0
+        self._niceness = _LOW_PRIORITY_NICENESS if is_gentle else 0
         self._lock = threading.Lock()
-        self._running: list[_EvaluatorProcess] = []  # the child process; empty if none is running
-        weakref.finalize(self, _close_child_processes, self._running)
+        self._processes: list[_EvaluatorProcess] = []  # the child process; empty if none is running
+        weakref.finalize(self, _close_child_processes, self._processes)
 
     def close(self) -> None:
         """End the process. A later batch starts another."""
         with self._lock:
-            _close_child_processes(self._running)
+            _close_child_processes(self._processes)
 
-    def run(self, jobs: Sequence[Job]) -> list[Result]:
+    def run(self, jobs: Sequence[EvaluationJob]) -> list[EvaluationResult]:
         """Return the result of each job."""
-        results: list[Result] = []
+        results: list[EvaluationResult] = []
         while rest := jobs[len(results) :]:
-            results += (result for result, _ in self.run_some(rest))
+            results += (result for result, _ in self.run_within_time_budget(rest))
         return results
 
-    def run_some(
+    def run_within_time_budget(
         self,
-        jobs: Sequence[Job],
+        jobs: Sequence[EvaluationJob],
         *,
         budget: float = math.inf,
         limit: float = MAX_CPU_SECONDS,
-        spare: float = _MAX_OVERHEAD_SECONDS,
-    ) -> list[tuple[Result, float]]:
+        spare: float = _MAX_LOAD_OR_DIAGNOSE_SECONDS,
+    ) -> list[tuple[EvaluationResult, float]]:
         """Return the results of the first jobs, at least one, each with its processor time.
 
         No job begins after ``budget`` seconds of that time, or takes more than ``limit``.
         """
-        results: list[tuple[Result, float]] = []
+        results: list[tuple[EvaluationResult, float]] = []
         with self._lock:
-            if self._running and not self._running[0].is_running:
-                _close_child_processes(self._running)
+            if self._processes and not self._processes[0].is_running:
+                _close_child_processes(self._processes)
             try:
-                if not self._running:
-                    self._running.append(_EvaluatorProcess(self._niceness))
-                for kind, value, seconds in self._running[0].ask(jobs, budget, (limit, spare)):
+                if not self._processes:
+                    self._processes.append(_EvaluatorProcess(self._niceness))
+                for kind, value, seconds in self._processes[0].ask(jobs, budget, (limit, spare)):
                     result = _result_from_reply(kind, value)
                     hit_limit = result in (TOO_SLOW_RESULT, OUT_OF_MEMORY_RESULT)
                     charged_seconds = limit if hit_limit else seconds
                     results.append((result, charged_seconds))
             except OSError as error:
-                status = self._running.pop().close() if self._running else None
+                status = self._processes.pop().close() if self._processes else None
                 log.error("evaluator.failed status=%s error=%r", status, error)  # noqa: TRY400
                 results += [(EVALUATOR_DOWN_RESULT, 0.0)] * (len(jobs) - len(results))
             except BaseException:
                 # End the child process, or the next batch would read this batch's responses.
-                _close_child_processes(self._running)
+                _close_child_processes(self._processes)
                 raise
         return results
 
@@ -273,9 +275,11 @@ def _close_child_processes(running: list[_EvaluatorProcess]) -> None:
         running.pop().close()
 
 
-def _result_from_reply(kind: str, value: Any) -> Result:  # noqa: ANN401 - as the evaluator sent it
+def _result_from_reply(kind: str, value: Any) -> EvaluationResult:  # noqa: ANN401 - as the evaluator sent it
     if kind != "ok":
-        return {"slow": TOO_SLOW_RESULT, "memory": OUT_OF_MEMORY_RESULT}.get(kind) or Failed(value)
+        return {"slow": TOO_SLOW_RESULT, "memory": OUT_OF_MEMORY_RESULT}.get(
+            kind
+        ) or EvaluationFailed(value)
     if value is None:
         return MATCHED_RESULT
-    return Rejected(value) if isinstance(value, str) else TransformedBody(*value)
+    return FilterRejected(value) if isinstance(value, str) else TransformedBody(*value)

@@ -11,11 +11,11 @@ from fencepost.expressions import lanes
 from fencepost.expressions.sandbox import (
     OUT_OF_MEMORY_RESULT,
     TOO_SLOW_RESULT,
-    Failed,
+    EvaluationFailed,
+    EvaluationJob,
+    EvaluationPostponed,
+    ExpressionKind,
     InputEvent,
-    Job,
-    Postponed,
-    Purpose,
 )
 
 MAX_EXPRESSION_LENGTH: Final = 4000
@@ -23,19 +23,19 @@ MAX_EXPRESSION_LENGTH: Final = 4000
 _SAMPLE_EVENT: Final = InputEvent(UUID(int=0), "a.b", "a", datetime(2000, 1, 1, tzinfo=UTC), b"{}")
 
 
-def check_expression(purpose: Purpose, text: str) -> None:
+def check_expression(purpose: ExpressionKind, text: str) -> None:
     """Raise InvalidInputError if an expression is malformed, or would fail on every event."""
     if len(text) > MAX_EXPRESSION_LENGTH:
         raise InvalidInputError(
             purpose, f"{purpose} must be at most {MAX_EXPRESSION_LENGTH} characters long"
         )
     # Charge each expression's time to its own owner, so that a slow check cannot starve others.
-    trial = Job(purpose, text, _SAMPLE_EVENT, owner=str(hash(text)))
+    trial = EvaluationJob(purpose, text, _SAMPLE_EVENT, owner=str(hash(text)))
     check = trial._replace(purpose="check filter" if purpose == "filter" else "check transform")
     for job in (check, trial):
-        (result,) = lanes.shared.run([job])
-        if isinstance(result, Postponed):
+        (result,) = lanes.shared_scheduler.run([job])
+        if isinstance(result, EvaluationPostponed):
             raise ConflictError(f"The {purpose} cannot be checked: {result.why}.")
         hit_limit = result in (TOO_SLOW_RESULT, OUT_OF_MEMORY_RESULT)
-        if isinstance(result, Failed) and (job is check or hit_limit):
+        if isinstance(result, EvaluationFailed) and (job is check or hit_limit):
             raise InvalidInputError(purpose, f"{purpose}: {result.message}")

@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
-Types = frozenset[str]
+CelTypes = frozenset[str]
 """The names of the CEL types that a value may have."""
 
-JSON_TYPES: Final = Types({"null", "bool", "int", "double", "string", "list", "map", "large"})
+JSON_TYPES: Final = CelTypes({"null", "bool", "int", "double", "string", "list", "map", "large"})
 ALL_TYPES: Final = JSON_TYPES | {"uint", "bytes", "timestamp", "duration", "type"}
-NUMBER_TYPES: Final = Types({"int", "uint", "double", "large"})
+NUMBER_TYPES: Final = CelTypes({"int", "uint", "double", "large"})
 
 DATE_PART_METHODS: Final = (
     "getFullYear getMonth getDate getDayOfMonth getDayOfWeek getDayOfYear"
@@ -20,7 +20,7 @@ DATE_PART_METHODS: Final = (
 _ARITHMETIC_OVERLOADS: Final = "int int: int, uint uint: uint, double double: double"
 
 # Most functions that are written in Python take no uint, because Python cannot tell it from an int.
-_OVERLOADS_BY_NAMES: Final = {
+_OVERLOADS_BY_FUNCTION_NAMES: Final = {
     "!": "bool: bool",
     "?": "bool any any: any",
     "== !=": "any any: bool",
@@ -78,15 +78,15 @@ _OVERLOADS_BY_NAMES: Final = {
 
 SIGNATURES: Final[dict[str, list[str]]] = {}
 """Each function's overloads, such as ``string int: string``. ``...`` means one or more."""
-for _names, _forms in _OVERLOADS_BY_NAMES.items():
+for _names, _forms in _OVERLOADS_BY_FUNCTION_NAMES.items():
     for _name in _names.split():
         SIGNATURES.setdefault(_name, []).extend(_forms.split(", "))
 
 
 @lru_cache(maxsize=4096)
-def result_types_of(name: str, arguments: tuple[Types, ...]) -> Types:
+def result_types_of(name: str, arguments: tuple[CelTypes, ...]) -> CelTypes:
     """Return a function's possible result types, which are empty if no overload matches."""
-    result = Types()
+    result = CelTypes()
     for form in SIGNATURES[name]:
         parameters, returns = form.split(": ")
         if parameters.endswith("..."):
@@ -98,12 +98,12 @@ def result_types_of(name: str, arguments: tuple[Types, ...]) -> Types:
     return result
 
 
-def _arguments_match(arguments: Sequence[Types], wanted: Sequence[str]) -> bool:
+def _arguments_match(arguments: Sequence[CelTypes], wanted: Sequence[str]) -> bool:
     return len(arguments) == len(wanted) and all(
         given & _parse_type_names(words) for given, words in zip(arguments, wanted, strict=True)
     )
 
 
-def _parse_type_names(names: str) -> Types:
+def _parse_type_names(names: str) -> CelTypes:
     groups = {"any": ALL_TYPES, "number": NUMBER_TYPES}
-    return Types(type_ for word in names.split("|") for type_ in groups.get(word, [word]))
+    return CelTypes(type_ for word in names.split("|") for type_ in groups.get(word, [word]))

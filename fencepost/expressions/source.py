@@ -41,7 +41,7 @@ def find_fields_used(text: str) -> FieldsUsed:
     )
 
 
-def reads_refs(*texts: str | None) -> bool:
+def any_reads_event_refs(*texts: str | None) -> bool:
     """Return whether any of these expressions needs the event's references."""
     return any(text and find_fields_used(text).reads_refs for text in texts)
 

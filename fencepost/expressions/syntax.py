@@ -25,13 +25,13 @@ _LITERAL_PATTERNS: Final = {
     "string": re.compile(r"[rR]?['\"].*", re.DOTALL),
 }
 _FUNCTION_NAMESPACES: Final = frozenset({"base64", "lists", "math", "sets", "strings"})
-_MAX_QUOTE_LENGTH: Final = 60
+_MAX_SOURCE_EXCERPT_LENGTH: Final = 60
 
 LOOP_MACROS: Final = frozenset({"all", "exists", "exists_one", "existsOne", "filter", "map"})
 ORDERING_OPERATORS: Final = frozenset({"<", "<=", ">", ">="})
 RELATIONAL_OPERATORS: Final = ORDERING_OPERATORS | {"==", "!=", "in"}
 # The binary operators grouped by precedence, lowest first.
-_BINARY_OPERATOR_LEVELS: Final = (
+_OPERATORS_BY_PRECEDENCE: Final = (
     {"||"},
     {"&&"},
     RELATIONAL_OPERATORS,
@@ -81,10 +81,14 @@ class Node(NamedTuple):
         return self.source[self.start : self.end]
 
     @property
-    def quote(self) -> str:
+    def source_excerpt(self) -> str:
         """The node's source text, shortened to one line for error messages."""
         line = " ".join(self.text.split())
-        return line if len(line) <= _MAX_QUOTE_LENGTH else f"{line[: _MAX_QUOTE_LENGTH - 1]}…"
+        return (
+            line
+            if len(line) <= _MAX_SOURCE_EXCERPT_LENGTH
+            else f"{line[: _MAX_SOURCE_EXCERPT_LENGTH - 1]}…"
+        )
 
 
 def tokenize(text: str) -> list[re.Match[str]]:
@@ -95,70 +99,75 @@ def tokenize(text: str) -> list[re.Match[str]]:
 def parse(text: str) -> Node:
     """Return the syntax tree of an expression that the CEL library has accepted."""
     parser = _Parser(text)
-    tree = parser.expression()
-    parser.expect("")
+    tree = parser.parse_expression()
+    parser.expect_token("")
     return tree
 
 
 class _Parser:
     def __init__(self, text: str) -> None:
         self._text = text
-        self._ahead = [("", len(text)), *((t[0], t.start()) for t in reversed(tokenize(text)))]
+        self._remaining_tokens = [
+            ("", len(text)),
+            *((t[0], t.start()) for t in reversed(tokenize(text))),
+        ]
         self._end = 0
 
-    def expression(self) -> Node:
+    def parse_expression(self) -> Node:
         condition = self._parse_binary(0)
-        if self._peek_text != "?":
+        if self._next_text != "?":
             return condition
         _, at = self._consume_token()
         if_true = self._parse_binary(0)
-        self.expect(":")
-        return self._node("operator", "?", [condition, if_true, self.expression()], at)
+        self.expect_token(":")
+        return self._make_node("operator", "?", [condition, if_true, self.parse_expression()], at)
 
-    def expect(self, word: str) -> None:
-        if self._peek_text != word:
+    def expect_token(self, word: str) -> None:
+        if self._next_text != word:
             raise self._unsupported_token_error()
         self._consume_token()
 
     def _parse_binary(self, level: int) -> Node:
-        if level == len(_BINARY_OPERATOR_LEVELS):
+        if level == len(_OPERATORS_BY_PRECEDENCE):
             return self._parse_unary()
         left = self._parse_binary(level + 1)
-        while self._peek_text in _BINARY_OPERATOR_LEVELS[level]:
+        while self._next_text in _OPERATORS_BY_PRECEDENCE[level]:
             operator, at = self._consume_token()
             is_chain = operator in {"&&", "||"} and left.name == operator
             left_operands = left.parts if is_chain else (left,)
             parts = [*left_operands, self._parse_binary(level + 1)]
-            left = self._node("operator", operator, parts, at)
+            left = self._make_node("operator", operator, parts, at)
         return left
 
     def _parse_unary(self) -> Node:
-        if self._peek_text == "!" or (self._peek_text == "-" and not self._is_negative_number):
+        if self._next_text == "!" or (self._next_text == "-" and not self._is_negative_number):
             operator, at = self._consume_token()
-            return self._node("operator", operator, [self._parse_unary()], at)
-        node = self._primary()
-        while self._peek_text in {".", "["}:
+            return self._make_node("operator", operator, [self._parse_unary()], at)
+        node = self._parse_primary()
+        while self._next_text in {".", "["}:
             operator, at = self._consume_token()
             if operator == "[":
-                node = self._node("operator", "[]", [node, *self._parse_items("]")], at)
+                node = self._make_node(
+                    "operator", "[]", [node, *self._parse_bracketed_items("]")], at
+                )
             else:
                 node = self._parse_member_access(node)
         return node
 
     def _parse_member_access(self, receiver: Node) -> Node:
-        if not self._peek_text.isidentifier():
+        if not self._next_text.isidentifier():
             raise self._unsupported_token_error()
         name, at = self._consume_token()
-        if self._peek_text != "(":
-            return self._node("field", name, [receiver], at)
+        if self._next_text != "(":
+            return self._make_node("field", name, [receiver], at)
         self._consume_token()
-        arguments = self._parse_items(")")
+        arguments = self._parse_bracketed_items(")")
         if name in LOOP_MACROS and len(arguments) > 1 and arguments[0].kind == "name":
-            return self._node("loop", name, [receiver, *arguments], at)
+            return self._make_node("loop", name, [receiver, *arguments], at)
         is_namespace = receiver.text in _FUNCTION_NAMESPACES
         if is_namespace and self._is_namespaced_function(receiver.text, name):
-            return self._node("call", f"{receiver.text}.{name}", arguments, receiver.start)
-        return self._node("call", name, [receiver, *arguments], at)
+            return self._make_node("call", f"{receiver.text}.{name}", arguments, receiver.start)
+        return self._make_node("call", name, [receiver, *arguments], at)
 
     def _is_namespaced_function(self, namespace: str, name: str) -> bool:
         """Return whether ``namespace.name`` is a function, rather than a loop variable's method."""
@@ -167,63 +176,65 @@ class _Parser:
         )
         return not is_variable or name == "range"
 
-    def _primary(self) -> Node:
-        at = self._ahead[-1][1]
+    def _parse_primary(self) -> Node:
+        at = self._remaining_tokens[-1][1]
         if self._is_negative_number:
             self._consume_token()
         for type_, pattern in _LITERAL_PATTERNS.items():
-            if pattern.fullmatch(self._peek_text):
+            if pattern.fullmatch(self._next_text):
                 self._consume_token()
-                return self._node("literal", type_, [], at)
+                return self._make_node("literal", type_, [], at)
         brackets = {"(": ("group", ")"), "[": ("list", "]"), "{": ("map", "}")}
-        if self._peek_text in brackets:
-            kind, closing = brackets[self._peek_text]
+        if self._next_text in brackets:
+            kind, closing = brackets[self._next_text]
             self._consume_token()
-            return self._node(kind, "", self._parse_items(closing), at)
-        if not self._peek_text.isidentifier():
+            return self._make_node(kind, "", self._parse_bracketed_items(closing), at)
+        if not self._next_text.isidentifier():
             raise self._unsupported_token_error()
         name, _ = self._consume_token()
-        if self._peek_text != "(":
-            return self._node("name", name, [], at)
+        if self._next_text != "(":
+            return self._make_node("name", name, [], at)
         self._consume_token()
-        arguments = self._parse_items(")")
+        arguments = self._parse_bracketed_items(")")
         if name == "has" and len(arguments) == 1:
             field = strip_parentheses(arguments[0])
-            return self._node("has", field.name, list(field.parts), at)
-        return self._node("call", name, arguments, at)
+            return self._make_node("has", field.name, list(field.parts), at)
+        return self._make_node("call", name, arguments, at)
 
-    def _parse_items(self, closing: str) -> list[Node]:
+    def _parse_bracketed_items(self, closing: str) -> list[Node]:
         items = []
-        while self._peek_text != closing:
-            if self._peek_text in {",", ":"}:
+        while self._next_text != closing:
+            if self._next_text in {",", ":"}:
                 self._consume_token()
             else:
-                items.append(self.expression())
+                items.append(self.parse_expression())
         self._consume_token()
         return items
 
     @property
-    def _peek_text(self) -> str:
-        return self._ahead[-1][0]
+    def _next_text(self) -> str:
+        return self._remaining_tokens[-1][0]
 
     @property
     def _is_negative_number(self) -> bool:
         return (
-            self._peek_text == "-"
-            and _LITERAL_PATTERNS["double"].match(self._ahead[-2][0]) is not None
+            self._next_text == "-"
+            and _LITERAL_PATTERNS["double"].match(self._remaining_tokens[-2][0]) is not None
         )
 
     def _consume_token(self) -> tuple[str, int]:
-        word, at = self._ahead.pop()
+        word, at = self._remaining_tokens.pop()
         self._end = at + len(word)
         return word, at
 
-    def _node(self, kind: str, name: str, parts: list[Node], at: int) -> Node:
+    def _make_node(self, kind: str, name: str, parts: list[Node], at: int) -> Node:
         start = min(at, parts[0].start) if parts else at
         return Node(kind, name, tuple(parts), self._text, start, self._end, at)
 
     def _unsupported_token_error(self) -> ExpressionError:
-        return ExpressionError(f"{self._peek_text!r} is not supported here", self._ahead[-1][1])
+        return ExpressionError(
+            f"{self._next_text!r} is not supported here", self._remaining_tokens[-1][1]
+        )
 
 
 def strip_parentheses(node: Node) -> Node:
@@ -233,7 +244,7 @@ def strip_parentheses(node: Node) -> Node:
     return node
 
 
-def uint_keys(node: Node) -> list[Node]:
+def uint_literal_map_keys(node: Node) -> list[Node]:
     """Return the ``uint`` literals that a node uses as keys of a map."""
     keys = {"[]": node.parts[1:], "in": node.parts[:1]}.get(node.name, ())
     keys = node.parts[::2] if node.kind == "map" else keys

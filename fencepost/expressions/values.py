@@ -27,11 +27,11 @@ _TYPE_NAMES: Final = {
     type(None): "null", bool: "bool", int: "int", float: "double", str: "string", bytes: "bytes",
     list: "list", dict: "map", datetime: "timestamp", timedelta: "duration",
 }  # fmt: skip
-_DIGITS_TO_ZEROS: Final = bytes.maketrans(b"123456789", b"0" * 9)
-_split_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_DIGIT_TO_ZERO_TABLE: Final = bytes.maketrans(b"123456789", b"0" * 9)
+_decode_top_level_keys = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
-def type_name(value: object) -> str:
+def cel_type_name(value: object) -> str:
     """Return the CEL name of a value's type, or ``large`` for an integer beyond 64 bits."""
     return "large" if is_wrapped_large_int(value) else _TYPE_NAMES[type(value)]
 
@@ -41,24 +41,24 @@ def is_wrapped_large_int(value: object) -> bool:
     return isinstance(value, bytes) and value.startswith(_LARGE_INT_PREFIX)
 
 
-def read_payload(payload: bytes, fields: Sequence[str] | None) -> tuple[object, bool]:
+def payload_to_cel_value(payload: bytes, fields: Sequence[str] | None) -> tuple[object, bool]:
     """Return a payload as JSON, or else as text or bytes, and whether it has wrapped integers.
 
     If ``fields`` is given, the other keys of a top-level object may be omitted.
     """
     value = decode_payload(payload, fields)
-    if b"0" * 19 not in payload.translate(_DIGITS_TO_ZEROS):
+    if b"0" * 19 not in payload.translate(_DIGIT_TO_ZERO_TABLE):
         return value, False
     wrapped: list[int] = []
     return _wrap_large_ints(value, wrapped), bool(wrapped)
 
 
 def decode_payload(payload: bytes, fields: Sequence[str] | None) -> object:
-    """Like ``read_payload``, but leave large integers as they are."""
+    """Like ``payload_to_cel_value``, but leave large integers as they are."""
     try:
         if fields is None:
             return msgspec.json.decode(payload)
-        parts = _split_object(payload)
+        parts = _decode_top_level_keys(payload)
         return {name: msgspec.json.decode(parts[name]) for name in fields if name in parts}
     except (msgspec.DecodeError, ValueError, RecursionError):
         for decode in (_decode_leniently, bytes.decode):
@@ -112,13 +112,15 @@ def to_json(value: object) -> bytes:
         raise ExpressionError("the keys of a map must be strings") from None
     if _LARGE_INT_PREFIX_BASE64 in data:
         data = msgspec.json.encode(unwrap_large_ints(value), order="sorted")
-    if b"null" in data and not _is_finite(value):  # the encoder writes infinity and NaN as null
+    if b"null" in data and not _has_only_finite_numbers(
+        value
+    ):  # the encoder writes infinity and NaN as null
         raise ExpressionError("JSON has no infinity and no NaN; test with math.isFinite() first")
     return data
 
 
-def _is_finite(value: object) -> bool:
+def _has_only_finite_numbers(value: object) -> bool:
     if isinstance(value, dict | list):
         items = value.values() if isinstance(value, dict) else value
-        return all(map(_is_finite, items))
+        return all(map(_has_only_finite_numbers, items))
     return not isinstance(value, float) or math.isfinite(value)

@@ -12,7 +12,7 @@ from uuid import UUID, uuid5
 
 from fencepost.deliveries.explanation import format_duration
 from fencepost.health.diagnosis import UnhealthySubscriptions, name_with_tenant
-from fencepost.health.incidents import NOTIFY_AFTER, RELAPSE_WINDOW
+from fencepost.health.incidents import NOTIFY_AFTER_FAILING_FOR, RELAPSE_WINDOW
 from fencepost.relay.sources import LAG_WARNING_SECONDS, Source, SourceState
 
 
@@ -96,7 +96,7 @@ RULES: Final[Mapping[AlertKind, Rule]] = MappingProxyType(
         # This alert opens when an incident's notice is due, and closes when the incident does.
         AlertKind.SUBSCRIPTION_FAILING: Rule(
             0,
-            NOTIFY_AFTER,
+            NOTIFY_AFTER_FAILING_FOR,
             RELAPSE_WINDOW,
             "{share} of the latest attempts for {subscription} fail{because}",
         ),
@@ -134,7 +134,7 @@ RULES: Final[Mapping[AlertKind, Rule]] = MappingProxyType(
     }
 )
 
-RATE_WINDOW: Final = timedelta(minutes=5)
+ALERT_RATE_WINDOW: Final = timedelta(minutes=5)
 """The period over which alert rules compute rates, such as the share of retries."""
 DLQ_GROWTH_WINDOW: Final = timedelta(hours=1)
 MAX_DEAD_LETTERS_COUNTED: Final = 1_000
@@ -163,7 +163,7 @@ def measure_blocking_reasons(unhealthy: UnhealthySubscriptions) -> Sequence[Meas
         if reason.alert == AlertKind.DELIVERIES_BLOCKED:
             example, problem = affected[0]
             others = f" and {len(affected) - 1:,} more" if affected[1:] else ""
-            note = f"{example.full_name}{others} are blocked, because {problem.detail}"
+            note = f"{example.subscription_full_name}{others} are blocked, because {problem.detail}"
             key = uuid5(UUID(int=0), reason.code)
             measurements.append(
                 Measurement(AlertKind.DELIVERIES_BLOCKED, key, float(len(affected)), note)
@@ -176,7 +176,7 @@ def measure_source_problems(source: Source) -> Iterator[Measurement]:
     note = f"{source.name}: {source.summary}"
     if source.state is SourceState.FAILING:
         yield Measurement(AlertKind.SOURCE_FAILING, source.id, source.lag_seconds, note)
-    elif source.is_late:
+    elif source.is_lagging:
         yield Measurement(AlertKind.SOURCE_BEHIND, source.id, source.lag_seconds, note)
     if source.refused:
         rows = "1 row was" if source.refused == 1 else f"{source.refused:,} rows were"

@@ -14,8 +14,8 @@ from fencepost.deliveries.reasons import (
     GENERIC_SENDER_REASON,
     REASONS,
     DeliveryEffect,
-    DetectionPoint,
     Reason,
+    ReasonOrigin,
     ResponsibleParty,
     reason_for_code,
 )
@@ -106,17 +106,17 @@ class Diagnosis:
     incident_id: UUID | None = None
 
     @property
-    def full_name(self) -> str:
+    def subscription_full_name(self) -> str:
         """The subscription's name, prefixed with its tenant."""
         return name_with_tenant(self.tenant, self.name)
 
     @property
-    def is_off(self) -> bool:
+    def is_turned_off(self) -> bool:
         """Whether the subscription counts as paused only because it is turned off."""
         return self.health is Health.PAUSED and {p.reason.code for p in self.problems} == {"off"}
 
     @classmethod
-    def merged(cls, parts: Sequence[Diagnosis]) -> Diagnosis:
+    def merge(cls, parts: Sequence[Diagnosis]) -> Diagnosis:
         """Return the worst of a subscription's diagnoses on several nodes, with all problems."""
         ranked = sorted(parts, key=lambda part: _RANK_BY_HEALTH[part.health])
         if ranked[0].health is Health.PAUSED:
@@ -156,9 +156,11 @@ def diagnose(facts: SubscriptionFacts) -> Diagnosis:
     waits = [wait for wait in facts.waits if _is_wait_a_problem(wait, facts.now)]
     health = _health_of_waits(waits, facts)
     if incident is None or incident.health == Health.HEALTHY:
-        return Diagnosis(health, _rank_problems(waits), facts.name, facts.tenant)
+        return Diagnosis(health, _sort_problems_by_severity(waits), facts.name, facts.tenant)
     worst_health = min(health, Health(incident.health), key=_RANK_BY_HEALTH.__getitem__)
-    all_problems = _rank_problems([*waits, incident.problem]) if waits else (incident.problem,)
+    all_problems = (
+        _sort_problems_by_severity([*waits, incident.problem]) if waits else (incident.problem,)
+    )
     return Diagnosis(
         worst_health,
         all_problems,
@@ -180,7 +182,7 @@ def _health_of_waits(waits: Sequence[Problem], facts: SubscriptionFacts) -> Heal
 
 def _blocks_deliveries(wait: Problem, now: datetime) -> bool:
     is_past = (
-        wait.reason.source is DetectionPoint.FAILURE
+        wait.reason.source is ReasonOrigin.FAILURE
         and now - (wait.since or now) > FAILURE_RATE_WINDOW
     )
     return wait.reason.stops and not is_past
@@ -193,7 +195,7 @@ def _is_wait_a_problem(wait: Problem, now: datetime) -> bool:
     )
 
 
-def _rank_problems(problems: Sequence[Problem]) -> Sequence[Problem]:
+def _sort_problems_by_severity(problems: Sequence[Problem]) -> Sequence[Problem]:
     """Sort blocking problems first. Report busy workers only if there is no other problem."""
     others = [each for each in problems if each.reason.code != "busy"]
     return _unique_by_reason(sorted(others or problems, key=lambda each: not each.reason.stops))
@@ -228,7 +230,7 @@ def _diagnose_tenant(tenant: Tenant, parts: Sequence[Diagnosis]) -> Diagnosis:
             replace(part, health=Health.DEGRADED) if part.health is Health.PAUSED else part
             for part in parts
         ]
-    return Diagnosis.merged(parts) if parts else Diagnosis()
+    return Diagnosis.merge(parts) if parts else Diagnosis()
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,15 +250,15 @@ class UnhealthySubscriptions:
         rows.sort(key=lambda row: (-row[1].dead, -row[1].failed, row[1].name, row[0]))
         return [id_ for id_, _ in rows]
 
-    def ranked(self) -> list[UUID]:
+    def ids_worst_first(self) -> list[UUID]:
         """Return the ids of all subscriptions found, worst health first."""
         return [id_ for health in Health for id_ in self.ids_with_health(health)]
 
-    def worst(self, maximum: int) -> list[UUID]:
+    def worst_ids(self, maximum: int) -> list[UUID]:
         """Return the ids of up to ``maximum`` subscriptions, worst health first."""
-        return self.ranked()[:maximum]
+        return self.ids_worst_first()[:maximum]
 
-    def count(self) -> Counter[str]:
+    def counts_by_health_and_reason(self) -> Counter[str]:
         """Count subscriptions by health and by the code of each reason, estimates included."""
         return count_by_health_and_reason(self.found.values()) + self.estimates
 

@@ -14,33 +14,33 @@ from itertools import groupby
 from typing import Final, NamedTuple, cast
 from uuid import UUID
 
-from fencepost.deliveries.customer_wording import EXPRESSION_ERRORS
+from fencepost.deliveries.customer_wording import FILTER_OR_TRANSFORM_ERRORS
 
 FAILURE_RATE_WINDOW: Final = timedelta(minutes=5)
 """The window for failure rates. Its start is rounded down to a whole minute."""
-FAILURES_TO_OPEN: Final = 10
+FAILURES_TO_OPEN_INCIDENT: Final = 10
 """This many failures open an incident, if consecutive or at least half of the recent attempts."""
-FAILING_TIME_TO_OPEN: Final = timedelta(minutes=1)
-"""Fewer than ``FAILURES_TO_OPEN`` failures in a row open an incident if they span this long."""
-FAILING_FAILURE_RATE: Final = 0.5
-DEGRADED_FAILURE_RATE: Final = 0.05
+FAILING_TIME_TO_OPEN_INCIDENT: Final = timedelta(minutes=1)
+"""A shorter run of failures opens an incident too, if it spans this long."""
+MIN_FAILURE_RATE_IF_FAILING: Final = 0.5
+MAX_FAILURE_RATE_IF_HEALTHY: Final = 0.05
 
-QUIET_TIME_TO_RECOVER: Final = timedelta(seconds=15)
+FAILURE_FREE_TIME_TO_RECOVER: Final = timedelta(seconds=15)
 """While the failure rate is still high, recovery needs a success and this long without failure."""
-QUIET_TIME_TO_RECOVERING: Final = timedelta(seconds=1)
+FAILURE_FREE_TIME_TO_RECOVERING: Final = timedelta(seconds=1)
 """An open incident is "recovering" after a run of successes, this long after its last failure."""
 RELAPSE_WINDOW: Final = timedelta(minutes=15)
 """Failures within this time after a recovery belong to the same incident."""
 
-NOTIFY_AFTER: Final = timedelta(minutes=10)
+NOTIFY_AFTER_FAILING_FOR: Final = timedelta(minutes=10)
 AUTO_PAUSE_AFTER: Final = timedelta(days=5)
 REMIND_BEFORE_PAUSE: Final = timedelta(days=1)
 
-MAX_RELAPSE_STEPS: Final = 25
+MAX_RELAPSES_IN_HISTORY: Final = 25
 """Relapses beyond this number are counted, but not added to the incident's history."""
 
 GONE_PAUSE_REASON: Final = "the endpoint answered 410 Gone"
-_FAILING_REASON_PREFIX: Final = "failing without one success since "
+_AUTO_PAUSE_REASON_PREFIX: Final = "failing without one success since "
 _MINUTE: Final = timedelta(minutes=1)
 
 
@@ -76,10 +76,10 @@ class PauseCause(StrEnum):
         """Derive the cause from the reason text, which is all that 0.4.0 and other nodes send."""
         if reason == GONE_PAUSE_REASON:
             return cls.GONE
-        return cls.FAILING if reason.startswith(_FAILING_REASON_PREFIX) else cls.MANUAL
+        return cls.FAILING if reason.startswith(_AUTO_PAUSE_REASON_PREFIX) else cls.MANUAL
 
 
-class StepKind(StrEnum):
+class HistoryStepKind(StrEnum):
     """The kinds of entry in an incident's history."""
 
     OPENED = "opened"
@@ -139,7 +139,7 @@ class Endpoint(NamedTuple):
     removed_at: datetime | None = None
 
 
-class MinuteCounts(NamedTuple):
+class MinuteOutcomeCounts(NamedTuple):
     """Counts of attempt outcomes in the minute that begins at Unix time ``at``."""
 
     at: int
@@ -163,7 +163,7 @@ class Incident:
         settled_at: when the last missing event was delivered or discarded.
         is_of_own_events: only alerts and notices have failed, so nobody is notified.
         streak: the failures since the last success, the first at ``failing_since``.
-        success_streak: the successes since the last failure, up to ``FAILURES_TO_OPEN``.
+        success_streak: the successes since the last failure, up to ``FAILURES_TO_OPEN_INCIDENT``.
         oldest_delivery_id: the oldest delivery that has failed.
         minutes: counts per minute within ``FAILURE_RATE_WINDOW``.
             ``failed``, ``delivered`` and ``dead`` are their sums.
@@ -200,7 +200,7 @@ class Incident:
     last_failure_seq: int
     last_failure_at: datetime
     oldest_delivery_id: UUID
-    minutes: list[MinuteCounts] = field(default_factory=list)
+    minutes: list[MinuteOutcomeCounts] = field(default_factory=list)
     failed: int = 0
     delivered: int = 0
     dead: int = 0
@@ -224,15 +224,15 @@ class Incident:
         return bool(self.opened_at and not self.recovered_at and not self.closed_at)
 
     @property
-    def pause_reason(self) -> str | None:
+    def due_auto_pause_reason(self) -> str | None:
         """The reason text for pausing the subscription automatically, or None if it is not due."""
         if not (self.pauses_at and self.failing_since and self.last_failure_at >= self.pauses_at):
             return None
-        return f"{_FAILING_REASON_PREFIX}{self.failing_since.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
+        return f"{_AUTO_PAUSE_REASON_PREFIX}{self.failing_since.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
 
     # Counting the outcomes of attempts
 
-    def add(self, outcome: AttemptOutcome) -> None:
+    def add_outcome(self, outcome: AttemptOutcome) -> None:
         """Count one failed attempt, or all successful attempts of one second."""
         if outcome.cause and outcome.delivery_id:
             self._add_failure(outcome, outcome.delivery_id)
@@ -241,7 +241,7 @@ class Incident:
 
     def _add_failure(self, failure: AttemptOutcome, delivery_id: UUID) -> None:
         """Count a failure. If it is older than the last success, it does not extend the streak."""
-        self._count(failure.at, failed=1, dead=failure.is_dead)
+        self._add_to_minute_counts(failure.at, failed=1, dead=failure.is_dead)
         self.oldest_delivery_id = min(self.oldest_delivery_id, delivery_id)
         self.is_of_own_events &= failure.is_own
         if failure.at >= self.last_failure_at:
@@ -255,13 +255,15 @@ class Incident:
             self.success_streak = 0
             self.failing_since = self.failing_since or failure.at
             self.succeeding_since = None
-        if failure.cause in EXPRESSION_ERRORS:  # open at once: retries cannot fix an expression
-            self._open(failure.at)
+        if (
+            failure.cause in FILTER_OR_TRANSFORM_ERRORS
+        ):  # open at once: retries cannot fix an expression
+            self._open_or_reopen(failure.at)
 
     def _add_successes(self, successes: AttemptOutcome) -> None:
         """Count successes, and end the failure streak unless they predate it."""
-        self._count(successes.at, delivered=successes.attempts)
-        if self.cause in EXPRESSION_ERRORS:
+        self._add_to_minute_counts(successes.at, delivered=successes.attempts)
+        if self.cause in FILTER_OR_TRANSFORM_ERRORS:
             # Expressions fail without a request, so an older event can still succeed afterwards.
             # Only a newer delivery shows that the expression works again.
             if not successes.delivery_id or successes.delivery_id < self.last_failure_id:
@@ -269,25 +271,29 @@ class Incident:
         elif self.failing_since and successes.at < self.failing_since:
             return
         self.streak = 0
-        self.success_streak = min(FAILURES_TO_OPEN, self.success_streak + successes.attempts)
+        self.success_streak = min(
+            FAILURES_TO_OPEN_INCIDENT, self.success_streak + successes.attempts
+        )
         self.failing_since = None
         self.last_success_at = max(successes.at, self.last_success_at or successes.at)
-        if not self.has_succeeded:
+        if not self.is_last_outcome_success:
             self.succeeding_since = successes.at
 
-    def judge(self, at: datetime) -> None:
+    def open_if_over_threshold(self, at: datetime) -> None:
         """Open or reopen the incident if the failures have reached a threshold."""
-        if self._counts:
-            self._open(at)
+        if self._is_over_threshold:
+            self._open_or_reopen(at)
 
-    def _count(self, at: datetime, *, failed: int = 0, delivered: int = 0, dead: int = 0) -> None:
+    def _add_to_minute_counts(
+        self, at: datetime, *, failed: int = 0, delivered: int = 0, dead: int = 0
+    ) -> None:
         start = _start_of_minute(at)
         if self.minutes and self.minutes[-1].at >= start:
             last = self.minutes.pop()
         else:
-            last = MinuteCounts(start, 0, 0, 0)
+            last = MinuteOutcomeCounts(start, 0, 0, 0)
         self.minutes.append(
-            MinuteCounts(
+            MinuteOutcomeCounts(
                 last.at, last.failed + failed, last.delivered + delivered, last.dead + dead
             )
         )
@@ -295,7 +301,7 @@ class Incident:
         self.delivered += delivered
         self.dead += dead
 
-    def set_minute_counts(self, minutes: Iterable[MinuteCounts]) -> None:
+    def set_minute_counts(self, minutes: Iterable[MinuteOutcomeCounts]) -> None:
         """Replace the per-minute counts of outcomes, and recompute their totals."""
         self.minutes = list(minutes)
         self.failed = sum(minute.failed for minute in self.minutes)
@@ -303,30 +309,30 @@ class Incident:
         self.dead = sum(minute.dead for minute in self.minutes)
 
     @property
-    def _counts(self) -> bool:
-        is_flapping = self.failed >= FAILURES_TO_OPEN and self._mostly_fails
-        loses_events = self.dead > 1 and self._often_fails
-        return self._is_down or is_flapping or loses_events
+    def _is_over_threshold(self) -> bool:
+        is_flapping = self.failed >= FAILURES_TO_OPEN_INCIDENT and self._mostly_fails
+        loses_events = self.dead > 1 and self._exceeds_healthy_failure_rate
+        return self._is_endpoint_down or is_flapping or loses_events
 
     @property
-    def _is_down(self) -> bool:
+    def _is_endpoint_down(self) -> bool:
         if self.failing_since is None:
             return False
         return (
-            self.streak >= FAILURES_TO_OPEN
-            or self.last_failure_at - self.failing_since >= FAILING_TIME_TO_OPEN
+            self.streak >= FAILURES_TO_OPEN_INCIDENT
+            or self.last_failure_at - self.failing_since >= FAILING_TIME_TO_OPEN_INCIDENT
         )
 
     @property
     def _mostly_fails(self) -> bool:
-        return self.failed >= FAILING_FAILURE_RATE * (self.failed + self.delivered)
+        return self.failed >= MIN_FAILURE_RATE_IF_FAILING * (self.failed + self.delivered)
 
     @property
-    def _often_fails(self) -> bool:
-        return self.failed > DEGRADED_FAILURE_RATE * (self.failed + self.delivered)
+    def _exceeds_healthy_failure_rate(self) -> bool:
+        return self.failed > MAX_FAILURE_RATE_IF_HEALTHY * (self.failed + self.delivered)
 
     @property
-    def has_succeeded(self) -> bool:
+    def is_last_outcome_success(self) -> bool:
         """Whether the last outcome is a success, and came after the last resume."""
         since = self.succeeding_since
         return since is not None and since >= (self.resumed_at or since)
@@ -336,20 +342,22 @@ class Incident:
         if self.opened_at or self.streak:
             return False
         is_old = failure.at - self.began_at > FAILURE_RATE_WINDOW
-        return is_old or not (self.dead or self._often_fails)
+        return is_old or not (self.dead or self._exceeds_healthy_failure_rate)
 
-    def _open(self, at: datetime) -> None:
+    def _open_or_reopen(self, at: datetime) -> None:
         if self.opened_at is None:
             self.opened_at = at
-            self._step(at, StepKind.OPENED, self.cause)
+            self._add_history_step(at, HistoryStepKind.OPENED, self.cause)
         elif self.recovered_at:
             self.recovered_at = None
             self.settled_at = None
             self.relapses += 1
-            if self.relapses <= MAX_RELAPSE_STEPS:
-                self._step(at, StepKind.RELAPSED, self.cause)
+            if self.relapses <= MAX_RELAPSES_IN_HISTORY:
+                self._add_history_step(at, HistoryStepKind.RELAPSED, self.cause)
 
-    def _step(self, at: datetime, kind: StepKind, note: str | None = None) -> None:
+    def _add_history_step(
+        self, at: datetime, kind: HistoryStepKind, note: str | None = None
+    ) -> None:
         if self.opened_at:
             self.steps.append(HistoryStep(self.id, at, kind, note))
 
@@ -363,7 +371,7 @@ class Incident:
             and resumed_at
             and (not endpoint.paused_reason or self._is_paused_again(endpoint))
         ):
-            self._step(resumed_at, StepKind.RESUMED)
+            self._add_history_step(resumed_at, HistoryStepKind.RESUMED)
             self.paused_at = None
             self.pause_cause = None
         self.resumed_at = endpoint.resumed_at
@@ -381,13 +389,13 @@ class Incident:
         self.paused_at = endpoint.paused_at
         self.pause_cause = PauseCause.of(endpoint.paused_reason)
         if self.pause_cause != PauseCause.MANUAL:
-            self._open(self.paused_at)
-        self._step(self.paused_at, StepKind.PAUSED, self.pause_cause)
+            self._open_or_reopen(self.paused_at)
+        self._add_history_step(self.paused_at, HistoryStepKind.PAUSED, self.pause_cause)
 
-    def abandon(self, at: datetime) -> None:
+    def close_as_removed(self, at: datetime) -> None:
         """End the incident, as the subscription was removed, turned off or given to a tenant."""
         if not self.settled_at:
-            self._step(at, StepKind.REMOVED)
+            self._add_history_step(at, HistoryStepKind.REMOVED)
         self.closed_at = self.closed_at or at
         self.settled_at = self.settled_at or at
 
@@ -399,7 +407,8 @@ class Incident:
         if self.minutes and self.minutes[0].at < oldest:
             self.set_minute_counts(minute for minute in self.minutes if minute.at >= oldest)
         if self._may_recover and (
-            now - self.last_failure_at >= QUIET_TIME_TO_RECOVER or not self._counts
+            now - self.last_failure_at >= FAILURE_FREE_TIME_TO_RECOVER
+            or not self._is_over_threshold
         ):
             self._recover(self.succeeding_since or now)
         if self.recovered_at and now - self.recovered_at >= RELAPSE_WINDOW:
@@ -409,36 +418,38 @@ class Incident:
 
     @property
     def _may_recover(self) -> bool:
-        return self.is_open and self.has_succeeded and not self.paused_at
+        return self.is_open and self.is_last_outcome_success and not self.paused_at
 
     def _recover(self, at: datetime) -> None:
         self.recovered_at = at
         self.set_minute_counts([])  # failures from before the recovery must not cause a relapse
-        if self.relapses < MAX_RELAPSE_STEPS:
-            self._step(at, StepKind.RECOVERED)
+        if self.relapses < MAX_RELAPSES_IN_HISTORY:
+            self._add_history_step(at, HistoryStepKind.RECOVERED)
 
-    def settle(self, now: datetime) -> None:
+    def mark_settled(self, now: datetime) -> None:
         """Mark the incident as settled: every missing event was delivered or discarded."""
         self.settled_at = now
         self.health = self._health
 
-    def sum_up(self, now: datetime) -> None:
+    def update_derived_columns(self, now: datetime) -> None:
         """Recompute the derived columns ``health``, ``pauses_at`` and ``review_at``."""
         self.health = self._health
         self.pauses_at = None
         if self.is_open and self.opened_at and self.failing_since and not self.paused_at:
             since = max(self.failing_since, self.opened_at, self.resumed_at or self.opened_at)
             self.pauses_at = since + AUTO_PAUSE_AFTER
-        self.review_at = None if self.closed_at else min(self._deadlines(now), default=None)
+        self.review_at = None if self.closed_at else min(self._next_review_times(now), default=None)
 
     @property
     def _health(self) -> Health:
-        has_expression_error = self.cause in EXPRESSION_ERRORS and not self.settled_at
+        has_expression_error = self.cause in FILTER_OR_TRANSFORM_ERRORS and not self.settled_at
         if self._is_recovering and not has_expression_error:
             return Health.RECOVERING
         if self.is_open:
             is_stopped = (
-                self._is_down or self._mostly_fails or (has_expression_error and self.streak > 0)
+                self._is_endpoint_down
+                or self._mostly_fails
+                or (has_expression_error and self.streak > 0)
             )
             return Health.FAILING if is_stopped else Health.DEGRADED
         # After an expression fails, stay degraded until the dead letters are replayed or discarded.
@@ -452,23 +463,29 @@ class Incident:
         if self.recovered_at:
             return Health.RECOVERING
         has_only_failures = self.streak > 0 and not self.delivered
-        return Health.DEGRADED if self._often_fails or has_only_failures else Health.HEALTHY
+        return (
+            Health.DEGRADED
+            if self._exceeds_healthy_failure_rate or has_only_failures
+            else Health.HEALTHY
+        )
 
     @property
     def _is_recovering(self) -> bool:
         if not (self._may_recover and self.last_success_at):
             return False
-        is_calm = self.last_success_at - self.last_failure_at >= QUIET_TIME_TO_RECOVERING
-        return is_calm and self.success_streak >= FAILURES_TO_OPEN
+        is_calm = self.last_success_at - self.last_failure_at >= FAILURE_FREE_TIME_TO_RECOVERING
+        return is_calm and self.success_streak >= FAILURES_TO_OPEN_INCIDENT
 
-    def _deadlines(self, now: datetime) -> Iterator[datetime]:
+    def _next_review_times(self, now: datetime) -> Iterator[datetime]:
         if self.minutes:
             yield datetime.fromtimestamp(self.minutes[0].at, UTC) + FAILURE_RATE_WINDOW + _MINUTE
         if self._may_recover:
-            yield self.last_failure_at + QUIET_TIME_TO_RECOVER
+            yield self.last_failure_at + FAILURE_FREE_TIME_TO_RECOVER
         if self.recovered_at:
             yield self.recovered_at + RELAPSE_WINDOW
-        if self.pause_reason:  # a pause is due: review again at once, in case a row lock delays it
+        if (
+            self.due_auto_pause_reason
+        ):  # a pause is due: review again at once, in case a row lock delays it
             yield now
 
 
@@ -483,7 +500,7 @@ def apply_attempt_outcomes(
     *,
     now: datetime,
     new_id: Callable[[datetime], UUID],
-    earlier: Sequence[MinuteCounts] = (),
+    earlier: Sequence[MinuteOutcomeCounts] = (),
 ) -> list[Incident]:
     """Apply a subscription's new outcomes, and return each record that they touch, oldest first.
 
@@ -492,7 +509,7 @@ def apply_attempt_outcomes(
     """
     records = [current] if current else []
     if current and current.tenant != endpoint.tenant:
-        current.abandon(now)
+        current.close_as_removed(now)
     elif current:
         current.record_resume(endpoint)
     for _, group in groupby(outcomes, key=lambda outcome: outcome.at.replace(microsecond=0)):
@@ -504,9 +521,9 @@ def apply_attempt_outcomes(
                 record = _begin_incident(new_id(outcome.at), endpoint, outcome, record, earlier)
                 records.append(record)
             if record:
-                record.add(outcome)
+                record.add_outcome(outcome)
         if record:
-            record.judge(outcomes_of_second[-1].at)
+            record.open_if_over_threshold(outcomes_of_second[-1].at)
     _apply_endpoint_state(records, endpoint, now)
     return records
 
@@ -516,9 +533,9 @@ def _apply_endpoint_state(records: Sequence[Incident], endpoint: Endpoint, now: 
         records[-1].record_pause(endpoint, now)
         records[-1].advance_to_time(now)
         if endpoint.removed_at:
-            records[-1].abandon(endpoint.removed_at)
+            records[-1].close_as_removed(endpoint.removed_at)
     for record in records:
-        record.sum_up(now)
+        record.update_derived_columns(now)
 
 
 def _latest_unclosed_incident(records: Sequence[Incident], at: datetime) -> Incident | None:
@@ -534,7 +551,7 @@ def _begin_incident(
     endpoint: Endpoint,
     failure: AttemptOutcome,
     unrelated_record: Incident | None,
-    earlier_minutes: Sequence[MinuteCounts],
+    earlier_minutes: Sequence[MinuteOutcomeCounts],
 ) -> Incident:
     """Start a record at a failure. Close any earlier, unrelated record and inherit its counts."""
     delivery_id = cast("UUID", failure.delivery_id)

@@ -102,13 +102,13 @@ TEST_MAIL_ITEM: Final[MailItem] = {
 }
 
 
-def notice_topic(subscription_id: UUID, kind: str) -> str:
+def notice_merge_key(subscription_id: UUID, kind: str) -> str:
     """Return a notice's topic. A recovery or resume shares the topic of the problem it ends."""
     topics = {"reminder": "failing", "recovered": "failing", "resumed": "paused"}
     return f"{subscription_id} {topics.get(kind, kind)}"
 
 
-def describe_notice(notice: Notice, cause: str = "", *, for_operator: bool = False) -> MailItem:
+def notice_to_mail_item(notice: Notice, cause: str = "", *, for_operator: bool = False) -> MailItem:
     """Return the e-mail item for a notice. ``cause`` describes the last failure in sentences."""
     title_template, text = _NOTICE_WORDING[notice.kind, notice.reason]
     values = {
@@ -125,14 +125,14 @@ def describe_notice(notice: Notice, cause: str = "", *, for_operator: bool = Fal
         "about": notice.origin,
         "text": text.format(**values).strip(),
         "is_good": (notice.kind, notice.reason) in _GOOD_NEWS_NOTICES,
-        "topic": notice_topic(notice.subscription_id, notice.kind),
+        "topic": notice_merge_key(notice.subscription_id, notice.kind),
         "is_first": notice.kind in {"failing", "paused"},
         "kind": notice.kind,
     }
     return _with_incident_id(item, notice.incident_id)
 
 
-def describe_alert(alert: Alert) -> MailItem:
+def alert_to_mail_item(alert: Alert) -> MailItem:
     """Return the e-mail item for an alert that has opened or closed."""
     item: MailItem = {
         "title": alert.summary,

@@ -13,7 +13,7 @@ from fencepost.subscriptions.conventions import Conventions
 
 MAX_RECIPIENTS: Final = 20
 """The limit on a notice's recipients. Without it, n failing endpoints would cause n * n events."""
-CERTIFICATE_NOTICE_DAYS: Final = (CERTIFICATE_WARNING_PERIOD.days, 7, 0)
+NOTICE_DAYS_BEFORE_CERT_EXPIRY: Final = (CERTIFICATE_WARNING_PERIOD.days, 7, 0)
 """How many days before a client certificate expires each notice about it is sent."""
 
 NOTICES_SENT_AS_EVENTS: Final = {
@@ -92,9 +92,9 @@ class Notice:
             }
         return payload
 
-    def for_customer(self, conventions: Conventions) -> dict[str, object]:
+    def payload_for_customer(self, conventions: Conventions) -> dict[str, object]:
         """Return the payload that the tenant's endpoints get."""
-        return self.payload | {"type": conventions.for_customer(self.event_type)}
+        return self.payload | {"type": conventions.event_type_for_customer(self.event_type)}
 
     @property
     def as_operator_event(self) -> tuple[str, dict[str, object]]:

@@ -16,20 +16,26 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.reasons import reason_for_code
 from fencepost.deliveries.states import UNFINISHED, State
 from fencepost.health.diagnosis import name_with_tenant
-from fencepost.health.incidents import AUTO_PAUSE_AFTER, HistoryStep, Incident, PauseCause, StepKind
+from fencepost.health.incidents import (
+    AUTO_PAUSE_AFTER,
+    HistoryStep,
+    HistoryStepKind,
+    Incident,
+    PauseCause,
+)
 from fencepost.health.messages import MailStatus
 from fencepost.models import AuditEntry, Replay, Subscription
 
 MAX_DELIVERIES_COUNTED: Final = 100_000
 """The cap on each count of affected deliveries. A higher count means "more than this"."""
-EDIT_LOOKBACK: Final = timedelta(hours=25)
+EDITS_SHOWN_BEFORE_INCIDENT: Final = timedelta(hours=25)
 """An incident's timeline shows edits from this long before it began.
 
 That includes a secret rotation whose overlap period has just ended.
 """
 
-_SAME_COMMIT_TOLERANCE: Final = timedelta(milliseconds=100)
-_AUDIT_TIME_TOLERANCE: Final = timedelta(seconds=5)
+_SIMULTANEOUS_TIME_TOLERANCE: Final = timedelta(milliseconds=100)
+_AUDIT_ENTRY_MATCH_WINDOW: Final = timedelta(seconds=5)
 _EDIT_DESCRIPTIONS: Final = {
     "subscription.add": "added the endpoint",
     "subscription.update": "changed",
@@ -65,7 +71,7 @@ class AffectedDeliveryCounts(NamedTuple):
         return sum(self)
 
     @property
-    def missing(self) -> int:
+    def waiting_or_dead(self) -> int:
         """The number of deliveries that were neither delivered nor discarded."""
         return self.waiting + self.dead
 
@@ -85,7 +91,7 @@ def affected_delivery_filters(incident_id: UUID) -> dict[str, DeliveryFilter]:
     }
 
 
-class Failure(NamedTuple):
+class AttemptFailure(NamedTuple):
     """A failure in the trail. ``attempt`` is None if no request was sent."""
 
     delivery_id: UUID
@@ -109,8 +115,8 @@ class IncidentReport:
     subscription: Subscription
     account: AffectedDeliveryCounts
     steps: Sequence[HistoryStep]
-    first_failure: Failure | None
-    last_failure: Failure | None
+    first_failure: AttemptFailure | None
+    last_failure: AttemptFailure | None
     actions: Sequence[AuditEntry]
     mail: Sequence[MailStatus]
     replays: Sequence[Replay]
@@ -129,11 +135,11 @@ class IncidentReport:
     @property
     def is_endpoint_answering(self) -> bool:
         """Whether the incident is open, but a request has succeeded since the last failure."""
-        return self.incident.is_open and self.incident.has_succeeded
+        return self.incident.is_open and self.incident.is_last_outcome_success
 
 
 class TimelineEntryKind(StrEnum):
-    """The kinds of entry that an incident's timeline has in addition to those of ``StepKind``."""
+    """The kinds of entry in an incident's timeline, besides those of ``HistoryStepKind``."""
 
     EDITED = "edited"
     FIRST_FAILURE = "first_failure"
@@ -155,12 +161,12 @@ class TimelineEntry:
     kind: str
     summary: str
     detail: str | None = None
-    failure: Failure | None = None
+    failure: AttemptFailure | None = None
     replay_id: UUID | None = None
     is_bad: bool = False
 
 
-def headline(report: IncidentReport, *, for_customer: bool) -> str:
+def incident_headline(report: IncidentReport, *, for_customer: bool) -> str:
     """Say in one line where the incident stands."""
     incident = report.incident
     counts = report.account
@@ -170,13 +176,13 @@ def headline(report: IncidentReport, *, for_customer: bool) -> str:
     if incident.is_open and report.is_paused:
         return f"{name} is paused"
     if report.is_endpoint_answering:
-        suffix = "" if counts.missing else ", and nothing is missing"
+        suffix = "" if counts.waiting_or_dead else ", and nothing is missing"
         return f"{name} is answering again{suffix}"
     if incident.is_open:
         return f"{name} is failing"
     if not incident.recovered_at:
         return f"{name} was removed, turned off or handed over while it failed"
-    if not counts.missing:
+    if not counts.waiting_or_dead:
         return "Nothing is missing"
     return f"{name} works again, but has missed {format_missing_count(counts)}"
 
@@ -185,14 +191,14 @@ def format_missing_count(counts: AffectedDeliveryCounts) -> str:
     """Return the number of missing events with its noun."""
     if max(counts.waiting, counts.dead) > MAX_DELIVERIES_COUNTED:
         return f"over {MAX_DELIVERIES_COUNTED:,} events"
-    return _plural(counts.missing, "event")
+    return _format_count_with_noun(counts.waiting_or_dead, "event")
 
 
-def timeline(report: IncidentReport, *, for_customer: bool) -> list[TimelineEntry]:
+def build_incident_timeline(report: IncidentReport, *, for_customer: bool) -> list[TimelineEntry]:
     """Return the entries of an incident's timeline, oldest first."""
     builder = _TimelineBuilder(report, for_customer=for_customer)
-    entries = [*builder.edits(), *builder.failures(), *builder.steps()]
-    entries += [*builder.mail(), *builder.replays(), *builder.end()]
+    entries = [*builder.edit_entries(), *builder.failure_entries(), *builder.history_step_entries()]
+    entries += [*builder.mail_entries(), *builder.replay_entries(), *builder.settled_entries()]
     return sorted(entries, key=lambda entry: entry.at)
 
 
@@ -200,12 +206,12 @@ class _TimelineBuilder:
     """Builds an incident's timeline entries, worded for the operator or for the customer."""
 
     def __init__(self, report: IncidentReport, *, for_customer: bool) -> None:
-        self._story = report
+        self._report = report
         self._incident = report.incident
         self._for_customer = for_customer
 
-    def edits(self) -> Iterator[TimelineEntry]:
-        for action in self._story.actions:
+    def edit_entries(self) -> Iterator[TimelineEntry]:
+        for action in self._report.actions:
             description = _EDIT_DESCRIPTIONS.get(action.action)
             if description is None:
                 continue
@@ -229,20 +235,22 @@ class _TimelineBuilder:
         kind, _, name = actor.partition(" ")
         return _ACTOR_TEMPLATES[kind].format(name) if name and kind in _ACTOR_TEMPLATES else actor
 
-    def failures(self) -> Iterator[TimelineEntry]:
-        first = self._story.first_failure
-        last = self._story.last_failure
+    def failure_entries(self) -> Iterator[TimelineEntry]:
+        first = self._report.first_failure
+        last = self._report.last_failure
         if first is None:
             yield TimelineEntry(
                 self._incident.began_at, TimelineEntryKind.FIRST_FAILURE, "First failure"
             )
         else:
-            yield self._failure(first, TimelineEntryKind.FIRST_FAILURE, "First failure")
+            yield self._failure_entry(first, TimelineEntryKind.FIRST_FAILURE, "First failure")
         if last and last != first:
             label = "Latest failure" if self._incident.is_open else "Last failure"
-            yield self._failure(last, TimelineEntryKind.LAST_FAILURE, label)
+            yield self._failure_entry(last, TimelineEntryKind.LAST_FAILURE, label)
 
-    def _failure(self, failure: Failure, kind: TimelineEntryKind, label: str) -> TimelineEntry:
+    def _failure_entry(
+        self, failure: AttemptFailure, kind: TimelineEntryKind, label: str
+    ) -> TimelineEntry:
         if self._for_customer:
             description = customer_wording.describe_attempt_outcome(failure.status, failure.error)
             description = description[:1].lower() + description[1:]
@@ -250,38 +258,42 @@ class _TimelineBuilder:
             description = failure.message or reason_for_code(failure.error or "failed").detail
         return TimelineEntry(failure.at, kind, f"{label}: {description}", failure=failure)
 
-    def steps(self) -> Iterator[TimelineEntry]:
-        for step in self._story.steps:
-            if step.kind == StepKind.TOLD:
-                yield from self._told(step)
-            elif summary := self._describe(step):
+    def history_step_entries(self) -> Iterator[TimelineEntry]:
+        for step in self._report.steps:
+            if step.kind == HistoryStepKind.TOLD:
+                yield from self._notification_entries(step)
+            elif summary := self._describe_step(step):
                 yield TimelineEntry(self._time_of_step(step), step.kind, summary)
 
     def _time_of_step(self, step: HistoryStep) -> datetime:
         """Return a step's time. A pause for 410 Gone never appears before the 410 itself."""
-        if step.kind != StepKind.PAUSED or step.note != PauseCause.GONE:
+        if step.kind != HistoryStepKind.PAUSED or step.note != PauseCause.GONE:
             return step.at
         failures = [self._incident.began_at, self._incident.last_failure_at]
-        failures += [each.at for each in self._story.steps if each.kind == StepKind.RELAPSED]
-        return max([step.at, *(at for at in failures if at - step.at < _SAME_COMMIT_TOLERANCE)])
+        failures += [
+            each.at for each in self._report.steps if each.kind == HistoryStepKind.RELAPSED
+        ]
+        return max(
+            [step.at, *(at for at in failures if at - step.at < _SIMULTANEOUS_TIME_TOLERANCE)]
+        )
 
-    def _describe(self, step: HistoryStep) -> str | None:
+    def _describe_step(self, step: HistoryStep) -> str | None:
         """Return a step's summary, or None for a step that is redundant or of an unknown kind."""
-        if step.kind == StepKind.PAUSED:
+        if step.kind == HistoryStepKind.PAUSED:
             return self._describe_pause(step)
-        if step.kind == StepKind.RESUMED:
+        if step.kind == HistoryStepKind.RESUMED:
             actor = self._find_actor_of_step(step, "subscription.resume")
             return f"{self._describe_actor(actor)} resumed it" if actor else "It was resumed"
         summaries: dict[str, str] = {
-            StepKind.OPENED: "The failures went on, and became an incident",
-            StepKind.REMINDED: "The pause was a day away, so a reminder was due",
-            StepKind.RECOVERED: "Deliveries got through again",
-            StepKind.RELAPSED: "It failed again",
-            StepKind.REMOVED: "The endpoint was removed, turned off or handed over",
+            HistoryStepKind.OPENED: "The failures went on, and became an incident",
+            HistoryStepKind.REMINDED: "The pause was a day away, so a reminder was due",
+            HistoryStepKind.RECOVERED: "Deliveries got through again",
+            HistoryStepKind.RELAPSED: "It failed again",
+            HistoryStepKind.REMOVED: "The endpoint was removed, turned off or handed over",
         }
         if (
-            step.kind == StepKind.OPENED
-            and step.at - self._incident.began_at < _SAME_COMMIT_TOLERANCE
+            step.kind == HistoryStepKind.OPENED
+            and step.at - self._incident.began_at < _SIMULTANEOUS_TIME_TOLERANCE
         ):
             return None
         return summaries.get(step.kind)
@@ -296,17 +308,20 @@ class _TimelineBuilder:
         return "We paused it" if self._for_customer else "It was paused by hand"
 
     def _find_actor_of_step(self, step: HistoryStep, name: str) -> str | None:
-        for action in self._story.actions:
-            if action.action == name and abs(action.created_at - step.at) < _AUDIT_TIME_TOLERANCE:
+        for action in self._report.actions:
+            if (
+                action.action == name
+                and abs(action.created_at - step.at) < _AUDIT_ENTRY_MATCH_WINDOW
+            ):
                 return action.actor
         return None
 
-    def _told(self, step: HistoryStep) -> Iterator[TimelineEntry]:
+    def _notification_entries(self, step: HistoryStep) -> Iterator[TimelineEntry]:
         """Yield the entry that says who was notified by event. E-mails have their own entries."""
         tenant = self._incident.tenant
         endpoints = int(step.note or 0)
         others = "other endpoint" if endpoints == 1 else f"{endpoints} other endpoints"
-        is_mailed = any(message.tenant for message in self._story.mail)
+        is_mailed = any(message.tenant for message in self._report.mail)
         if self._for_customer:
             if endpoints:
                 yield TimelineEntry(step.at, step.kind, f"We sent a notice to your {others}")
@@ -322,10 +337,10 @@ class _TimelineBuilder:
                 step.at, step.kind, f"Nobody at {tenant} was told", why, is_bad=True
             )
 
-    def mail(self) -> Iterator[TimelineEntry]:
+    def mail_entries(self) -> Iterator[TimelineEntry]:
         """Yield one entry for each group of e-mails with the same minute, content and status."""
         groups: defaultdict[tuple[object, ...], list[MailStatus]] = defaultdict(list)
-        for message in self._story.mail:
+        for message in self._report.mail:
             minute = message.created_at.replace(second=0, microsecond=0)
             key = (minute, self._quote_mail_titles(message), message.state, message.last_error)
             groups[key].append(message)
@@ -349,21 +364,25 @@ class _TimelineBuilder:
         )
         return " ".join(f"“{item['title']}.”" for item in incident_items)
 
-    def replays(self) -> Iterator[TimelineEntry]:
-        for replay in self._story.replays:
+    def replay_entries(self) -> Iterator[TimelineEntry]:
+        for replay in self._report.replays:
             actor = self._describe_actor(replay.started_by or replay.created_by)
             yield TimelineEntry(
                 replay.started_at or replay.created_at,
                 TimelineEntryKind.REPLAY,
-                f"{actor} started a replay of {_plural(replay.eligible, 'event')}",
+                f"{actor} started a replay of {_format_count_with_noun(replay.eligible, 'event')}",
                 _describe_replay_problem(replay),
                 replay_id=replay.id,
                 is_bad=_describe_replay_problem(replay) is not None,
             )
 
-    def end(self) -> Iterator[TimelineEntry]:
+    def settled_entries(self) -> Iterator[TimelineEntry]:
         incident = self._incident
-        if incident.settled_at and incident.recovered_at and not self._story.account.missing:
+        if (
+            incident.settled_at
+            and incident.recovered_at
+            and not self._report.account.waiting_or_dead
+        ):
             duration_ms = (incident.settled_at - incident.began_at) / timedelta(milliseconds=1)
             summary = f"Nothing was missing any more, {format_duration(duration_ms)} after it began"
             yield TimelineEntry(incident.settled_at, TimelineEntryKind.SETTLED, summary)
@@ -379,5 +398,5 @@ def _format_as_sentence(text: str | None) -> str | None:
     return text and f"{text[0].upper()}{text[1:].removesuffix('.')}."
 
 
-def _plural(count: int, noun: str) -> str:
+def _format_count_with_noun(count: int, noun: str) -> str:
     return f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"

@@ -8,7 +8,7 @@ import gc
 import os
 from typing import Final
 
-_M_ARENA_MAX: Final = -8
+_MALLOPT_ARENA_MAX_OPTION: Final = -8
 _GC_THRESHOLD: Final = 20_000
 """Allocations between garbage collections. Reference counting frees nearly everything, and Python's
 default of 700 costs a busy worker 5% of its time."""
@@ -29,5 +29,5 @@ def tune_malloc_and_gc() -> None:
         # Use a single malloc arena to save memory: each arena keeps its own free blocks, and
         # under the GIL extra arenas gain little speed.
         if "MALLOC_ARENA_MAX" not in os.environ:
-            libc.mallopt(_M_ARENA_MAX, 1)
+            libc.mallopt(_MALLOPT_ARENA_MAX_OPTION, 1)
         libc.malloc_trim(0)

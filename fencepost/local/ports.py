@@ -23,11 +23,11 @@ class PortFile:
 
     path: Path
 
-    def choose(self, *preferred: int) -> int:
+    def choose_free_port(self, *preferred: int) -> int:
         """Return the port of the last start or else a free one, and remember it."""
-        return self.bind(_check_port_is_free, *preferred)
+        return self.bind_first_free_port(_check_port_is_free, *preferred)
 
-    def bind(self, listen: Callable[[int], T], *preferred: int) -> T:
+    def bind_first_free_port(self, listen: Callable[[int], T], *preferred: int) -> T:
         """Call ``listen`` with each port until it succeeds. Save the port; return the result."""
         saved_ports: list[int] = []
         with suppress(OSError, ValueError):

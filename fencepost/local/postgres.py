@@ -49,8 +49,8 @@ _UNSAFE_PATH_CHARACTERS: Final = frozenset("\"'$`\\,\n")
 """Path characters that are special to pg_ctl's shell, postgresql.conf or libpq."""
 
 _CGROUP_MEMORY_LIMIT_FILE: Final = Path("/sys/fs/cgroup/memory.max")
-_MIN_BUFFERS_MB: Final = 128
-_MAX_BUFFERS_MB: Final = 1024
+_MIN_SHARED_BUFFERS_MB: Final = 128
+_MAX_SHARED_BUFFERS_MB: Final = 1024
 _CONFIG_FILE: Final = "fencepost.conf"
 _HBA_FILE: Final = "fencepost_hba.conf"
 _HBA_RULES: Final = f"""\
@@ -61,9 +61,9 @@ host all {OWNER_ROLE_NAME} {LOOPBACK_HOST}/32 scram-sha-256
 _PORT_TAKEN_LOG_TEXT: Final = "TCP/IP sockets"
 # How long to wait for the server to start or stop. Crash recovery after heavy load is slow.
 _START_STOP_WAIT_SECONDS: Final = 300
-_ORPHAN_EXIT_WAIT_SECONDS: Final = 30  # how long a killed server's children may take to exit
-_ORPHANS_LOG_TEXT: Final = "is still in use"
-_POLL_SECONDS: Final = 0.1
+_OLD_BACKEND_EXIT_WAIT_SECONDS: Final = 30  # how long a killed server's children may take to exit
+_OLD_BACKENDS_ALIVE_LOG_TEXT: Final = "is still in use"
+_SERVER_START_POLL_SECONDS: Final = 0.1
 _BUILTIN_LOCALE_MIN_VERSION: Final = 17
 _IMPOSSIBLE_PID: Final = 2**31 - 1
 _SOCKET_FILE_NAME: Final = ".s.PGSQL.5432"
@@ -74,7 +74,7 @@ _USERS_INSTEAD_OF_ROOT: Final = ("postgres", "nobody")
 
 
 @contextmanager
-def database(settings: Settings) -> Iterator[Settings]:
+def ensure_database_running(settings: Settings) -> Iterator[Settings]:
     """Yield settings with a database URL, running the embedded server if none is configured."""
     if not settings.is_embedded:
         yield settings
@@ -103,8 +103,8 @@ class EmbeddedServer:
         self._home: Final = home.absolute()
         self._bin_dir: Final = bin_dir
         self._configuration: Final = configuration
-        self._in_use: int | None = None
-        self._watch: subprocess.Popen[bytes] | None = None
+        self._in_use_lock_fd: int | None = None
+        self._watcher_process: subprocess.Popen[bytes] | None = None
         self._cluster: Cluster | None = None
 
     def __enter__(self) -> Self:
@@ -127,9 +127,9 @@ class EmbeddedServer:
                 cluster = self._get_cluster()
                 major = cluster.binaries_major_version()
                 self._take_in_use_lock()
-                cluster.prepare(major)
+                cluster.ensure_data_and_socket_folders(major)
                 self.was_running = cluster.start()
-                _make_database(self._url(SUPERUSER, SUPERUSER))
+                _ensure_role_and_database(self._url(SUPERUSER, SUPERUSER))
         except PermissionError as error:
             self.stop()
             raise SettingsError(
@@ -143,30 +143,30 @@ class EmbeddedServer:
 
     def stop(self) -> None:
         """Release the server, and stop it if no other process uses it. Safe to call twice."""
-        if self._in_use is None:
+        if self._in_use_lock_fd is None:
             return
-        os.close(self._in_use)
-        self._in_use = None
+        os.close(self._in_use_lock_fd)
+        self._in_use_lock_fd = None
         cluster = self._cluster
         watcher_message = b""
         try:
-            if cluster is not None and watch.stop_unless_used(
+            if cluster is not None and watch.stop_server_unless_in_use(
                 self._home,
                 cluster.stop_command,
                 cluster.user.uid,
                 cluster.user.gid,
                 say=_log.warning,
             ):
-                cluster.socket.remove()
+                cluster.socket.remove_if_temporary()
             watcher_message = watch.CLEAN_STOP_MESSAGE
         except OSError as error:
             raise DatabaseUnavailableError(
                 f"the embedded PostgreSQL could not be stopped: {error.filename}: {error.strerror}"
             ) from error
         finally:
-            if self._watch is not None:
-                self._watch.communicate(watcher_message)
-                self._watch = None
+            if self._watcher_process is not None:
+                self._watcher_process.communicate(watcher_message)
+                self._watcher_process = None
 
     def url(self) -> str:
         """Return the database URL for Fencepost's login."""
@@ -218,14 +218,14 @@ class EmbeddedServer:
 
     def _take_in_use_lock(self) -> None:
         """Take the shared in-use lock, and start a watcher in case this process is killed."""
-        if self._in_use is not None or self._cluster is None:
+        if self._in_use_lock_fd is not None or self._cluster is None:
             return
-        self._in_use = watch.open_lock(self._home / watch.IN_USE_LOCK_FILE)
-        fcntl.flock(self._in_use, fcntl.LOCK_SH)
+        self._in_use_lock_fd = watch.open_lock_file(self._home / watch.IN_USE_LOCK_FILE)
+        fcntl.flock(self._in_use_lock_fd, fcntl.LOCK_SH)
         user = self._cluster.user
         stop = self._cluster.stop_command
         program = [sys.executable, "-I", "-S", watch.__file__]
-        self._watch = subprocess.Popen(  # noqa: S603  # our own program, no shell
+        self._watcher_process = subprocess.Popen(  # noqa: S603  # our own program, no shell
             [*program, str(self._home), str(user.uid), str(user.gid), *stop],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
@@ -269,7 +269,7 @@ def _make_private_folder(home: Path) -> None:
         )
 
 
-def _make_database(url: str) -> None:
+def _ensure_role_and_database(url: str) -> None:
     """Create the login and the database, each if it is missing: a start may have been cut short."""
     with psycopg.connect(url, autocommit=True, connect_timeout=30, client_encoding="utf8") as conn:
         query = "SELECT rolcreatedb FROM pg_roles WHERE rolname = %s"
@@ -288,7 +288,7 @@ def _make_database(url: str) -> None:
             conn.execute(f"CREATE DATABASE {DATABASE_NAME} OWNER {OWNER_ROLE_NAME}")
 
 
-def shared_buffers(group_limit: Path = _CGROUP_MEMORY_LIMIT_FILE) -> str:
+def shared_buffers_setting(group_limit: Path = _CGROUP_MEMORY_LIMIT_FILE) -> str:
     """Return an eighth of the machine's or container's memory, in postgresql.conf syntax.
 
     Pages are allocated on demand, so a small database uses little of it. Claiming from a large
@@ -297,13 +297,13 @@ def shared_buffers(group_limit: Path = _CGROUP_MEMORY_LIMIT_FILE) -> str:
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     with suppress(OSError, ValueError):
         memory = min(memory, int(group_limit.read_text()))
-    return f"{max(_MIN_BUFFERS_MB, min(_MAX_BUFFERS_MB, memory // 8 // 2**20))}MB"
+    return f"{max(_MIN_SHARED_BUFFERS_MB, min(_MAX_SHARED_BUFFERS_MB, memory // 8 // 2**20))}MB"
 
 
 _SERVER_SETTINGS: Final = {
     "listen_addresses": "",
     "unix_socket_permissions": "0700",
-    "shared_buffers": shared_buffers(),
+    "shared_buffers": shared_buffers_setting(),
     # A large WAL keeps checkpoints rare under load, since each one causes full-page writes.
     "max_wal_size": "4GB",
     "max_connections": "120",
@@ -345,25 +345,25 @@ class Cluster:
         if not program.is_file():
             raise SettingsError(f"there is no PostgreSQL at {program}")
         make_parents_traversable(program, self.user)
-        output = self._run("run", [str(program), "--version"])
+        output = self._run_postgres_program("run", [str(program), "--version"])
         match = re.search(r"PostgreSQL\) (\d+)", output)
         if match is None:
             raise SettingsError(f"{program} is not PostgreSQL: {output.strip()}")
         return int(match[1])
 
-    def prepare(self, major: int) -> None:
+    def ensure_data_and_socket_folders(self, major: int) -> None:
         """Create the cluster and socket folder if needed, and check the data's major version."""
         make_parents_traversable(self.data, self.user)
         if not self.data.exists():
-            self._initialise(major)
+            self._run_initdb(major)
         version = (self.data / "PG_VERSION").read_text(encoding="ascii").strip()
         if version != str(major):
             raise SettingsError(
                 f"FENCEPOST_HOME: {self.data} was written by PostgreSQL {version}, this is "
                 f"{major}; dump it with that version, or choose another folder"
             )
-        if self.socket.ensure() and self._is_alive():
-            self._run("stop the server, whose socket is gone", self.stop_command)
+        if self.socket.ensure_exists() and self._is_alive():
+            self._run_postgres_program("stop the server, whose socket is gone", self.stop_command)
 
     def start(self) -> bool:
         """Start the server if needed and wait until it is ready. Return True if it was running."""
@@ -372,22 +372,22 @@ class Cluster:
         if self._is_alive():
             self._wait_until_ready()
             return True
-        deadline = time.monotonic() + _ORPHAN_EXIT_WAIT_SECONDS
+        deadline = time.monotonic() + _OLD_BACKEND_EXIT_WAIT_SECONDS
         while (failure := self._try_to_start()) is not None:
             is_port_taken = self.port and _PORT_TAKEN_LOG_TEXT in failure
-            is_transient = _ORPHANS_LOG_TEXT in failure or is_port_taken
+            is_transient = _OLD_BACKENDS_ALIVE_LOG_TEXT in failure or is_port_taken
             if not is_transient or time.monotonic() > deadline:
                 raise DatabaseUnavailableError(f"the embedded PostgreSQL did not start: {failure}")
-            threading.Event().wait(_POLL_SECONDS)
+            threading.Event().wait(_SERVER_START_POLL_SECONDS)
         return False
 
     def _try_to_start(self) -> str | None:
         """Start the server. Return None on success, or the end of its log."""
         startup_log = self.data / "server.log"
         startup_log.unlink(missing_ok=True)
-        port = self.port.choose() if self.port else None
+        port = self.port.choose_free_port() if self.port else None
         self._write_configuration(port)
-        self.socket.clear()
+        self.socket.remove_stale_sockets()
         # PostgreSQL names its socket after the port. Link the default name, which our URLs use.
         if port:
             (self.socket.path / _SOCKET_FILE_NAME).symlink_to(f".s.PGSQL.{port}")
@@ -408,8 +408,8 @@ class Cluster:
             for path in (startup_log, *self._log_files())
             if path.exists()
         ]
-        failure = _last_lines(b"\n".join(texts).decode("utf-8", "replace"))
-        return failure or _last_lines(result.stdout)
+        failure = _last_log_lines(b"\n".join(texts).decode("utf-8", "replace"))
+        return failure or _last_log_lines(result.stdout)
 
     def _log_files(self) -> list[Path]:
         return sorted((self.data / "log").glob("*.log"))
@@ -417,7 +417,7 @@ class Cluster:
     def _pg_ctl_command(self, action: str) -> list[str]:
         return [str(self.bin_dir / "pg_ctl"), action, "-D", str(self.data)]
 
-    def _initialise(self, major: int) -> None:
+    def _run_initdb(self, major: int) -> None:
         """Run initdb in a temporary folder and rename it, so a cluster is never half created."""
         temp_folder = self.data.with_name(self.data.name + ".new")
         shutil.rmtree(temp_folder, ignore_errors=True)
@@ -435,7 +435,9 @@ class Cluster:
             "postgres",
             "--auth=trust",
         ]
-        self._run("create its files", [*program, "--encoding=UTF8", *locale, *sync])
+        self._run_postgres_program(
+            "create its files", [*program, "--encoding=UTF8", *locale, *sync]
+        )
         with (temp_folder / "postgresql.conf").open("a", encoding="utf-8") as file:
             file.write(f"\ninclude_if_exists '{_CONFIG_FILE}'\n")
         temp_folder.rename(self.data)
@@ -443,7 +445,7 @@ class Cluster:
     def _write_configuration(self, port: int | None) -> None:
         address_settings = {"unix_socket_directories": str(self.socket.path)}
         if port:
-            rules = self._write(_HBA_FILE, _HBA_RULES)
+            rules = self._write_data_folder_file(_HBA_FILE, _HBA_RULES)
             address_settings |= {
                 "listen_addresses": LOOPBACK_HOST,
                 "port": str(port),
@@ -453,9 +455,9 @@ class Cluster:
         for name, text in {**_SERVER_SETTINGS, **address_settings, **self.configuration}.items():
             quoted = text.replace("'", "''")
             lines.append(f"{name} = '{quoted}'\n")
-        self._write(_CONFIG_FILE, "".join(lines))
+        self._write_data_folder_file(_CONFIG_FILE, "".join(lines))
 
-    def _write(self, name: str, text: str) -> Path:
+    def _write_data_folder_file(self, name: str, text: str) -> Path:
         path = self.data / name
         path.write_text(text, encoding="utf-8")
         os.chown(path, self.user.uid, self.user.gid)
@@ -494,12 +496,12 @@ class Cluster:
         while time.monotonic() < deadline:
             if self._is_ready():
                 return
-            pause.wait(_POLL_SECONDS)
+            pause.wait(_SERVER_START_POLL_SECONDS)
         raise DatabaseUnavailableError(
             f"the embedded PostgreSQL in {self.data} runs but does not answer; see its log folder"
         )
 
-    def _run(self, action: str, command: list[str]) -> str:
+    def _run_postgres_program(self, action: str, command: list[str]) -> str:
         """Run a PostgreSQL program as the server's user and return its output."""
         try:
             result = run_as_user(command, self.user.uid, self.user.gid)
@@ -509,12 +511,12 @@ class Cluster:
             ) from error
         if result.returncode:
             raise DatabaseUnavailableError(
-                f"the embedded PostgreSQL did not {action}: {_last_lines(result.stdout)}"
+                f"the embedded PostgreSQL did not {action}: {_last_log_lines(result.stdout)}"
             )
         return result.stdout
 
 
-def _last_lines(text: str) -> str:
+def _last_log_lines(text: str) -> str:
     return " / ".join([line.strip() for line in text.splitlines() if line.strip()][-4:])
 
 
@@ -531,7 +533,7 @@ class SocketFolder:
         """The folder to connect to."""
         return self.place.readlink() if self.place.is_symlink() else self.place
 
-    def ensure(self) -> bool:
+    def ensure_exists(self) -> bool:
         """Create the folder if needed. True means it is new, so a running server has no socket."""
         if self.place.is_dir() and self._is_private():
             return False
@@ -547,12 +549,12 @@ class SocketFolder:
         make_parents_traversable(self.path, self.user)
         return True
 
-    def clear(self) -> None:
+    def remove_stale_sockets(self) -> None:
         """Remove a killed server's socket and lock file, which would block the next start."""
         for path in self.path.glob(".s.PGSQL.*"):
             path.unlink(missing_ok=True)
 
-    def remove(self) -> None:
+    def remove_if_temporary(self) -> None:
         """Remove the temporary folder, if any, after the server has stopped."""
         if self.place.is_symlink():
             shutil.rmtree(self.path, ignore_errors=True)

@@ -24,14 +24,14 @@ START_LOCK_FILE = "start.lock"  # locked exclusively while the server starts or 
 CLEAN_STOP_MESSAGE = b"stopped"  # sent by a client to its watcher after a clean stop
 
 _MAX_STOP_TRIES = 20
-_POLL_SECONDS = 0.1
+_SERVER_STOP_POLL_SECONDS = 0.1
 _SHUTDOWN_WAIT_SECONDS = 60
 
 
 @contextmanager
 def hold_start_stop_lock(home: Path) -> Iterator[None]:
     """Hold the lock that serializes starts and stops in ``home``."""
-    handle = open_lock(home / START_LOCK_FILE)
+    handle = open_lock_file(home / START_LOCK_FILE)
     try:
         fcntl.flock(handle, fcntl.LOCK_EX)
         yield
@@ -39,12 +39,12 @@ def hold_start_stop_lock(home: Path) -> Iterator[None]:
         os.close(handle)
 
 
-def open_lock(path: Path) -> int:
+def open_lock_file(path: Path) -> int:
     """Open a lock file. Closing it releases the lock."""
     return os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
 
 
-def stop_unless_used(
+def stop_server_unless_in_use(
     home: Path, command: Sequence[str], uid: int, gid: int, *, say: Callable[[str], object]
 ) -> bool:
     """Stop the server with the pg_ctl ``command``, or return False if it is still in use.
@@ -53,7 +53,7 @@ def stop_unless_used(
     does not stop or the folder is inaccessible.
     """
     with hold_start_stop_lock(home):
-        handle = open_lock(home / IN_USE_LOCK_FILE)
+        handle = open_lock_file(home / IN_USE_LOCK_FILE)
         try:
             fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
             failure = _run_and_get_error(command, uid, gid)
@@ -88,7 +88,7 @@ def _stop_server_by_signal(data: Path, failure: str, say: Callable[[str], object
     while server_pid(data) == pid:
         if time.monotonic() > deadline:
             raise TimeoutError(errno.ETIMEDOUT, "the server does not stop", str(data))
-        pause.wait(_POLL_SECONDS)
+        pause.wait(_SERVER_STOP_POLL_SECONDS)
 
 
 def server_pid(data: Path) -> int | None:
@@ -134,9 +134,9 @@ def main() -> None:
     pause = threading.Event()
     for _ in range(_MAX_STOP_TRIES):
         # Warnings are discarded, because no client is left to show them.
-        if stop_unless_used(Path(home), command, int(uid), int(gid), say=lambda _: None):
+        if stop_server_unless_in_use(Path(home), command, int(uid), int(gid), say=lambda _: None):
             return
-        pause.wait(_POLL_SECONDS)
+        pause.wait(_SERVER_STOP_POLL_SECONDS)
 
 
 if __name__ == "__main__":

@@ -19,8 +19,8 @@ OUTCOME_BY_HTTP_STATUS: Final = {200: "delivered", 503: "retried", 400: "dead le
 """The statuses that the receiver can return, and what each does to a delivery."""
 
 _CANDIDATE_PORTS: Final = range(18080, 18180)
-_STATUS_CONTROL_PATH: Final = "/status"
-_CONTROL_TIMEOUT_SECONDS: Final = 2.0
+_RESPONSE_STATUS_URL_PATH: Final = "/status"
+_CONTROL_REQUEST_TIMEOUT_SECONDS: Final = 2.0
 _READ_CHUNK_BYTES: Final = 65_536
 
 
@@ -44,7 +44,7 @@ def run_receiver(home: Path, port: int = 0) -> Iterator[int]:
 
 def _bind_receiver(home: Path, port: int) -> _Receiver:
     if not port:
-        return PortFile(home / "practice_port").bind(_Receiver, *_CANDIDATE_PORTS)
+        return PortFile(home / "practice_port").bind_first_free_port(_Receiver, *_CANDIDATE_PORTS)
     try:
         return _Receiver(port)
     except OSError as error:
@@ -53,16 +53,18 @@ def _bind_receiver(home: Path, port: int) -> _Receiver:
 
 def read_response_status(port: int) -> int | None:
     """Return the status that the receiver responds with, or None if it is not running."""
-    return _send_control_request(port, "GET", _STATUS_CONTROL_PATH)
+    return _send_control_request(port, "GET", _RESPONSE_STATUS_URL_PATH)
 
 
 def set_response_status(port: int, status: int) -> None:
     """Set the status that the receiver responds with, if it is running."""
-    _send_control_request(port, "PUT", f"{_STATUS_CONTROL_PATH}/{status}")
+    _send_control_request(port, "PUT", f"{_RESPONSE_STATUS_URL_PATH}/{status}")
 
 
 def _send_control_request(port: int, method: str, path: str) -> int | None:
-    connection = http.client.HTTPConnection(LOOPBACK_HOST, port, timeout=_CONTROL_TIMEOUT_SECONDS)
+    connection = http.client.HTTPConnection(
+        LOOPBACK_HOST, port, timeout=_CONTROL_REQUEST_TIMEOUT_SECONDS
+    )
     with closing(connection), suppress(OSError, ValueError, http.client.HTTPException):
         connection.request(method, path)
         return int(connection.getresponse().read(8))
@@ -88,17 +90,17 @@ class _RequestHandler(BaseHTTPRequestHandler):
         self._skip_body()
         status = self.server.status
         if status == HTTPStatus.OK:
-            self._send(status, "Received.\n")
+            self._send_text_response(status, "Received.\n")
         else:
-            self._send(status, "The practice receiver was told to fail.\n")
+            self._send_text_response(status, "The practice receiver was told to fail.\n")
 
     def do_GET(self) -> None:
-        self._send(HTTPStatus.OK, f"{self.server.status}\n")
+        self._send_text_response(HTTPStatus.OK, f"{self.server.status}\n")
 
     def do_PUT(self) -> None:
         self._skip_body()
         status_by_path = {
-            f"{_STATUS_CONTROL_PATH}/{status}": status for status in OUTCOME_BY_HTTP_STATUS
+            f"{_RESPONSE_STATUS_URL_PATH}/{status}": status for status in OUTCOME_BY_HTTP_STATUS
         }
         self.server.status = status_by_path.get(self.path, self.server.status)
         self.do_GET()
@@ -109,7 +111,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
         while bytes_left and (chunk := self.rfile.read(min(bytes_left, _READ_CHUNK_BYTES))):
             bytes_left -= len(chunk)
 
-    def _send(self, status: int, text: str) -> None:
+    def _send_text_response(self, status: int, text: str) -> None:
         with suppress(ConnectionError):  # the worker has already closed the connection
             self.send_response(status)
             self.send_header("Content-Type", "text/plain")

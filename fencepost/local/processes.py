@@ -16,11 +16,11 @@ from types import FrameType
 from typing import Final, Self
 
 from fencepost.local import tether
-from fencepost.local.signals import on_hang_up
+from fencepost.local.signals import call_on_sighup
 
 MAX_RESTART_DELAY_SECONDS: Final = 30.0  # the longest wait before restarting a crashed program
-_STABLE_UPTIME_SECONDS: Final = 60.0  # uptime after which the restart backoff resets
-_URGENT_STOP_SECONDS: Final = 5.0  # grace period after a second stop signal
+_UPTIME_TO_RESET_BACKOFF_SECONDS: Final = 60.0  # uptime after which the restart backoff resets
+_SECOND_SIGNAL_GRACE_SECONDS: Final = 5.0  # grace period after a second stop signal
 
 
 def module_argv(module: str, *arguments: str) -> list[str]:
@@ -50,14 +50,14 @@ class StopSignal:
     """Context manager that turns SIGTERM, SIGINT and SIGHUP into an event to wait for."""
 
     def __init__(self) -> None:
-        self._first = threading.Event()
-        self._second = threading.Event()
+        self._first_request = threading.Event()
+        self._second_request = threading.Event()
         self._exit = ExitStack()
 
     def __enter__(self) -> Self:
         for number in (signal.SIGTERM, signal.SIGINT):
             self._exit.callback(signal.signal, number, signal.signal(number, self._on_signal))
-        self._exit.enter_context(on_hang_up(self.set))
+        self._exit.enter_context(call_on_sighup(self.set))
         return self
 
     def __exit__(self, *_exc_info: object) -> None:
@@ -65,27 +65,27 @@ class StopSignal:
 
     def _on_signal(self, _number: int, _frame: FrameType | None) -> None:
         if self.is_set:
-            self._second.set()
+            self._second_request.set()
         else:
-            self._first.set()
+            self._first_request.set()
 
     @property
     def is_set(self) -> bool:
         """Whether a stop was requested."""
-        return self._first.is_set()
+        return self._first_request.is_set()
 
     @property
-    def is_urgent(self) -> bool:
+    def was_signalled_twice(self) -> bool:
         """Whether a stop was requested twice."""
-        return self._second.is_set()
+        return self._second_request.is_set()
 
     def set(self) -> None:
         """Request a stop without a signal."""
-        self._first.set()
+        self._first_request.set()
 
     def wait(self, seconds: float) -> bool:
         """Wait up to ``seconds`` for a stop request, and return whether there was one."""
-        return self._first.wait(seconds)
+        return self._first_request.wait(seconds)
 
 
 @dataclass(slots=True)
@@ -125,40 +125,40 @@ class Supervisor:
 
     def __init__(self, programs: Sequence[Program], *, say: Callable[[str], None]) -> None:
         self._say = say
-        self._running = [_SupervisedProcess(program) for program in programs]
+        self._supervised = [_SupervisedProcess(program) for program in programs]
 
     def start(self) -> None:
         """Start every program that is not running."""
-        for running in self._running:
+        for running in self._supervised:
             if running.process is None:
                 self._launch(running)
 
-    def add(self, program: Program) -> None:
+    def add_program(self, program: Program) -> None:
         """Start one more program."""
         running = _SupervisedProcess(program)
-        self._running.append(running)
+        self._supervised.append(running)
         self._launch(running)
 
-    def pid(self, name: str) -> int:
+    def pid_of_program(self, name: str) -> int:
         """Return the process id of a program. Raises ProcessLookupError if it is not running."""
-        for running in self._running:
+        for running in self._supervised:
             if running.program.name == name and running.process is not None:
                 return running.process.pid
         raise ProcessLookupError(f"{name} is not running")
 
     @property
-    def dead(self) -> list[tuple[str, int]]:
+    def exited_programs(self) -> list[tuple[str, int]]:
         """The name and exit status of each program that has exited since its last start."""
-        statuses = ((running.program.name, running.exit_status()) for running in self._running)
+        statuses = ((running.program.name, running.exit_status()) for running in self._supervised)
         return [(name, status) for name, status in statuses if status is not None]
 
     def restart_exited(self) -> None:
         """Restart exited programs with exponential backoff. Call this periodically."""
         now = time.monotonic()
-        for running in self._running:
+        for running in self._supervised:
             status = running.exit_status()
             if status is not None:
-                was_stable = now - running.started_at >= _STABLE_UPTIME_SECONDS
+                was_stable = now - running.started_at >= _UPTIME_TO_RESET_BACKOFF_SECONDS
                 running.crashes = 1 if was_stable else running.crashes + 1
                 delay = min(MAX_RESTART_DELAY_SECONDS, 2.0 ** (running.crashes - 1))
                 running.process = None
@@ -173,7 +173,7 @@ class Supervisor:
 
         ``is_urgent`` is polled. Once it is true, they get a second signal to exit immediately.
         """
-        live = [running for running in self._running if running.process is not None]
+        live = [running for running in self._supervised if running.process is not None]
         for running in live:
             running.terminate()
         deadline = time.monotonic() + patience
@@ -182,7 +182,7 @@ class Supervisor:
         while live := [running for running in live if running.exit_status() is None]:
             if is_urgent() and not escalated:
                 escalated = True
-                deadline = min(deadline, time.monotonic() + _URGENT_STOP_SECONDS)
+                deadline = min(deadline, time.monotonic() + _SECOND_SIGNAL_GRACE_SECONDS)
                 for running in live:
                     running.terminate()
             if time.monotonic() >= deadline:
@@ -214,7 +214,7 @@ def describe_exit(status: int) -> str:
     return f"ended with status {status}"
 
 
-def leave() -> None:
+def flush_or_discard_stderr() -> None:
     """Flush stderr before exiting, and discard output that cannot be written.
 
     Python exits with 120 if its final flush fails, for example on a full disk. A service manager

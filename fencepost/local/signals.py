@@ -23,10 +23,10 @@ def interrupt_on_signals() -> None:
             raise KeyboardInterrupt
 
     signal.signal(signal.SIGTERM, raise_keyboard_interrupt)
-    on_hang_up(raise_keyboard_interrupt)
+    call_on_sighup(raise_keyboard_interrupt)
 
 
-def on_hang_up(stop: Callable[[], object]) -> ExitStack:
+def call_on_sighup(stop: Callable[[], object]) -> ExitStack:
     """Call ``stop`` on SIGHUP, possibly more than once, until the returned stack is closed.
 
     Under ``nohup`` the signal stays ignored. Writing to the closed terminal would fail, so that

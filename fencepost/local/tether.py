@@ -13,7 +13,7 @@ import threading
 from typing import NoReturn
 
 _PR_SET_PDEATHSIG = 1
-_POLL_SECONDS = 0.2
+_PARENT_POLL_SECONDS = 0.2
 
 
 def _fork_parent_watcher(parent: int) -> None:
@@ -26,7 +26,7 @@ def _fork_parent_watcher(parent: int) -> None:
         os.closerange(0, 3)
         while os.getppid() == program:
             os.kill(parent, 0)
-            threading.Event().wait(_POLL_SECONDS)
+            threading.Event().wait(_PARENT_POLL_SECONDS)
     except OSError:  # the parent is gone
         os.kill(program, signal.SIGTERM)
     finally:

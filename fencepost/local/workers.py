@@ -29,14 +29,14 @@ def main(
     with StopSignal() as stop:
         try:
             supervisor.start()
-            service.show(f"Supervising {len(programs)} workers", "READY=1")
+            service.set_status(f"Supervising {len(programs)} workers", "READY=1")
             while not stop.wait(0.2):
                 supervisor.restart_exited()
                 if service.watchdog_seconds:
                     service.notify("WATCHDOG=1")
         finally:
-            service.show("Finishing requests in flight", "STOPPING=1")
-            supervisor.stop(patience, is_urgent=lambda: stop.is_urgent)
+            service.set_status("Finishing requests in flight", "STOPPING=1")
+            supervisor.stop(patience, is_urgent=lambda: stop.was_signalled_twice)
 
 
 if __name__ == "__main__":

@@ -22,7 +22,7 @@ from fencepost.store.fleet import Node
 from fencepost.store.history.audit import list_actions
 
 # The position of a node that the cursor does not list, so that it is read from its newest entry.
-_MAX_ID: Final = 2**63 - 1
+_MAX_AUDIT_ENTRY_ID: Final = 2**63 - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,15 +54,19 @@ def list_audit_entries(
     cuts = _parse_cursor(cursor)
 
     def read_node_page(conn: Connection[Any]) -> tuple[Node, Page[AuditEntry]]:
-        node = ctx.node or nodes[0]
-        cut = cuts.get(_short_node_id(node), _MAX_ID)
+        node = ctx.current_node or nodes[0]
+        cut = cuts.get(_short_node_id(node), _MAX_AUDIT_ENTRY_ID)
         cursor_argument = (
             {"before": KeysetPosition(cut - 1)} if before else {"after": KeysetPosition(cut)}
         )
         return node, list_actions(conn, scope, limit=limit, **cursor_argument)
 
     return _merge_node_pages(
-        ctx, dict(ctx.each(read_node_page, nodes)), cursor, limit=limit, is_backwards=bool(before)
+        ctx,
+        dict(ctx.run_on_each_node(read_node_page, nodes)),
+        cursor,
+        limit=limit,
+        is_backwards=bool(before),
     )
 
 

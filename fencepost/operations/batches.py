@@ -8,17 +8,17 @@ from functools import partial
 from typing import Final
 
 from fencepost.errors import FencepostError, IdempotencyConflictError, InvalidInputError
-from fencepost.ndjson import EventEnvelope, EventLine, LineError
+from fencepost.ndjson import EventEnvelope, EventLine, InvalidLineError
 from fencepost.operations.context import Context
-from fencepost.operations.publishing import Homes, publish_on_tenant_nodes
-from fencepost.publish import NewEvent, Published, publish_sealed_many
+from fencepost.operations.publishing import NodeByTenant, publish_on_tenant_nodes
+from fencepost.publish import NewEvent, Published, publish_event_batch
 from fencepost.store.fleet import Node
 
 STATEMENT_TIMEOUT: Final = "15s"
 """The timeout for publishing a batch, which may wait for others with the same idempotency keys."""
 
 _EVENT_NUMBER_PATTERN: Final = re.compile(r"event (\d+): ")
-"""The prefix with which ``publish_sealed_many`` identifies an invalid event in a batch."""
+"""The prefix with which ``publish_event_batch`` identifies an invalid event in a batch."""
 
 
 class RefusedLineError(FencepostError):
@@ -48,9 +48,9 @@ class PartlyPublishedError(FencepostError):
     def __init__(self, lines: Sequence[int], *, may_repeat: bool) -> None:
         self.lines = lines
         self.may_repeat = may_repeat
-        super().__init__(self.describe(f"The lines {', '.join(map(str, lines))}"))
+        super().__init__(self.format_message(f"The lines {', '.join(map(str, lines))}"))
 
-    def describe(self, which: str) -> str:
+    def format_message(self, which: str) -> str:
         """Return the error message, with ``which`` naming the lines that may be missing."""
         again = "the batch again" if self.may_repeat else "only those again"
         return (
@@ -76,16 +76,18 @@ def _event_from_line(ctx: Context, entry: EventLine, batch: EventEnvelope) -> Ne
     tenant = ctx.caller.resolve_tenant(line.tenant or batch.tenant)
     subscription = line.subscription or batch.subscription
     if batch.tenant not in {None, tenant}:
-        raise LineError(entry.line, "tenant", "this is not the tenant of the batch.")
+        raise InvalidLineError(entry.line, "tenant", "this is not the tenant of the batch.")
     if batch.subscription not in {None, subscription}:
-        raise LineError(entry.line, "subscription", "this is not the subscription of the batch.")
+        raise InvalidLineError(
+            entry.line, "subscription", "this is not the subscription of the batch."
+        )
     envelope = EventEnvelope(tenant, {**(batch.refs or {}), **(line.refs or {})}, subscription)
     try:
         return NewEvent(
             entry.event_type, entry.payload, entry.content_type, entry.idempotency_key, *envelope
         )
     except InvalidInputError as error:
-        raise LineError(entry.line, error.field, str(error)) from None
+        raise InvalidLineError(entry.line, error.field, str(error)) from None
 
 
 def _owner_first_sort_key(node: Node | None) -> tuple[bool, str] | tuple[()]:
@@ -99,7 +101,7 @@ def _publish_across_nodes(
     entries: Sequence[EventLine],
     events: Sequence[NewEvent],
     traceparent: str | None,
-    homes: Homes,
+    homes: NodeByTenant,
 ) -> list[Published]:
     """Publish in nested transactions, one per node, so that all nodes write before any commits."""
     committed: dict[int, Published] = {}
@@ -107,10 +109,10 @@ def _publish_across_nodes(
     def publish_on_nodes(nodes: Sequence[Node | None]) -> None:
         indexes = [at for at, event in enumerate(events) if homes[event.tenant] == nodes[0]]
         try:
-            with ctx.on(nodes[0]), ctx.transaction(timeout=STATEMENT_TIMEOUT) as conn:
+            with ctx.on_node(nodes[0]), ctx.transaction(timeout=STATEMENT_TIMEOUT) as conn:
                 part = [events[at] for at in indexes]
                 producer = ctx.producer()
-                published = publish_sealed_many(
+                published = publish_event_batch(
                     conn, part, traceparent=traceparent, producer=producer
                 )
                 if nodes[1:]:

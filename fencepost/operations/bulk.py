@@ -1,8 +1,8 @@
 """Reading, drafting, starting and stopping bulk actions on all nodes.
 
 Each node involved stores its portion of the action under the same id. Nodes commit one after
-another, so a request may change only some of them. It then raises PartlyChangedError, and retrying
-the request changes the rest.
+another, so a request may change only some of them. It then raises ActionPartlyChangedError, and
+retrying the request changes the rest.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from psycopg import Connection
 
 from fencepost.deliveries.bulk_portions import (
     merge_portions,
-    merge_subscription_parts,
-    node_subscription_shares,
+    merge_replay_progress,
+    node_delivery_fractions,
 )
 from fencepost.deliveries.filters import DeliveryFilter, KeysetPosition, Page
 from fencepost.deliveries.merging import merge_pages
@@ -31,16 +31,16 @@ from fencepost.models import BulkAction, Discard, Replay, SubscriptionReplayProg
 from fencepost.operations.context import Context
 from fencepost.publish import uuid7
 from fencepost.store.fleet import Node
-from fencepost.store.installation.checks import is_worker_alive
+from fencepost.store.installation.checks import is_any_worker_alive
 from fencepost.store.lists import read_database_time, resolve_relative_times
 from fencepost.store.sending import bulk
 
 B = TypeVar("B", bound=BulkAction)
 T = TypeVar("T")
-DRAFT_TIMEOUT: Final = "5 s"
+DRAFT_STATEMENT_TIMEOUT: Final = "5 s"
 # The statement timeout for drafts that count everything since a given time. It is shorter than
 # the 15 s that the dashboard's dialog waits.
-COUNT_TIMEOUT: Final = "12 s"
+SLOW_DRAFT_STATEMENT_TIMEOUT: Final = "12 s"
 _PAST_TENSE_BY_VERB: Final = {
     "start": "started",
     "pause": "paused",
@@ -49,11 +49,11 @@ _PAST_TENSE_BY_VERB: Final = {
 }
 
 
-class PartlyChangedError(DatabaseUnavailableError):
+class ActionPartlyChangedError(DatabaseUnavailableError):
     """A node was unreachable, so its portion of a bulk action is unchanged."""
 
 
-class _NoMatchError(Exception):
+class _NoMatchingDeliveriesError(Exception):
     """Raised to roll back the draft on a node where nothing matches."""
 
 
@@ -63,16 +63,17 @@ class _NoMatchError(Exception):
 def find_action(ctx: Context, kind: type[B], id_: UUID) -> B:
     """Return a bulk action, merged from its portions on all nodes.
 
-    Raises NotFoundError, or NodeAwayError if an unreachable node may have it or part of its draft.
+    Raises NotFoundError, or NodeUnreachableError if an unreachable node may have it or part of its
+    draft.
     """
     if not ctx.nodes():
         return bulk.get_action(ctx.conn, kind, id_)
     for action in _read_merged_actions(ctx, kind, [id_]):
         if action.started_at is None and action.state == "UNKNOWN":
-            raise ctx.node_away(*action.unread)
+            raise ctx.node_unreachable_error(*action.unreachable_nodes)
         return action
-    if ctx.missing:
-        raise ctx.node_away(*sorted(ctx.missing))
+    if ctx.unreachable_node_names:
+        raise ctx.node_unreachable_error(*sorted(ctx.unreachable_node_names))
     raise NotFoundError(f"There is no {kind.thing} {id_}.")
 
 
@@ -85,8 +86,8 @@ def list_started_actions(
     before: KeysetPosition | None = None,
 ) -> Page[B]:
     """List the bulk actions of a kind, the newest first, without drafts."""
-    pages = ctx.each(
-        lambda conn: bulk.list_started(conn, kind, limit=limit, after=after, before=before)
+    pages = ctx.run_on_each_node(
+        lambda conn: bulk.list_started_actions(conn, kind, limit=limit, after=after, before=before)
     )
     page = merge_pages(
         pages, lambda row: KeysetPosition(row.id), limit=limit, is_backwards=before is not None
@@ -96,7 +97,7 @@ def list_started_actions(
 
 def list_running_actions(ctx: Context, kind: type[B], maximum: int) -> Sequence[B]:
     """List the bulk actions that are running or have paused themselves, the oldest first."""
-    node_rows = ctx.each(lambda conn: bulk.list_running(conn, kind, maximum))
+    node_rows = ctx.run_on_each_node(lambda conn: bulk.list_running_actions(conn, kind, maximum))
     action_by_id = {row.id: row for rows in node_rows for row in rows}
     return _merge_with_other_portions(
         ctx, kind, [action_by_id[id_] for id_ in sorted(action_by_id)[:maximum]]
@@ -110,10 +111,10 @@ def list_replay_parts(
     node_parts = run_on_action_nodes(
         ctx, replay, lambda conn: bulk.list_replay_parts(conn, replay.id, limit=limit)
     )
-    return merge_subscription_parts(node_parts, limit)
+    return merge_replay_progress(node_parts, limit)
 
 
-def measure_replay_parts(ctx: Context, replay: Replay) -> bulk.ReplayPartsSummary:
+def summarize_replay_parts(ctx: Context, replay: Replay) -> bulk.ReplayPartsSummary:
     """Return the number and size of a replay's parts."""
     summaries = run_on_action_nodes(
         ctx, replay, lambda conn: bulk.summarize_replay_parts(conn, replay.id)
@@ -125,14 +126,14 @@ def measure_replay_parts(ctx: Context, replay: Replay) -> bulk.ReplayPartsSummar
     )
 
 
-def awaits_worker(ctx: Context, replay: Replay) -> bool:
+def is_replay_awaiting_worker(ctx: Context, replay: Replay) -> bool:
     """Return whether every unfinished portion of a replay is waiting for a worker to start it."""
 
     def has_begun_or_has_worker(conn: Connection[Any]) -> bool | None:
         portion = bulk.get_action(conn, Replay, replay.id)
         if portion.state not in {"RUNNING", "PAUSED"}:
             return None
-        return bool(portion.requeued) or is_worker_alive(conn)
+        return bool(portion.requeued) or is_any_worker_alive(conn)
 
     served_of_unfinished = set(run_on_action_nodes(ctx, replay, has_begun_or_has_worker)) - {None}
     return served_of_unfinished == {False}
@@ -142,7 +143,7 @@ def run_on_action_nodes(
     ctx: Context, action: BulkAction, work: Callable[[Connection[Any]], T]
 ) -> list[T]:
     """Run ``work`` on each reachable node that has a portion of the action; return the results."""
-    return ctx.each(work, _nodes_named(ctx, action.portions))
+    return ctx.run_on_each_node(work, _nodes_named(ctx, action.portions))
 
 
 def _merge_with_other_portions(ctx: Context, kind: type[B], rows: Sequence[B]) -> Sequence[B]:
@@ -153,7 +154,7 @@ def _merge_with_other_portions(ctx: Context, kind: type[B], rows: Sequence[B]) -
 
 def _read_merged_actions(ctx: Context, kind: type[B], ids: Sequence[UUID]) -> list[B]:
     portions_by_id: dict[UUID, dict[str, B]] = {id_: {} for id_ in ids}
-    portions_by_node = _collect_by_node(ctx, lambda conn: bulk.get_actions(conn, kind, ids))
+    portions_by_node = _run_and_collect_by_node(ctx, lambda conn: bulk.get_actions(conn, kind, ids))
     for name, portions in portions_by_node.items():
         for portion in portions:
             portions_by_id[portion.id][name] = portion
@@ -161,10 +162,10 @@ def _read_merged_actions(ctx: Context, kind: type[B], ids: Sequence[UUID]) -> li
     return [merge_portions(portions, names) for portions in portions_by_id.values() if portions]
 
 
-def _collect_by_node(
+def _run_and_collect_by_node(
     ctx: Context, work: Callable[[Connection[Any]], T], among: Sequence[Node] | None = None
 ) -> dict[str, T]:
-    results = ctx.each(lambda conn: (ctx.node, work(conn)), among)
+    results = ctx.run_on_each_node(lambda conn: (ctx.current_node, work(conn)), among)
     return {node.name: result for node, result in results if node}
 
 
@@ -173,7 +174,7 @@ def _nodes_named(ctx: Context, names: Collection[str]) -> list[Node]:
 
 
 def _switch_to_node(ctx: Context, name: str) -> AbstractContextManager[None]:
-    return ctx.on(ctx.fleet.named(name))
+    return ctx.on_node(ctx.fleet.get_node(name))
 
 
 # Drafting
@@ -192,8 +193,8 @@ def draft_replay(
         raise ForbiddenError(
             "Customers replay the states dlq and retried in bulk, unless discarded."
         )
-    timeout = COUNT_TIMEOUT if "failed_since" in terms else DRAFT_TIMEOUT
-    with ctx.acting("replay.draft"):
+    timeout = SLOW_DRAFT_STATEMENT_TIMEOUT if "failed_since" in terms else DRAFT_STATEMENT_TIMEOUT
+    with ctx.audited_action("replay.draft"):
         make = partial(bulk.draft_replay, **terms)
         return _draft_action(ctx, make, scope, timeout=timeout, may_leave_out=may_leave_out)
 
@@ -202,9 +203,11 @@ def draft_discard(
     ctx: Context, scope: DeliveryFilter, *, reason: str | None = None, may_leave_out: bool = False
 ) -> Discard:
     """Count the dead letters that a discard would give up on. See ``_draft_action``."""
-    with ctx.acting("discard.draft"):
+    with ctx.audited_action("discard.draft"):
         make = partial(bulk.draft_discard, reason=reason)
-        return _draft_action(ctx, make, scope, timeout=DRAFT_TIMEOUT, may_leave_out=may_leave_out)
+        return _draft_action(
+            ctx, make, scope, timeout=DRAFT_STATEMENT_TIMEOUT, may_leave_out=may_leave_out
+        )
 
 
 def draft_backfill(
@@ -217,14 +220,14 @@ def draft_backfill(
     **terms: Any,  # noqa: ANN401 - passed to the store's draft_backfill
 ) -> Replay:
     """Count the events that a subscription missed. See ``_draft_action``."""
-    with ctx.acting("replay.draft"):
+    with ctx.audited_action("replay.draft"):
         return _draft_action(
             ctx,
             lambda conn, _, **more: bulk.draft_backfill(
                 conn, subscription_id, since, until, **terms, **more
             ),
             DeliveryFilter(sub=(subscription_id,)),
-            timeout=COUNT_TIMEOUT,
+            timeout=SLOW_DRAFT_STATEMENT_TIMEOUT,
             may_leave_out=may_leave_out,
         )
 
@@ -239,8 +242,9 @@ def _draft_action(
 ) -> B:
     """Draft a bulk action by calling ``make(conn, scope, actor=, portion_of=)`` on each node.
 
-    Raises NodeAwayError if a node that may have matches is unreachable, unless ``may_leave_out`` is
-    set. A tenant-bound caller always gets the error, since it cannot be told which node is missing.
+    Raises NodeUnreachableError if a node that may have matches is unreachable, unless
+    ``may_leave_out`` is set. A tenant-bound caller always gets the error, since it cannot be told
+    which node is missing.
     """
     scope = resolve_relative_times(ctx.conn, scope)
     if not ctx.nodes():
@@ -250,47 +254,49 @@ def _draft_action(
         _draft_on_this_node,
         ctx,
         lambda conn, **more: make(conn, scope, **more),
-        _new_id(ctx),
+        _new_action_id(ctx),
         timeout=timeout,
     )
-    node_drafts = _collect_by_node(ctx, draft_on_node)
+    node_drafts = _run_and_collect_by_node(ctx, draft_on_node)
     absent = [node.name for node in ctx.nodes() if node.name not in node_drafts]
     matched = sum(portion.matched for portion, _ in filter(None, node_drafts.values()))
     has_all_named_ids = 0 < len(set(scope.id)) == matched
     is_complete = not absent or has_all_named_ids
-    left_out = [] if is_complete else sorted(_node_names_for_scope(ctx, scope).intersection(absent))
+    left_out = (
+        [] if is_complete else sorted(_nodes_matching_filter(ctx, scope).intersection(absent))
+    )
     if left_out and (ctx.caller.tenant is not None or not may_leave_out):
-        raise ctx.node_away(*left_out)
-    return _link_node_drafts(ctx, node_drafts, draft_on_node, left_out)
+        raise ctx.node_unreachable_error(*left_out)
+    return _combine_node_drafts(ctx, node_drafts, draft_on_node, left_out)
 
 
 def draft_rest_of_replay(
     ctx: Context, id_: UUID, *, without_delivered: bool = False, may_leave_out: bool = False
 ) -> Replay:
     """Draft what a stopped or unstarted replay has not reached. See ``bulk.redraft_replay``."""
-    with ctx.acting("replay.draft", id_):
-        return _draft_rest_on_nodes(
+    with ctx.audited_action("replay.draft", id_):
+        return _draft_rest_of_replay_on_nodes(
             ctx, id_, without_delivered=without_delivered, may_leave_out=may_leave_out
         )
 
 
-def _draft_rest_on_nodes(
+def _draft_rest_of_replay_on_nodes(
     ctx: Context, id_: UUID, *, without_delivered: bool, may_leave_out: bool
 ) -> Replay:
     make = partial(bulk.redraft_replay, replay_id=id_, without_delivered=without_delivered)
     if not ctx.nodes():
-        with ctx.transaction(timeout=COUNT_TIMEOUT) as conn:
+        with ctx.transaction(timeout=SLOW_DRAFT_STATEMENT_TIMEOUT) as conn:
             return make(conn, actor=ctx.caller.name)
     original = find_action(ctx, Replay, id_)
-    if original.unread:
-        raise ctx.node_away(*original.unread)
+    if original.unreachable_nodes:
+        raise ctx.node_unreachable_error(*original.unreachable_nodes)
     bulk.check_can_redraft(original)
     if bulk.MISSED_SINCE_KEY in original.filter:
         return _draft_action(
             ctx,
             lambda conn, _, **more: bulk.redraft_backfill(conn, original, **more),
             DeliveryFilter(sub=(UUID(original.filter["sub"][0]),)),
-            timeout=COUNT_TIMEOUT,
+            timeout=SLOW_DRAFT_STATEMENT_TIMEOUT,
             may_leave_out=may_leave_out,
         )
     unfinished = [
@@ -300,16 +306,16 @@ def _draft_rest_on_nodes(
         _draft_on_this_node,
         ctx,
         make,
-        _new_id(ctx),
-        timeout=COUNT_TIMEOUT,
+        _new_action_id(ctx),
+        timeout=SLOW_DRAFT_STATEMENT_TIMEOUT,
     )
-    node_drafts = _collect_by_node(ctx, draft_on_node, _nodes_named(ctx, unfinished))
+    node_drafts = _run_and_collect_by_node(ctx, draft_on_node, _nodes_named(ctx, unfinished))
     if absent := [name for name in unfinished if name not in node_drafts]:
-        raise ctx.node_away(*absent)
-    return _link_node_drafts(ctx, node_drafts, draft_on_node, original.left_out)
+        raise ctx.node_unreachable_error(*absent)
+    return _combine_node_drafts(ctx, node_drafts, draft_on_node, original.nodes_left_out_of_draft)
 
 
-def _new_id(ctx: Context) -> UUID:
+def _new_action_id(ctx: Context) -> UUID:
     return uuid7(int(read_database_time(ctx.conn).timestamp() * 1000), secrets.token_bytes(10))
 
 
@@ -323,15 +329,15 @@ def _draft_on_this_node(
     keeps_empty: bool = False,
 ) -> tuple[B, Mapping[UUID, int]] | None:
     """Draft this node's portion, and return it with its count for each subscription."""
-    with suppress(_NoMatchError), ctx.transaction(timeout=timeout) as conn:
+    with suppress(_NoMatchingDeliveriesError), ctx.transaction(timeout=timeout) as conn:
         portion = make(conn, actor=ctx.caller.name, portion_of=id_)
         if not (portion.matched or keeps_empty):
-            raise _NoMatchError
-        return portion, bulk.count_by_subscription(conn, id_)
+            raise _NoMatchingDeliveriesError
+        return portion, bulk.eligible_by_subscription(conn, id_)
     return None
 
 
-def _node_names_for_scope(ctx: Context, scope: DeliveryFilter) -> set[str]:
+def _nodes_matching_filter(ctx: Context, scope: DeliveryFilter) -> set[str]:
     """Return the names of the nodes that may have deliveries in a scope."""
     tenants: Iterable[str | None]
     if scope.tenant:
@@ -343,7 +349,7 @@ def _node_names_for_scope(ctx: Context, scope: DeliveryFilter) -> set[str]:
     return {node.name for tenant in tenants for node in ctx.nodes(tenant)}
 
 
-def _link_node_drafts(
+def _combine_node_drafts(
     ctx: Context,
     node_drafts: Mapping[str, tuple[B, Mapping[UUID, int]] | None],
     draft_on_node: Callable[..., Any],
@@ -355,7 +361,7 @@ def _link_node_drafts(
     """
     kept_drafts = {name: result for name, result in node_drafts.items() if result}
     if not kept_drafts:
-        kept_drafts = _collect_by_node(
+        kept_drafts = _run_and_collect_by_node(
             ctx, partial(draft_on_node, keeps_empty=True), _nodes_named(ctx, node_drafts)[:1]
         )
     nodes = dict.fromkeys(left_out) | {
@@ -364,8 +370,8 @@ def _link_node_drafts(
     linked_portions: dict[str, B] = {}
     for name, (portion, parts) in kept_drafts.items():
         with _switch_to_node(ctx, name), ctx.transaction() as conn:
-            shared = node_subscription_shares(parts, (each for _, each in kept_drafts.values()))
-            linked_portions[name] = bulk.record_node_counts(conn, portion, nodes, shared)
+            shared = node_delivery_fractions(parts, (each for _, each in kept_drafts.values()))
+            linked_portions[name] = bulk.store_counts_per_node(conn, portion, nodes, shared)
             if len(linked_portions) == len(kept_drafts):
                 bulk.audit_action(
                     conn,
@@ -380,7 +386,7 @@ def _link_node_drafts(
 # Starting and stopping
 
 
-def start(
+def start_action(
     ctx: Context,
     kind: type[B],
     id_: UUID,
@@ -394,13 +400,15 @@ def start(
     The first node's transaction checks the total count and the tenant's replay limit, and writes
     the audit entry.
     """
-    act = partial(ctx.acting, f"{kind.thing}.start", id_, request_params=asked, timeout=timeout)
+    act = partial(
+        ctx.audited_action, f"{kind.thing}.start", id_, request_params=asked, timeout=timeout
+    )
     if not ctx.nodes():
         with act() as (conn, actor):
             return begin(conn, actor=actor)
     action = find_action(ctx, kind, id_)
-    if action.unread:
-        raise ctx.node_away(*action.unread)
+    if action.unreachable_nodes:
+        raise ctx.node_unreachable_error(*action.unreachable_nodes)
     first, *others = action.portions
     with _switch_to_node(ctx, first), act() as (conn, actor):
         _check_not_cancelled(action)
@@ -413,7 +421,7 @@ def start(
         action,
         "start",
         waiting,
-        partial(bulk.start_on_this_node, started=started),
+        partial(bulk.start_portion, started=started),
         logged_as=logged_as,
     )
 
@@ -422,17 +430,17 @@ def change_action_state(
     ctx: Context,
     kind: type[B],
     id_: UUID,
-    verb: bulk.Move,
+    verb: bulk.ActionCommand,
     *,
     asked: Mapping[str, object] | None = None,
 ) -> B:
     """Pause, resume or cancel a bulk action. Resuming also starts its unstarted portions."""
-    act = partial(ctx.acting, f"{kind.thing}.{verb}", id_, request_params=asked)
+    act = partial(ctx.audited_action, f"{kind.thing}.{verb}", id_, request_params=asked)
     if not ctx.nodes():
         with act() as (conn, actor):
             return bulk.pause_resume_or_cancel(conn, kind, id_, verb, actor=actor)
     action = find_action(ctx, kind, id_)
-    from_states, values = bulk.TRANSITIONS[verb]
+    from_states, values = bulk.ACTION_TRANSITIONS[verb]
     is_restart = verb == "resume" and action.started_at is not None
     changeable_states: Collection[str] = [*from_states, "DRAFT"] if is_restart else from_states
     names = _nodes_with_action_state(action, changeable_states)
@@ -442,12 +450,12 @@ def change_action_state(
     ):
         if verb == "resume":
             _check_not_cancelled(action)
-        if not (names or action.unread or action.state == values["state"]):
+        if not (names or action.unreachable_nodes or action.state == values["state"]):
             raise bulk.wrong_state_error(action)
 
     def change_portion_state(conn: Connection[Any]) -> bool:
-        is_started = is_restart and bulk.start_on_this_node(conn, action)
-        return is_started or bulk.change_state_on_node(conn, kind, id_, verb)
+        is_started = is_restart and bulk.start_portion(conn, action)
+        return is_started or bulk.change_portion_state(conn, kind, id_, verb)
 
     return _change_action_on_nodes(ctx, action, verb, names, change_portion_state, logged_as=verb)
 
@@ -459,7 +467,7 @@ def _nodes_with_action_state(action: BulkAction, states: Collection[str]) -> lis
 
 
 def _check_not_cancelled(action: BulkAction) -> None:
-    if "CANCELLED" in action.states:
+    if "CANCELLED" in action.states_on_all_nodes:
         is_fully_cancelled = action.state == "CANCELLED"
         advice = "draft a new one" if is_fully_cancelled else "cancel it again to finish that"
         raise ConflictError(f"This {action.thing} was cancelled; {advice}.")
@@ -475,7 +483,7 @@ def _change_action_on_nodes(
     logged_as: str | None,
 ) -> B:
     """Change the portions on these nodes, with one audit entry. Raise if a node is unreachable."""
-    unreachable = list(action.unread)
+    unreachable = list(action.unreachable_nodes)
     actor = ctx.caller.name
     for index, name in enumerate(names):
         try:
@@ -506,7 +514,7 @@ def _change_action_on_nodes(
     for name in [name for name in action.portions if name not in unreachable][:1]:
         with suppress(DatabaseUnavailableError), _switch_to_node(ctx, name):
             ctx.log_refusal(f"{action.thing}.{verb}", action.id, message)
-    raise PartlyChangedError(message)
+    raise ActionPartlyChangedError(message)
 
 
 def run_discard_batch(ctx: Context, discard: Discard) -> Discard:
@@ -516,7 +524,7 @@ def run_discard_batch(ctx: Context, discard: Discard) -> Discard:
         with ctx.transaction() as conn:
             portion = bulk.lock_action(conn, Discard, discard.id)
             if portion.state == "RUNNING":
-                bulk.discard_batch(conn, portion)
+                bulk.run_discard_batch(conn, portion)
 
     run_on_action_nodes(ctx, discard, run_batch_on_node)
     return find_action(ctx, Discard, discard.id)

@@ -18,7 +18,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.errors import (
     ConflictError,
     ForbiddenError,
-    NodeAwayError,
+    NodeUnreachableError,
     NotFoundError,
     RateLimitedError,
     WrongNodeError,
@@ -33,7 +33,7 @@ from fencepost.store.fleet import (
     edits,
     write_replication_mark,
 )
-from fencepost.store.history.audit import log_action, read_replay_limit_wait
+from fencepost.store.history.audit import log_action, read_replay_rate_limit_wait
 
 log = logging.getLogger(__name__)
 
@@ -116,10 +116,10 @@ class Context(ABC):
     def transaction(self, *, timeout: str | None = None) -> AbstractContextManager[Connection[Any]]:
         """Yield ``conn``, then commit. ``timeout``, if given, overrides the statement timeout."""
 
-    def release(self) -> None:  # noqa: B027 - only pooled connections need releasing
+    def release_connections(self) -> None:  # noqa: B027 - only pooled connections need releasing
         """Return connections to the pool before slow work. They are reacquired when needed."""
 
-    def refuse_used_key(self, conn: Connection[Any]) -> None:  # noqa: B027 - optional, for HTTP
+    def claim_idempotency_key(self, conn: Connection[Any]) -> None:  # noqa: B027 - optional, for HTTP
         """Claim the request's idempotency key in this transaction. Raise if it was used before."""
 
     # The fleet
@@ -135,16 +135,16 @@ class Context(ABC):
 
     @property
     @abstractmethod
-    def node(self) -> Node | None:
+    def current_node(self) -> Node | None:
         """The current node."""
 
     @property
     @abstractmethod
-    def missing(self) -> set[str]:
+    def unreachable_node_names(self) -> set[str]:
         """The names of the unreachable nodes, whose data is missing from results."""
 
     @property
-    def sees_nodes(self) -> bool:
+    def may_see_node_names(self) -> bool:
         """Whether the caller may be told the names of nodes."""
         return self.caller.tenant is None
 
@@ -153,72 +153,72 @@ class Context(ABC):
         """Return the nodes that may have the caller's or ``tenant``'s rows, home node first."""
 
     @abstractmethod
-    def each(
+    def run_on_each_node(
         self, work: Callable[[Connection[Any]], T], among: Sequence[Node] | None = None
     ) -> list[T]:
         """Run ``work`` on each reachable node of ``among``, or of all; return the results in order.
 
         The calls may run concurrently, and ``work`` must open a ``transaction`` to write. Raises
-        NodeAwayError if no node is reachable.
+        NodeUnreachableError if no node is reachable.
         """
 
     @abstractmethod
-    def on(self, node: Node | None) -> AbstractContextManager[None]:
-        """Switch to a node for the length of a ``with`` block. Raises NodeAwayError."""
+    def on_node(self, node: Node | None) -> AbstractContextManager[None]:
+        """Switch to a node for the length of a ``with`` block. Raises NodeUnreachableError."""
 
     @abstractmethod
-    def use(self, node: Node | None) -> None:
-        """Make a node the current one from now on. Raises NodeAwayError."""
+    def switch_to_node(self, node: Node | None) -> None:
+        """Make a node the current one from now on. Raises NodeUnreachableError."""
 
     @abstractmethod
-    def lender(self) -> edits.Lend:
+    def connection_provider(self) -> edits.NodeConnector:
         """Return a thread-safe function that provides a node's connection, bound to no tenant."""
 
     @abstractmethod
-    def node_away(self, *names: str) -> NodeAwayError:
+    def node_unreachable_error(self, *names: str) -> NodeUnreachableError:
         """Return the error that says that these nodes are needed but unreachable."""
 
     @abstractmethod
-    def report_lag(self, outcome: edits.PropagationResult) -> None:
+    def report_lagging_nodes(self, outcome: edits.EditPropagationResult) -> None:
         """Tell the caller which nodes have not yet received its configuration change."""
 
-    def use_owner(self) -> None:
-        """In a fleet, make the owner the current node. Raises NodeAwayError."""
+    def switch_to_owner(self) -> None:
+        """In a fleet, make the owner the current node. Raises NodeUnreachableError."""
         if self.fleet:
-            self.use(self.fleet.owner)
+            self.switch_to_node(self.fleet.owner)
 
-    def read_copied(self, work: Callable[[Connection[Any]], T]) -> T:
+    def query_configuration(self, work: Callable[[Connection[Any]], T]) -> T:
         """Run a query of the configuration, which any node can answer from its copy."""
         return work(self.conn)
 
-    def note_homes(self, homes: Mapping[str | None, Node | None]) -> None:  # noqa: B027 - optional
+    def cache_tenant_nodes(self, homes: Mapping[str | None, Node | None]) -> None:  # noqa: B027 - optional
         """Cache which node accepted each tenant's events. None clears a tenant's entry."""
 
-    def locate(self, lookup: Callable[[Connection[Any]], object]) -> Node | None:
+    def find_node_where(self, lookup: Callable[[Connection[Any]], object]) -> Node | None:
         """Return the first node where the lookup finds something and raises no NotFoundError.
 
-        Without a match, return None, or raise NodeAwayError if a node was unreachable.
+        Without a match, return None, or raise NodeUnreachableError if a node was unreachable.
         """
 
         def node_if_found(conn: Connection[Any]) -> Node | None:
             with suppress(NotFoundError):
-                return self.node if lookup(conn) else None
+                return self.current_node if lookup(conn) else None
             return None
 
         if not self.nodes():
             return None
-        unreachable_before = set(self.missing)
-        node = next(filter(None, self.each(node_if_found)), None)
+        unreachable_before = set(self.unreachable_node_names)
+        node = next(filter(None, self.run_on_each_node(node_if_found)), None)
         if node is not None:
-            self.missing.intersection_update(unreachable_before)
-        elif self.missing:
-            raise self.node_away(*sorted(self.missing))
+            self.unreachable_node_names.intersection_update(unreachable_before)
+        elif self.unreachable_node_names:
+            raise self.node_unreachable_error(*sorted(self.unreachable_node_names))
         return node
 
     # Audited actions and configuration edits
 
     @contextmanager
-    def acting(
+    def audited_action(
         self,
         action: str,
         target: UUID | str | None = None,
@@ -237,10 +237,10 @@ class Context(ABC):
         caller = self.caller
         is_fleet_edit = is_configuration_change(action) and bool(self.fleet)
         if is_fleet_edit:
-            self.use_owner()
+            self.switch_to_owner()
         try:
             with self.transaction(timeout=timeout) as conn:
-                self.refuse_used_key(conn)
+                self.claim_idempotency_key(conn)
                 try:
                     yield conn, caller.name
                 except ObjectInUse as in_use:  # a conflict with rows that a bound caller cannot see
@@ -249,7 +249,7 @@ class Context(ABC):
                     _check_hourly_replay_limit(
                         conn, caller.tenant, self.settings.tenant_replays_per_hour
                     )
-                subjects = edits.list_edited_subjects(conn) if is_fleet_edit else []
+                subjects = edits.list_edited_ids(conn) if is_fleet_edit else []
         except WrongNodeError:
             raise  # the caller retries on the right node
         except ConflictError as error:
@@ -257,7 +257,7 @@ class Context(ABC):
             raise
         # Propagate even an edit that changed nothing: it may repeat one that a node still lacks.
         if is_fleet_edit:
-            self.report_lag(self.put_in_force(subjects or [str(target)]))
+            self.report_lagging_nodes(self.propagate_edits(subjects or [str(target)]))
 
     def log_refusal(
         self,
@@ -281,7 +281,7 @@ class Context(ABC):
                 outcome="refused",
             )
 
-    def put_in_force(self, subjects: Sequence[str] = ()) -> edits.PropagationResult:
+    def propagate_edits(self, subjects: Sequence[str] = ()) -> edits.EditPropagationResult:
         """Propagate all committed configuration edits to the other nodes. This never raises.
 
         The result covers the edits of the objects in ``subjects``, or all edits if that is empty.
@@ -289,15 +289,15 @@ class Context(ABC):
         fleet = self.fleet
         other_node_names = [node.name for node in fleet.nodes[1:]]
         if not other_node_names:
-            return edits.PropagationResult()
-        lend = self.lender()
+            return edits.EditPropagationResult()
+        lend = self.connection_provider()
         try:
             with lend(fleet.owner) as owner:
                 mark = write_replication_mark(owner) or 0
                 owner.commit()
         except Exception as error:  # noqa: BLE001 - the edit is committed, so do not fail now
             log.warning("copies.not_marked error=%r", " ".join(str(error).split()))
-            return edits.PropagationResult(other_node_names, other_node_names)
+            return edits.EditPropagationResult(other_node_names, other_node_names)
         return edits.enforce_edits_on_nodes(
             fleet, lend, mark=mark, subjects=subjects, seconds=REPLICATION_WAIT_SECONDS
         )
@@ -312,7 +312,7 @@ def _check_hourly_replay_limit(conn: Connection[Any], tenant: str, maximum: int)
     """Raise if the replay that this transaction has logged exceeds the tenant's hourly limit."""
     if not maximum:
         raise ForbiddenError("Replays are turned off.")
-    if (wait := read_replay_limit_wait(conn, tenant, maximum)) is not None:
+    if (wait := read_replay_rate_limit_wait(conn, tenant, maximum)) is not None:
         seconds = max(1, math.ceil(wait.total_seconds()))
         raise RateLimitedError(
             f"You have reached the limit on replays ({maximum:,} per hour)."

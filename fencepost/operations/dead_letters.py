@@ -7,8 +7,8 @@ from typing import Any
 
 from psycopg import Connection
 
-from fencepost.deliveries.causes import Causes, merge_causes
-from fencepost.deliveries.dead_letters import DeadGroups, merge_counts, merge_groups
+from fencepost.deliveries.causes import RankedCauses, merge_causes
+from fencepost.deliveries.dead_letters import DeadGroups, merge_dead_letter_counts, merge_groups
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.models import MAX_ROWS_COUNTED
 from fencepost.operations.context import Context
@@ -16,12 +16,12 @@ from fencepost.operations.deliveries import nodes_for_list_filter
 from fencepost.store.each_node import sum_capped_counts
 from fencepost.store.history.deliveries import count_capped
 from fencepost.store.statistics import backlog
-from fencepost.store.statistics.backlog import MAX_DLQ_GROUPS, MAX_DLQ_GROUPS_MERGED
+from fencepost.store.statistics.backlog import MAX_DLQ_GROUPS, MAX_DLQ_GROUPS_FOR_CAUSES
 
 
-def count(ctx: Context, scope: DeliveryFilter) -> int:
+def count_matching(ctx: Context, scope: DeliveryFilter) -> int:
     """Count the deliveries that match a list filter, stopping at ``MAX_ROWS_COUNTED + 1``."""
-    counts = ctx.each(
+    counts = ctx.run_on_each_node(
         lambda conn: count_capped(conn, scope, MAX_ROWS_COUNTED), nodes_for_list_filter(ctx, scope)
     )
     return sum_capped_counts(counts)
@@ -29,7 +29,7 @@ def count(ctx: Context, scope: DeliveryFilter) -> int:
 
 def count_dead_letters(ctx: Context) -> tuple[int, datetime | None]:
     """Return the size of the DLQ, and when it was counted (None if the count is current)."""
-    return merge_counts(ctx.each(backlog.count_dead_letters))
+    return merge_dead_letter_counts(ctx.run_on_each_node(backlog.count_dead_letters))
 
 
 def read_groups(
@@ -41,7 +41,7 @@ def read_groups(
 ) -> DeadGroups:
     """Return up to ``maximum`` groups of the matching dead letters."""
     nodes = nodes_for_list_filter(ctx, scope)
-    tallies = MAX_DLQ_GROUPS_MERGED if len(nodes) > 1 else 0
+    tallies = MAX_DLQ_GROUPS_FOR_CAUSES if len(nodes) > 1 else 0
 
     def read_node_groups(conn: Connection[Any]) -> DeadGroups:
         if timeout is None:
@@ -49,15 +49,17 @@ def read_groups(
         with ctx.transaction(timeout=timeout):
             return backlog.read_dead_letter_groups(conn, scope, maximum=maximum, tallies=tallies)
 
-    return merge_groups(ctx.each(read_node_groups, nodes), maximum)
+    return merge_groups(ctx.run_on_each_node(read_node_groups, nodes), maximum)
 
 
-def read_groups_and_causes(ctx: Context, scope: DeliveryFilter) -> tuple[DeadGroups, Causes]:
+def read_groups_and_causes(ctx: Context, scope: DeliveryFilter) -> tuple[DeadGroups, RankedCauses]:
     """Return the matching dead letters by subscription, and all matching failures by cause."""
 
-    def read_on_node(conn: Connection[Any]) -> tuple[DeadGroups, Causes]:
-        grouped = backlog.read_dead_letter_groups(conn, scope, tallies=MAX_DLQ_GROUPS_MERGED)
+    def read_on_node(conn: Connection[Any]) -> tuple[DeadGroups, RankedCauses]:
+        grouped = backlog.read_dead_letter_groups(conn, scope, tallies=MAX_DLQ_GROUPS_FOR_CAUSES)
         return grouped, backlog.read_failure_causes(conn, scope, grouped)
 
-    groups, causes = zip(*ctx.each(read_on_node, nodes_for_list_filter(ctx, scope)), strict=True)
+    groups, causes = zip(
+        *ctx.run_on_each_node(read_on_node, nodes_for_list_filter(ctx, scope)), strict=True
+    )
     return merge_groups(groups, MAX_DLQ_GROUPS), merge_causes(causes, MAX_DLQ_GROUPS)

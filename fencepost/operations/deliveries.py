@@ -12,7 +12,12 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.deliveries.filters import MAX_TEXT_LENGTH, DeliveryFilter, KeysetPosition, Page
+from fencepost.deliveries.filters import (
+    MAX_SEARCH_TEXT_LENGTH,
+    DeliveryFilter,
+    KeysetPosition,
+    Page,
+)
 from fencepost.deliveries.merging import merge_pages
 from fencepost.errors import ConflictError, NotFoundError, SettingsError
 from fencepost.events import check_tenant
@@ -27,22 +32,22 @@ from fencepost.store.history.events import (
     hash_ref,
     read_producer_identifiers,
 )
-from fencepost.text import check_line
+from fencepost.text import check_single_line_text
 
 
 def switch_to_delivery_node(ctx: Context, id_: UUID) -> UUID:
-    """Switch to the node that has a delivery, and return ``id_``. Raises NodeAwayError."""
-    ctx.use(ctx.locate(lambda conn: deliveries.get_delivery(conn, id_)))
+    """Switch to the node that has a delivery, and return ``id_``. Raises NodeUnreachableError."""
+    ctx.switch_to_node(ctx.find_node_where(lambda conn: deliveries.get_delivery(conn, id_)))
     return id_
 
 
 def switch_to_event_node(ctx: Context, id_: UUID) -> UUID:
     """Switch to the node that has an event, and return ``id_``.
 
-    Raises NodeAwayError or NotFoundError. If a source's row with this id was refused, the message
-    says so.
+    Raises NodeUnreachableError or NotFoundError. If a source's row with this id was refused, the
+    message says so.
     """
-    ctx.use(ctx.locate(lambda conn: get_event(conn, id_)))
+    ctx.switch_to_node(ctx.find_node_where(lambda conn: get_event(conn, id_)))
     try:
         get_event(ctx.conn, id_)
     except NotFoundError as error:
@@ -55,7 +60,10 @@ def switch_to_event_node(ctx: Context, id_: UUID) -> UUID:
 def replay(ctx: Context, id_: UUID, *, reason: str | None = None) -> Delivery:
     """Send a waiting delivery now, or a finished one again with a new set of attempts."""
     switch_to_delivery_node(ctx, id_)
-    with ctx.acting("delivery.replay", id_, request_params={"reason": reason}) as (conn, actor):
+    with ctx.audited_action("delivery.replay", id_, request_params={"reason": reason}) as (
+        conn,
+        actor,
+    ):
         if ctx.caller.is_customer and deliveries.get_delivery(conn, id_).discarded_at:
             raise ConflictError(f"Delivery {id_} was discarded, so it cannot be sent again.")
         return deliveries.replay_delivery(conn, id_, actor=actor, reason=reason)
@@ -64,7 +72,10 @@ def replay(ctx: Context, id_: UUID, *, reason: str | None = None) -> Delivery:
 def discard(ctx: Context, id_: UUID, *, reason: str | None = None) -> Delivery:
     """Stop trying to send a delivery. Bulk replays skip it from then on."""
     switch_to_delivery_node(ctx, id_)
-    with ctx.acting("delivery.discard", id_, request_params={"reason": reason}) as (conn, actor):
+    with ctx.audited_action("delivery.discard", id_, request_params={"reason": reason}) as (
+        conn,
+        actor,
+    ):
         return deliveries.discard_delivery(conn, id_, actor=actor, reason=reason)
 
 
@@ -76,13 +87,13 @@ def nodes_for_list_filter(ctx: Context, scope: DeliveryFilter) -> Sequence[Node]
 
 def list_filter_for_caller(ctx: Context, scope: DeliveryFilter) -> DeliveryFilter:
     """Fill in the list filter's fields that users cannot set, such as the search text's hashes."""
-    as_sent = ctx.settings.conventions.has_own_name and any(
+    as_sent = ctx.settings.conventions.has_custom_header_prefix and any(
         glob.startswith("webhook") for glob in scope.type
     )
     scope = replace(scope, is_bound=ctx.caller.tenant is not None, as_sent=as_sent)
     if (text := scope.q) is None:
         return scope
-    hashes = ctx.each(
+    hashes = ctx.run_on_each_node(
         lambda conn: hash_ref(conn, ctx.keyring, text), nodes_for_list_filter(ctx, scope)
     )
     return replace(scope, ref_hash=tuple(sorted(set().union(*hashes))))
@@ -100,7 +111,7 @@ def list_page(
     replica: Callable[[], Connection[Any]] | None = None,
 ) -> Page[Delivery]:
     """Return a page of the deliveries of all nodes. See the store's ``list_deliveries``."""
-    pages = ctx.each(
+    pages = ctx.run_on_each_node(
         lambda conn: deliveries.list_deliveries(
             replica() if replica else conn,
             scope,
@@ -125,7 +136,7 @@ def reload_deliveries(
     ctx: Context, scope: DeliveryFilter, ids: Sequence[UUID]
 ) -> list[tuple[Delivery, bool]]:
     """Reload deliveries in the order of ``ids``, each with whether it still matches ``scope``."""
-    rows_by_node = ctx.each(
+    rows_by_node = ctx.run_on_each_node(
         lambda conn: deliveries.refresh_deliveries(conn, scope, ids),
         nodes_for_list_filter(ctx, scope),
     )
@@ -136,9 +147,9 @@ def reload_deliveries(
 
 def search(ctx: Context, text: str, *, tenant: str | None = None) -> deliveries.SearchResults:
     """Search all nodes by reference, id, idempotency key, tenant or name, also by prefix."""
-    text = check_line(text, field="q", max_length=MAX_TEXT_LENGTH)
+    text = check_single_line_text(text, field="q", max_length=MAX_SEARCH_TEXT_LENGTH)
     tenant = None if tenant is None else check_tenant(tenant)
-    results = ctx.each(
+    results = ctx.run_on_each_node(
         lambda conn: deliveries.search_exact_or_prefix(
             conn, text, keyring=ctx.keyring, tenant=tenant
         ),
@@ -147,7 +158,7 @@ def search(ctx: Context, text: str, *, tenant: str | None = None) -> deliveries.
     return deliveries.merge_search_results(results)
 
 
-def read_references(
+def read_event_references(
     ctx: Context, scope: DeliveryFilter, rows: Sequence[Delivery]
 ) -> list[tuple[str, ...]]:
     """Return the event references of each delivery. They are empty if no keyring is configured."""
@@ -155,6 +166,6 @@ def read_references(
     identifiers = dict[UUID, ProducerIdentifiers]()
     with suppress(SettingsError):
         read = partial(read_producer_identifiers, keyring=ctx.keyring, event_ids=ids)
-        for node_identifiers in ctx.each(read, nodes_for_list_filter(ctx, scope)):
+        for node_identifiers in ctx.run_on_each_node(read, nodes_for_list_filter(ctx, scope)):
             identifiers |= node_identifiers
     return [identifiers.get(row.event_id, ProducerIdentifiers()).refs for row in rows]

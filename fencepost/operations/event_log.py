@@ -24,8 +24,10 @@ def list_page(
         raise ForbiddenError("To list events, the token needs the scope deliveries too.")
     scope = replace(scope, tenant=ctx.caller.resolve_tenant(scope.tenant))
     keyring = ctx.keyring
-    pages = ctx.each(
+    pages = ctx.run_on_each_node(
         lambda conn: list_events(conn, keyring, scope, limit=limit, after=after, before=before),
         ctx.nodes(scope.tenant),
     )
-    return merge_pages(pages, lambda row: row.position, limit=limit, is_backwards=bool(before))
+    return merge_pages(
+        pages, lambda row: row.keyset_position, limit=limit, is_backwards=bool(before)
+    )

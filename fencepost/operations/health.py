@@ -43,9 +43,7 @@ def read_subscription_health(
     }
 
 
-def try_read_listed_health(
-    ctx: Context, subs: Collection[Subscription]
-) -> Mapping[UUID, Diagnosis]:
+def read_health_or_empty(ctx: Context, subs: Collection[Subscription]) -> Mapping[UUID, Diagnosis]:
     """Return the health of the subscriptions on a list page, or nothing on a database error."""
     with suppress(DatabaseUnavailableError, OperationalError):
         return read_subscription_health(
@@ -54,7 +52,7 @@ def try_read_listed_health(
     return {}
 
 
-def of_tenants(ctx: Context, tenants: Collection[Tenant]) -> Mapping[str, Diagnosis]:
+def read_tenant_health(ctx: Context, tenants: Collection[Tenant]) -> Mapping[str, Diagnosis]:
     """Return each tenant's health, leaving out the tenants whose health cannot be read."""
     ids = [each.id for each in tenants]
     with suppress(DatabaseUnavailableError, OperationalError):
@@ -91,6 +89,6 @@ def _find_unreachable_tenants(
     ctx: Context, tenants: Collection[str | None]
 ) -> Collection[str | None]:
     # A tenant-bound caller cannot look up its node, so if any node is unreachable, assume its own.
-    if ctx.missing and not ctx.sees_nodes:
+    if ctx.unreachable_node_names and not ctx.may_see_node_names:
         return tenants
     return find_unreachable_tenants(ctx, tenants)

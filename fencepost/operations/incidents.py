@@ -14,7 +14,7 @@ from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter, KeysetP
 from fencepost.deliveries.merging import merge_pages
 from fencepost.errors import ConflictError, ForbiddenError
 from fencepost.health.incidents import Incident
-from fencepost.health.story import EDIT_LOOKBACK, IncidentReport
+from fencepost.health.story import EDITS_SHOWN_BEFORE_INCIDENT, IncidentReport
 from fencepost.models import AuditEntry, Replay
 from fencepost.operations import bulk
 from fencepost.operations.audit import list_audit_entries
@@ -47,7 +47,7 @@ def list_page(
 ) -> Page[Incident]:
     """Return a page of incidents, newest first. A tenant-bound caller sees only its incidents."""
     scope = replace(scope, tenant=ctx.caller.resolve_tenant(scope.tenant))
-    pages = ctx.each(
+    pages = ctx.run_on_each_node(
         lambda conn: incidents.list_incidents(conn, scope, limit=limit, after=after, before=before),
         ctx.nodes(scope.tenant),
     )
@@ -58,7 +58,7 @@ def list_page(
 
 def read_incident_report(ctx: Context, id_: UUID) -> IncidentReport:
     """Switch to an incident's node, and read the incident's report. Raises NotFoundError."""
-    ctx.use(ctx.locate(lambda conn: incidents.get_incident(conn, id_)))
+    ctx.switch_to_node(ctx.find_node_where(lambda conn: incidents.get_incident(conn, id_)))
     incident = incidents.get_incident(ctx.conn, id_)
     actions = _read_audit_entries(ctx, incident)
     conn = ctx.conn
@@ -66,16 +66,16 @@ def read_incident_report(ctx: Context, id_: UUID) -> IncidentReport:
     return IncidentReport(
         incident=incident,
         subscription=get_subscription(conn, incident.subscription_id, with_removed=True),
-        account=incidents.count_by_outcome(conn, id_),
+        account=incidents.count_affected_deliveries(conn, id_),
         steps=incidents.read_history(conn, id_),
-        first_failure=incidents.read_failure(
+        first_failure=incidents.read_failed_attempt(
             conn, incident.first_failure_id, incident.first_failure_seq
         ),
-        last_failure=incidents.read_failure(
+        last_failure=incidents.read_failed_attempt(
             conn, incident.last_failure_id, incident.last_failure_seq
         ),
         actions=actions,
-        mail=mail.list_about_incident(conn, id_, tenant, incident.began_at),
+        mail=mail.list_mail_about_incident(conn, id_, tenant, incident.began_at),
         replays=get_actions(conn, Replay, incidents.list_replays(conn, incident)),
         is_tenant_paused=tenant is not None and bool(get_tenant(conn, tenant).paused_reason),
     )
@@ -84,7 +84,9 @@ def read_incident_report(ctx: Context, id_: UUID) -> IncidentReport:
 def _read_audit_entries(ctx: Context, incident: Incident) -> Sequence[AuditEntry]:
     """Return the subscription's latest audit entries from before and during the incident."""
     base_filter = AuditLogFilter(target=str(incident.subscription_id), outcome="done")
-    before = replace(base_filter, since=incident.began_at - EDIT_LOOKBACK, until=incident.began_at)
+    before = replace(
+        base_filter, since=incident.began_at - EDITS_SHOWN_BEFORE_INCIDENT, until=incident.began_at
+    )
     during = replace(base_filter, since=incident.began_at, until=incident.recovered_at)
     entries = [
         *list_audit_entries(ctx, before, limit=_MAX_AUDIT_ENTRIES_BEFORE).rows,
@@ -108,9 +110,9 @@ def send_missing_events(ctx: Context, id_: UUID) -> SendMissingResult:
     if sub.removed_at:
         raise ConflictError("The endpoint was removed, so there is nowhere to send its events.")
     if report.is_paused:
-        with ctx.acting("subscription.resume", sub.id) as (conn, actor):
+        with ctx.audited_action("subscription.resume", sub.id) as (conn, actor):
             resume_subscription(conn, sub.id, actor=actor)
-    replay = _replay_missing_events(ctx, report) if report.account.missing else None
+    replay = _replay_missing_events(ctx, report) if report.account.waiting_or_dead else None
     return SendMissingResult(replay, was_resumed=report.is_paused)
 
 
@@ -136,7 +138,7 @@ def _replay_missing_events(ctx: Context, report: IncidentReport) -> Replay | Non
     draft = bulk.draft_replay(ctx, scope, failed_since=incident.began_at, reason=reason)
     if draft.eligible:
         begin = partial(start_replay, replay_id=draft.id)
-        return bulk.start(ctx, Replay, draft.id, begin, asked={"reason": reason})
+        return bulk.start_action(ctx, Replay, draft.id, begin, asked={"reason": reason})
     unsendable = {
         why: count for why, count in draft.not_eligible.items() if why in _UNSENDABLE_REASONS
     }

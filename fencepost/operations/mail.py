@@ -20,21 +20,21 @@ def queue_test_mail(ctx: Context, recipient: str) -> MailStatus:
         address = ""
     if not address:
         raise InvalidInputError("recipient", "Enter one e-mail address, such as ops@example.com.")
-    ctx.use_owner()
-    with ctx.acting("mail.test") as (conn, actor):
+    ctx.switch_to_owner()
+    with ctx.audited_action("mail.test") as (conn, actor):
         id_ = mail.queue_test_message(conn, address)
         log_change(conn, actor, "mail.test", id_, {"recipient": address})
-        return mail.read_test_status(conn, id_)
+        return mail.read_test_message_status(conn, id_)
 
 
 def read_test_mail_status(ctx: Context, id_: UUID) -> MailStatus:
     """Return the status of a test e-mail, or raise NotFoundError."""
-    ctx.use_owner()
-    return mail.read_test_status(ctx.conn, id_)
+    ctx.switch_to_owner()
+    return mail.read_test_message_status(ctx.conn, id_)
 
 
 def list_unsent_mail(ctx: Context, *, limit: int) -> list[MailStatus]:
     """List the newest messages of all nodes that are waiting or have failed."""
-    by_node = ctx.each(lambda conn: mail.list_unsent(conn, limit))
+    by_node = ctx.run_on_each_node(lambda conn: mail.list_unsent(conn, limit))
     messages = [message for of_node in by_node for message in of_node]
     return sorted(messages, key=lambda message: message.created_at, reverse=True)[:limit]

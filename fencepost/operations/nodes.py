@@ -7,34 +7,38 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.errors import NodeAwayError
+from fencepost.errors import NodeUnreachableError
 from fencepost.operations.context import Context
 from fencepost.store.fleet import Node
 from fencepost.store.fleet.nodes import (
     NodeHealth,
-    Problem,
+    NodeProblemKind,
+    NodeStatus,
     ReplicationSlot,
-    Status,
     read_replication_slots,
     read_status,
 )
 
 ADVICE_BY_PROBLEM: Final = {
-    Problem.AWAY: (
+    NodeProblemKind.AWAY: (
         "The dashboard can neither read its data nor publish for its tenants. Check its server,"
         " and that the dashboard's login can reach its address."
     ),
-    Problem.SLOT_LOST: "It gets no changes. Repair it by running `fencepost node join` again.",
-    Problem.STALE: (
+    NodeProblemKind.SLOT_LOST: (
+        "It gets no changes. Repair it by running `fencepost node join` again."
+    ),
+    NodeProblemKind.STALE: (
         "It holds the webhooks that an edit concerns until that arrives. Check that it can reach"
         " the owner, and look for replication errors in its server's log."
     ),
-    Problem.MOVE_STALLED: (
+    NodeProblemKind.MOVE_STALLED: (
         "The tenant may be unable to publish or send. Run `fencepost tenant move` again. Workers"
         " end such a move only if their login has the role fencepost_owner; see their log."
     ),
-    Problem.NO_WORKERS: "Nothing on it is delivered. Start `fencepost worker` with its address.",
-    Problem.WAL_HELD: (
+    NodeProblemKind.NO_WORKERS: (
+        "Nothing on it is delivered. Start `fencepost worker` with its address."
+    ),
+    NodeProblemKind.WAL_HELD: (
         "The owner's disk fills until it catches up. Bring it back, or remove it with"
         " `fencepost node leave`."
     ),
@@ -44,16 +48,16 @@ ADVICE_BY_PROBLEM: Final = {
 def read_health(ctx: Context) -> list[NodeHealth]:
     """Return each node's state, with the owner first. A single database has no nodes."""
     fleet = ctx.fleet
-    statuses: dict[Node | None, Status] = {}
+    statuses: dict[Node | None, NodeStatus] = {}
     slots: dict[str, ReplicationSlot] = {}
 
     def read_node_status(conn: Connection[Any]) -> None:
-        node = ctx.node
+        node = ctx.current_node
         statuses[node] = read_status(conn)
         if node == fleet.owner:
             slots.update(read_replication_slots(conn, fleet))
 
     if fleet:
-        with suppress(NodeAwayError):
-            ctx.each(read_node_status)
+        with suppress(NodeUnreachableError):
+            ctx.run_on_each_node(read_node_status)
     return [NodeHealth(node, statuses.get(node), slots.get(node.name)) for node in fleet]

@@ -18,7 +18,7 @@ from fencepost.operations import bulk
 from fencepost.operations.context import Context
 from fencepost.operations.deliveries import nodes_for_list_filter
 from fencepost.store.configuration import subscriptions, tenants
-from fencepost.store.each_node import earliest
+from fencepost.store.each_node import earliest_time
 from fencepost.store.history import deliveries
 from fencepost.store.sending import bulk as bulk_store
 
@@ -29,7 +29,7 @@ DISCARD_WAIT_SECONDS: Final = 10.0
 After that, workers finish the discard, and the subscription or tenant stays paused.
 """
 
-_POLL_SECONDS: Final = 0.1
+_DISCARD_POLL_SECONDS: Final = 0.1
 _DISCARD_REASON: Final = "discarded on resuming"
 
 
@@ -68,10 +68,10 @@ def count_waiting_deliveries(ctx: Context, scope: DeliveryFilter) -> WaitingDeli
     count = partial(
         deliveries.count_and_oldest_time, scope=scope, maximum=MAX_DELIVERIES_COUNTED + 1
     )
-    counts_by_node = ctx.each(count, nodes_for_list_filter(ctx, scope))
+    counts_by_node = ctx.run_on_each_node(count, nodes_for_list_filter(ctx, scope))
     return WaitingDeliveries(
         sum(number for number, _ in counts_by_node),
-        earliest(oldest for _, oldest in counts_by_node),
+        earliest_time(oldest for _, oldest in counts_by_node),
     )
 
 
@@ -80,10 +80,10 @@ def resume_subscription(
 ) -> Subscription:
     """Resume or turn on a subscription. With ``discard``, discard its waiting deliveries first."""
     if discard:
-        ctx.use_owner()
+        ctx.switch_to_owner()
         if subscriptions.get_subscription(ctx.conn, id_).state == "paused":
             _discard_backlog(ctx, subscription_backlog_filter(id_), patience)
-    with ctx.acting("subscription.resume", id_) as (conn, actor):
+    with ctx.audited_action("subscription.resume", id_) as (conn, actor):
         return subscriptions.resume_subscription(conn, id_, actor=actor)
 
 
@@ -92,10 +92,10 @@ def resume_tenant(
 ) -> Tenant:
     """Resume a tenant. With ``discard``, discard its waiting deliveries first."""
     if discard:
-        ctx.use_owner()
+        ctx.switch_to_owner()
         if tenants.get_tenant(ctx.conn, tenant).state == "paused":
             _discard_backlog(ctx, tenant_backlog_filter(tenant), patience)
-    with ctx.acting("tenant.resume", tenant) as (conn, actor):
+    with ctx.audited_action("tenant.resume", tenant) as (conn, actor):
         return tenants.resume_tenant(conn, tenant, actor=actor)
 
 
@@ -105,8 +105,8 @@ def _discard_backlog(ctx: Context, scope: DeliveryFilter, max_wait_seconds: floa
     action = bulk.draft_discard(ctx, scope, reason=_DISCARD_REASON)
     if not action.eligible:
         return
-    begin = partial(bulk_store.start, kind=Discard, id_=action.id, confirm=action.eligible)
-    action = bulk.start(ctx, Discard, action.id, begin, asked={"reason": _DISCARD_REASON})
+    begin = partial(bulk_store.start_action, kind=Discard, id_=action.id, confirm=action.eligible)
+    action = bulk.start_action(ctx, Discard, action.id, begin, asked={"reason": _DISCARD_REASON})
     while action.state == "RUNNING" and time.monotonic() < deadline:
         action = _advance_or_poll_discard(ctx, action)
     if action.state != "DONE":
@@ -121,5 +121,5 @@ def _advance_or_poll_discard(ctx: Context, action: Discard) -> Discard:
         return bulk.run_discard_batch(ctx, action)
     # Wait for a worker to run the discard's batches: a tenant's database role cannot, because it
     # lacks the right to set locked deliveries aside.
-    threading.Event().wait(_POLL_SECONDS)
+    threading.Event().wait(_DISCARD_POLL_SECONDS)
     return bulk.find_action(ctx, Discard, action.id)

@@ -25,7 +25,7 @@ def reveal_delivery_payload(ctx: Context, delivery_id: UUID) -> RevealedPayload:
 
     Raises NotFoundError if the delivery or payload is gone, ConflictError if decryption fails.
     """
-    with ctx.acting("payload.reveal", delivery_id) as (conn, actor):
+    with ctx.audited_action("payload.reveal", delivery_id) as (conn, actor):
         try:
             return reveal_payload(conn, ctx.keyring, delivery_id, actor=actor)
         except (KeyUnavailableError, UndecryptableError) as error:
@@ -38,7 +38,7 @@ def reveal_event_payload(ctx: Context, event_id: UUID) -> bytes:
     """Decrypt an event's payload, and audit the access. A token needs the scope ``deliveries``."""
     if ctx.caller.scopes is not None and "deliveries" not in ctx.caller.scopes:
         raise ForbiddenError("To reveal a payload, the token needs the scope deliveries too.")
-    with ctx.acting("payload.reveal", event_id) as (conn, actor):
+    with ctx.audited_action("payload.reveal", event_id) as (conn, actor):
         try:
             payload = read_payload(conn, ctx.keyring, event_id)
         except (KeyUnavailableError, UndecryptableError) as error:
@@ -52,7 +52,7 @@ def reveal_event_payload(ctx: Context, event_id: UUID) -> bytes:
 
 def reveal_transformed_body(ctx: Context, delivery_id: UUID) -> TransformedBody:
     """Decrypt a delivery's transformed body. Audits and raises like ``reveal_delivery_payload``."""
-    with ctx.acting("body.reveal", delivery_id) as (conn, actor):
+    with ctx.audited_action("body.reveal", delivery_id) as (conn, actor):
         delivery = get_delivery(conn, delivery_id)
         try:
             body = bodies.read_transformed_body(conn, ctx.keyring, delivery_id)

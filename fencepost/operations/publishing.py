@@ -11,7 +11,7 @@ from uuid import UUID
 from fencepost.errors import DatabaseUnavailableError, NotFoundError, WrongNodeError
 from fencepost.events import JSON_CONTENT_TYPE
 from fencepost.operations.context import Context
-from fencepost.publish import new_event, publish_sealed_many
+from fencepost.publish import new_event, publish_event_batch
 from fencepost.store.fleet import (
     STALE_COPY_MESSAGE,
     Node,
@@ -22,11 +22,11 @@ from fencepost.store.fleet import (
 from fencepost.store.history.audit import log_change
 
 T = TypeVar("T")
-Homes = Mapping[str | None, Node | None]
+NodeByTenant = Mapping[str | None, Node | None]
 """Each tenant's node, or None on a single database. Events without a tenant go to the owner."""
 
 TENANT_MOVE_WAIT_SECONDS: Final = 5.0
-_POLL_SECONDS: Final = 0.05
+_MOVE_RETRY_SECONDS: Final = 0.05
 
 
 class TenantMovingError(DatabaseUnavailableError):
@@ -38,7 +38,7 @@ class NodeBehindError(DatabaseUnavailableError):
 
 
 def publish_on_tenant_nodes(
-    ctx: Context, tenants: Collection[str | None], publish: Callable[[Homes], T]
+    ctx: Context, tenants: Collection[str | None], publish: Callable[[NodeByTenant], T]
 ) -> T:
     """Call ``publish`` with the tenants' nodes, and again while it raises WrongNodeError."""
     deadline = time.monotonic() + TENANT_MOVE_WAIT_SECONDS
@@ -47,12 +47,12 @@ def publish_on_tenant_nodes(
         try:
             result = publish(homes)
         except WrongNodeError as error:
-            ctx.note_homes(dict.fromkeys(tenants))
+            ctx.cache_tenant_nodes(dict.fromkeys(tenants))
             right_node = _find_node(ctx, error.node)
             if right_node is None or time.monotonic() > deadline:
                 raise _unavailable_error(ctx, error) from error
-            ctx.release()  # do not hold a connection while waiting
-            threading.Event().wait(_POLL_SECONDS)
+            ctx.release_connections()  # do not hold a connection while waiting
+            threading.Event().wait(_MOVE_RETRY_SECONDS)
             # The error names the right node but not the tenant, so with several tenants look their
             # nodes up again.
             if len(tenants) == 1:
@@ -64,19 +64,19 @@ def publish_on_tenant_nodes(
                 _check_nodes_up_to_date(ctx, homes)
             raise
         else:
-            ctx.note_homes(homes)
+            ctx.cache_tenant_nodes(homes)
             return result
 
 
-def publish_by_hand(ctx: Context, event_type: str, payload: bytes, tenant: str | None) -> UUID:
+def publish_manually(ctx: Context, event_type: str, payload: bytes, tenant: str | None) -> UUID:
     """Publish a JSON event that a user has entered, and record the action in the audit log."""
     event = new_event(
         event_type, payload, JSON_CONTENT_TYPE, None, ctx.caller.resolve_tenant(tenant), None, None
     )
 
-    def publish(homes: Homes) -> UUID:
-        with ctx.on(homes[event.tenant]), ctx.acting("event.publish") as (conn, actor):
-            (published,) = publish_sealed_many(conn, [event], producer=ctx.producer())
+    def publish(homes: NodeByTenant) -> UUID:
+        with ctx.on_node(homes[event.tenant]), ctx.audited_action("event.publish") as (conn, actor):
+            (published,) = publish_event_batch(conn, [event], producer=ctx.producer())
             log_change(conn, actor, "event.publish", published.id, {"type": event.event_type})
         return published.id
 
@@ -86,38 +86,38 @@ def publish_by_hand(ctx: Context, event_type: str, payload: bytes, tenant: str |
 def _unavailable_error(ctx: Context, refusal: WrongNodeError) -> DatabaseUnavailableError:
     message = "Events cannot be accepted right now. Try again shortly."
     if is_stale_copy_error(refusal):
-        if ctx.sees_nodes:
+        if ctx.may_see_node_names:
             message = STALE_COPY_MESSAGE
         return NodeBehindError(message)
-    if ctx.sees_nodes:
+    if ctx.may_see_node_names:
         message = str(refusal)
     return TenantMovingError(message)
 
 
-def _check_nodes_up_to_date(ctx: Context, homes: Homes) -> None:
+def _check_nodes_up_to_date(ctx: Context, homes: NodeByTenant) -> None:
     """Raise NodeBehindError if a tenant's node is still waiting for a subscription change."""
-    ctx.release()
+    ctx.release_connections()
     for tenant, node in homes.items():
         if node is not None and not node.is_owner:
-            with ctx.on(node), ctx.lender()(node) as conn:
+            with ctx.on_node(node), ctx.connection_provider()(node) as conn:
                 if edits.are_events_held(conn, tenant):
                     raise NodeBehindError("A recent change is still on its way. Try again shortly.")
 
 
-def _find_tenant_nodes(ctx: Context, tenants: Collection[str | None]) -> Homes:
+def _find_tenant_nodes(ctx: Context, tenants: Collection[str | None]) -> NodeByTenant:
     if not ctx.fleet:
         return dict.fromkeys(tenants)
     if ctx.caller.tenant is not None:  # a tenant-bound connection cannot read tenants' nodes
         return dict.fromkeys(tenants, ctx.nodes()[0])
     homes: dict[str | None, Node | None] = dict.fromkeys(tenants, ctx.fleet.owner)
     if tenant_ids := list(filter(None, tenants)):
-        node_names = ctx.read_copied(lambda conn: read_tenant_home_nodes(conn, tenant_ids))
+        node_names = ctx.query_configuration(lambda conn: read_tenant_home_nodes(conn, tenant_ids))
         for tenant, name in node_names.items():
             homes[tenant] = _find_node(ctx, name)
             if homes[tenant] is None:
-                raise ctx.node_away(name)
-        if len({*homes.values(), ctx.node}) > 1:
-            ctx.release()  # do not hold one node's connection while using another node
+                raise ctx.node_unreachable_error(name)
+        if len({*homes.values(), ctx.current_node}) > 1:
+            ctx.release_connections()  # do not hold one node's connection while using another node
     return homes
 
 

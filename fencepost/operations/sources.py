@@ -10,13 +10,13 @@ from typing import Any, Literal
 from uuid import UUID
 
 from fencepost.deliveries.filters import KeysetPosition, Page
-from fencepost.errors import InvalidInputError, NodeAwayError
+from fencepost.errors import InvalidInputError, NodeUnreachableError
 from fencepost.operations.context import Context
-from fencepost.relay.rows import Refusal, Row
+from fencepost.relay.rows import RefusedRowSummary, Row
 from fencepost.relay.sources import Source, SourceSpec, check_name, check_row_retention
 from fencepost.settings import values
 from fencepost.store.relay import outbox, refusals, sources
-from fencepost.store.relay.refusals import RowSelection
+from fencepost.store.relay.refusals import RefusedRowSelection
 
 
 def parse_source_spec(fields: Mapping[str, Any]) -> SourceSpec:
@@ -38,25 +38,25 @@ def _parse_setting(name: str, read: Callable[[str], str], text: str) -> str:
 
 def check_source_connection(spec: SourceSpec) -> None:
     """Connect to a source from this process, and raise SourceError if it cannot be relayed."""
-    outbox.check_source(spec.url, spec.schema, clock=time.monotonic)
+    outbox.check_source_usable(spec.url, spec.schema, clock=time.monotonic)
 
 
 def list_all(ctx: Context) -> Sequence[Source]:
     """Return all sources, sorted by name."""
-    ctx.use_owner()
+    ctx.switch_to_owner()
     return sources.list_sources(ctx.conn)
 
 
 def get(ctx: Context, name: str) -> Source:
     """Return a source, or raise NotFoundError."""
-    ctx.use_owner()
+    ctx.switch_to_owner()
     return sources.get_source(ctx.conn, name)
 
 
 def add(ctx: Context, spec: SourceSpec) -> Source:
     """Add a source, which a worker then relays."""
-    ctx.use_owner()
-    with ctx.acting("source.add", spec.name) as (conn, actor):
+    ctx.switch_to_owner()
+    with ctx.audited_action("source.add", spec.name) as (conn, actor):
         return sources.add_source(conn, ctx.endpoint_keyring, spec, actor=actor)
 
 
@@ -76,22 +76,22 @@ def spec_with_changes(ctx: Context, name: str, changes: Mapping[str, Any]) -> So
 def update(ctx: Context, spec: SourceSpec) -> Source:
     """Replace the settings of the source of this name."""
     source = get(ctx, spec.name)
-    with ctx.acting("source.update", spec.name) as (conn, actor):
+    with ctx.audited_action("source.update", spec.name) as (conn, actor):
         return sources.update_source(conn, ctx.endpoint_keyring, source, spec, actor=actor)
 
 
 def set_paused(ctx: Context, name: str, *, is_paused: bool) -> Source:
     """Pause or resume a source. While it is paused, its rows wait and nobody connects to it."""
-    ctx.use_owner()
+    ctx.switch_to_owner()
     action = "source.pause" if is_paused else "source.resume"
-    with ctx.acting(action, name) as (conn, actor):
-        return sources.set_paused(conn, name, is_paused=is_paused, actor=actor)
+    with ctx.audited_action(action, name) as (conn, actor):
+        return sources.set_source_paused(conn, name, is_paused=is_paused, actor=actor)
 
 
 def remove(ctx: Context, name: str) -> Source:
     """Remove a source. Its table and the rows in it stay."""
-    ctx.use_owner()
-    with ctx.acting("source.remove", name) as (conn, actor):
+    ctx.switch_to_owner()
+    with ctx.audited_action("source.remove", name) as (conn, actor):
         return sources.remove_source(conn, name, actor=actor)
 
 
@@ -103,7 +103,7 @@ def list_refused_rows(
     code: str | None = None,
     after: KeysetPosition | None = None,
     before: KeysetPosition | None = None,
-) -> Page[Refusal]:
+) -> Page[RefusedRowSummary]:
     """Return a page of a source's refused rows, newest first."""
     source = get(ctx, name)
     return refusals.list_refusals(
@@ -114,32 +114,34 @@ def list_refused_rows(
 def explain_missing_event(ctx: Context, text: str) -> str | None:
     """Return why the source's row with this event id was refused. Tenants always get None."""
     if ctx.caller.tenant is None:
-        with suppress(ValueError, NodeAwayError):
+        with suppress(ValueError, NodeUnreachableError):
             id_ = UUID(text)
-            ctx.use_owner()
+            ctx.switch_to_owner()
             return refusals.explain_missing_event(ctx.conn, id_)
     return None
 
 
-def select_refused_rows(ids: Sequence[UUID], code: str | None, *, select_all: bool) -> RowSelection:
+def select_refused_rows(
+    ids: Sequence[UUID], code: str | None, *, select_all: bool
+) -> RefusedRowSelection:
     """Select refused rows by ids, by code, or all. No choice is an error, rather than all rows."""
     if bool(ids) + bool(code) + select_all != 1:
         raise InvalidInputError("ids", "Choose the rows by either their ids, or a code, or all.")
-    return RowSelection(ids=list(ids) or None, code=code)
+    return RefusedRowSelection(ids=list(ids) or None, code=code)
 
 
 def retry_or_discard_rows(
-    ctx: Context, name: str, verb: Literal["retry", "discard"], selection: RowSelection
+    ctx: Context, name: str, verb: Literal["retry", "discard"], selection: RefusedRowSelection
 ) -> int:
     """Retry or discard refused rows, and return their number."""
     source = get(ctx, name)
-    act = refusals.retry if verb == "retry" else refusals.discard_rows
-    with ctx.acting(f"source.{verb}", name) as (conn, actor):
+    act = refusals.retry_rows if verb == "retry" else refusals.discard_rows
+    with ctx.audited_action(f"source.{verb}", name) as (conn, actor):
         return act(conn, source, selection, actor=actor)
 
 
 def reveal_refused_row(ctx: Context, name: str, id_: UUID) -> Row:
     """Return a refused row as it was written, and log the access."""
     source = get(ctx, name)
-    with ctx.acting("source.reveal", name) as (conn, actor):
+    with ctx.audited_action("source.reveal", name) as (conn, actor):
         return refusals.reveal_refused_row(conn, ctx.keyring, source, id_, actor=actor)

@@ -24,13 +24,13 @@ from fencepost.stats.trends import BacklogTrend
 from fencepost.store.configuration import event_types, tenants
 from fencepost.store.each_node import (
     EachNodeReader,
-    earliest,
-    latest,
+    earliest_time,
+    latest_time,
     merge_by_key,
     sum_capped_counts,
 )
 from fencepost.store.health import alerts, diagnoses
-from fencepost.store.sending.refused_rows import RefusedGroup, read_refused_groups
+from fencepost.store.sending.refused_rows import RefusedRowGroup, read_refused_groups
 from fencepost.store.sending.settlements import read_missing_keys
 from fencepost.store.sending.workers import read_slowdowns
 from fencepost.store.statistics import backlog, figures, trends
@@ -54,7 +54,7 @@ def make_node_query_runner(
             return query(conn)
 
     def run_on_each_node(query: Callable[[Connection[Any]], T], /) -> Sequence[T]:
-        return ctx.each(partial(run_with_timeout, query), ctx.nodes(tenant))
+        return ctx.run_on_each_node(partial(run_with_timeout, query), ctx.nodes(tenant))
 
     return run_on_each_node
 
@@ -63,9 +63,9 @@ class QueryBatch:
     """A batch of queries that run together on each node when the first result is needed."""
 
     def __init__(self, ctx: Context, tenant: str | None = None) -> None:
-        self._each = make_node_query_runner(ctx, tenant)
+        self._run_on_each_node = make_node_query_runner(ctx, tenant)
         self._queries: list[Callable[[Connection[Any]], object]] = []
-        self._answers: list[Sequence[object]] = []  # for each query, the result from each node
+        self._results: list[Sequence[object]] = []  # for each query, the result from each node
 
     def add(
         self, query: Callable[Concatenate[Connection[Any], P], T], *args: P.args, **kwargs: P.kwargs
@@ -76,10 +76,12 @@ class QueryBatch:
         self._queries.append(lambda conn: query(conn, *args, **kwargs))
 
         def merged_result() -> T:
-            if pending_queries := self._queries[len(self._answers) :]:
-                by_node = self._each(lambda conn: [each(conn) for each in pending_queries])
-                self._answers += zip(*by_node, strict=True)
-            parts = self._answers[index]
+            if pending_queries := self._queries[len(self._results) :]:
+                by_node = self._run_on_each_node(
+                    lambda conn: [each(conn) for each in pending_queries]
+                )
+                self._results += zip(*by_node, strict=True)
+            parts = self._results[index]
             merged = merge(parts) if len(parts) > 1 else parts[0]
             return cast("T", merged)
 
@@ -105,8 +107,8 @@ def _merge_tenant_activity(parts: Sequence[TenantActivity]) -> TenantActivity:
         parts[0].endpoints,
         sum_capped_counts(part.backlog for part in parts),
         sum_capped_counts(part.dead_letters for part in parts),
-        earliest(part.failing_since for part in parts),
-        latest(part.last_success_at for part in parts),
+        earliest_time(part.failing_since for part in parts),
+        latest_time(part.last_success_at for part in parts),
         sum_capped_counts(to_erase) if to_erase else None,
     )
 
@@ -117,13 +119,13 @@ def _merge_slowdown(slowdowns: Sequence[EndpointSlowdown]) -> EndpointSlowdown:
 
 
 def _sum_rows_by_reason(
-    key: Callable[[Any], Any], parts: Sequence[Sequence[DeliveriesMissingKey | RefusedGroup]]
-) -> Sequence[DeliveriesMissingKey | RefusedGroup]:
+    key: Callable[[Any], Any], parts: Sequence[Sequence[DeliveriesMissingKey | RefusedRowGroup]]
+) -> Sequence[DeliveriesMissingKey | RefusedRowGroup]:
     """Add up the rows that have the same reason, most frequent first."""
 
     def sum_rows(
-        node_rows: Sequence[DeliveriesMissingKey | RefusedGroup],
-    ) -> DeliveriesMissingKey | RefusedGroup:
+        node_rows: Sequence[DeliveriesMissingKey | RefusedRowGroup],
+    ) -> DeliveriesMissingKey | RefusedRowGroup:
         first = min(node_rows, key=attrgetter("since"))
         return replace(first, count=sum(each.count for each in node_rows))
 
@@ -141,30 +143,34 @@ def _merge_listed_alerts(parts: Sequence[Sequence[Alert]]) -> Sequence[Alert]:
 _MERGE_FUNCTION_BY_QUERY: Final[Mapping[Callable[..., Any], Callable[[Any], Any]]] = {
     alerts.list_alerts: _merge_listed_alerts,
     alerts.read_open_alerts: lambda parts: sorted(chain(*parts), key=attrgetter("opened_at")),
-    backlog.count_fenced_writes: backlog.FencedWriteCount.merged,
-    backlog.count_due_by_subscription: backlog.DueDeliveryCount.merged,
-    backlog.has_workers: any,
-    backlog.read_backlog: backlog.Backlog.merged,
-    backlog.read_subscription_backlogs: partial(merge_by_key, backlog.SubscriptionBacklog.merged),
-    backlog.read_subscription_health: partial(merge_by_key, backlog.SubscriptionHealth.merged),
+    backlog.count_fenced_writes: backlog.FencedWriteCount.merge_from_nodes,
+    backlog.count_due_by_subscription: backlog.DueDeliveryCount.merge_from_nodes,
+    backlog.has_running_workers: any,
+    backlog.read_backlog: backlog.Backlog.merge_from_nodes,
+    backlog.read_subscription_backlogs: partial(
+        merge_by_key, backlog.SubscriptionBacklog.merge_from_nodes
+    ),
+    backlog.read_subscription_health: partial(
+        merge_by_key, backlog.SubscriptionHealth.merge_from_nodes
+    ),
     backlog.read_last_failures: partial(merge_by_key, partial(max, key=attrgetter("at"))),
-    backlog.read_failure_streaks: partial(merge_by_key, backlog.FailureStreak.merged),
+    backlog.read_failure_streaks: partial(merge_by_key, backlog.FailureStreak.merge_from_nodes),
     diagnoses.read_diagnoses: diagnoses.merge_diagnoses,
     diagnoses.read_diagnoses_of_tenants: diagnoses.merge_diagnoses,
-    diagnoses.survey_subscription_health: diagnoses.merge_surveys,
-    event_types.list_entries: event_types.merge_entries,
-    figures.read_figures: Figures.added_up,
-    figures.read_subscription_figures: partial(merge_by_key, Figures.added_up),
-    figures.read_change_checksum: sum,
-    figures.read_time_series: TimeSeries.added_up,
-    figures.read_subscription_series: partial(merge_by_key, Figures.added_up),
+    diagnoses.survey_subscription_health: diagnoses.merge_health_surveys,
+    event_types.list_catalogue_entries: event_types.merge_catalogue_entries,
+    figures.read_figures: Figures.sum_of,
+    figures.read_subscription_figures: partial(merge_by_key, Figures.sum_of),
+    figures.read_rollup_checksum: sum,
+    figures.read_time_series: TimeSeries.sum_of,
+    figures.read_subscription_series: partial(merge_by_key, Figures.sum_of),
     read_missing_keys: partial(_sum_rows_by_reason, attrgetter("why")),
     read_refused_groups: partial(_sum_rows_by_reason, attrgetter("step", "error")),
     read_slowdowns: partial(merge_by_key, _merge_slowdown),
     tenants.read_activity: _merge_tenant_activity,
-    trends.list_overdue: trends.merge_overdue,
+    trends.list_overdue_deliveries: trends.merge_overdue_deliveries,
     trends.read_oldest_outbox_event: lambda heads: min(
         filter(None, heads), key=attrgetter("created_at"), default=None
     ),
-    trends.read_backlog_trend: BacklogTrend.added_up,
+    trends.read_backlog_trend: BacklogTrend.sum_of,
 }

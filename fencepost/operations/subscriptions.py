@@ -18,23 +18,23 @@ from fencepost.errors import (
 from fencepost.events import check_globs
 from fencepost.models import Subscription
 from fencepost.operations.context import Context
-from fencepost.operations.publishing import Homes, publish_on_tenant_nodes
+from fencepost.operations.publishing import NodeByTenant, publish_on_tenant_nodes
 from fencepost.store.configuration import subscriptions
 from fencepost.store.history.audit import log_action
 from fencepost.store.publishing.publish import publish_test_event
 from fencepost.store.sending import bodies
 from fencepost.subscriptions import signing, templates
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.options import MAX_EVENT_TYPES, OPTIONS, SubscriptionOptions
+from fencepost.subscriptions.options import MAX_EVENT_TYPE_PATTERNS, OPTIONS, SubscriptionOptions
 from fencepost.subscriptions.spec import (
     WRITABLE_FIELDS,
     SubscriptionChange,
     SubscriptionSpec,
     check_expressions,
-    read_change,
-    read_expression,
-    read_spec,
-    read_tenant,
+    parse_expression,
+    parse_subscription_change,
+    parse_subscription_spec,
+    parse_tenant,
 )
 
 MAX_TEST_EVENTS_PER_MINUTE: Final = 30
@@ -46,11 +46,11 @@ CUSTOMER_EDITABLE_FIELDS: Final = frozenset(
     if name not in OPTIONS or OPTIONS[name].by_customers
 )
 
-Review = Callable[[SubscriptionOptions, Subscription | None], object]
+BeforeSaveHook = Callable[[SubscriptionOptions, Subscription | None], object]
 """A hook called with the new options and the old subscription before saving. It may raise."""
 
 
-class DuplicateError(ConflictError):
+class DuplicateSubscriptionError(ConflictError):
     """The tenant already has a subscription with the same name and URL."""
 
     def __init__(self, existing: Subscription) -> None:
@@ -70,7 +70,7 @@ def add(
     fields: Mapping[str, Any],
     *,
     if_exists: Literal["add", "keep", "refuse"] = "refuse",
-    review: Review | None = None,
+    review: BeforeSaveHook | None = None,
 ) -> AddedSubscription:
     """Validate and add a subscription.
 
@@ -82,15 +82,17 @@ def add(
     )
     _check_customer_scheme(ctx, fields)
     tenant = ctx.caller.resolve_tenant(fields.get("tenant"))
-    spec = read_spec({**fields, "tenant": tenant}, endpoint_rules(ctx), ctx.settings.conventions)
-    with ctx.acting("subscription.add") as (conn, _):
+    spec = parse_subscription_spec(
+        {**fields, "tenant": tenant}, endpoint_rules(ctx), ctx.settings.conventions
+    )
+    with ctx.audited_action("subscription.add") as (conn, _):
         duplicate = None
         if if_exists != "add" or ctx.caller.is_customer:
             duplicate = subscriptions.find_duplicate(conn, ctx.endpoint_keyring, spec)
         if duplicate:
             if if_exists == "keep":
                 return AddedSubscription(duplicate, None)
-            raise DuplicateError(duplicate)
+            raise DuplicateSubscriptionError(duplicate)
         if review:
             review(spec.terms, None)
         return insert_validated(ctx, spec)
@@ -102,17 +104,19 @@ def update(
     fields: Mapping[str, Any],
     *,
     merge: Callable[[dict[str, Any], Subscription], dict[str, Any]] | None = None,
-    review: Review | None = None,
+    review: BeforeSaveHook | None = None,
 ) -> Subscription:
     """Validate and save changed fields. ``merge`` can fill them in from the stored subscription."""
     _check_customer_fields(ctx, fields)
-    ctx.release()  # free the connection, because checking an expression can take seconds
+    ctx.release_connections()  # checking an expression can take seconds
     checked_fields = check_expressions(fields)
-    with ctx.acting("subscription.update", id_) as (conn, _):
+    with ctx.audited_action("subscription.update", id_) as (conn, _):
         old = subscriptions.lock_subscription(conn, id_)
         _check_customer_scheme(ctx, fields, old)
         merged_fields = merge(checked_fields, old) if merge else checked_fields
-        change = read_change(merged_fields, old, endpoint_rules(ctx), ctx.settings.conventions)
+        change = parse_subscription_change(
+            merged_fields, old, endpoint_rules(ctx), ctx.settings.conventions
+        )
         if review:
             review(change.terms, old)
         return save_change(ctx, old, change)
@@ -148,7 +152,7 @@ def set_secret(ctx: Context, id_: UUID, secret: str) -> None:
 
 def endpoint_rules(ctx: Context) -> EndpointRules:
     """Return the rules for endpoint URLs, with error messages worded for the caller."""
-    return ctx.settings.endpoint_rules.for_actor(ctx.caller.tenant)
+    return ctx.settings.endpoint_rules.for_bound_tenant(ctx.caller.tenant)
 
 
 def endpoint_limit_message(ctx: Context) -> str | None:
@@ -162,15 +166,15 @@ def endpoint_limit_message(ctx: Context) -> str | None:
     return f"You have reached your endpoint limit of {maximum}. Remove one, or contact support."
 
 
-def host_of(url: str) -> str:
+def host_of_url(url: str) -> str:
     """Return the host of a URL that may yet turn out to be invalid."""
     host = re.search(r"://([a-z0-9._-]{1,110})", url.lower())
     return host[1] if host else "endpoint"
 
 
-def default_name(ctx: Context, url: str, *, own_id: UUID | None = None) -> str:
+def default_endpoint_name(ctx: Context, url: str, *, own_id: UUID | None = None) -> str:
     """Name an endpoint after its host, adding a number if another endpoint has that name."""
-    name = host_of(url)
+    name = host_of_url(url)
     numbers = itertools.count(2)
     while True:
         namesake_ids = set(subscriptions.list_ids_by_name(ctx.conn, name, ctx.caller.tenant)) - {
@@ -180,7 +184,7 @@ def default_name(ctx: Context, url: str, *, own_id: UUID | None = None) -> str:
         # Keep a taken name if the URL matches too, so that the endpoint is refused as a duplicate.
         if not namesake_ids or (own_id is None and url in urls):
             return name
-        name = f"{host_of(url)} ({next(numbers)})"
+        name = f"{host_of_url(url)} ({next(numbers)})"
 
 
 def _check_customer_fields(ctx: Context, fields: Mapping[str, Any]) -> None:
@@ -200,7 +204,7 @@ def _check_customer_fields(ctx: Context, fields: Mapping[str, Any]) -> None:
 def customer_signature_schemes(ctx: Context, current: Subscription | None = None) -> list[str]:
     """Return the signature schemes open to a customer, including the endpoint's past ones."""
     conventions = ctx.settings.conventions
-    allowed_schemes = {*signing.STANDARD_SCHEMES, conventions.scheme}
+    allowed_schemes = {*signing.STANDARD_WEBHOOKS_SCHEMES, conventions.default_signature_scheme}
     if current:
         allowed_schemes |= {current.signature_scheme, *(current.former_signatures or ())}
     if templates.needs_secret((current or conventions).header_templates):
@@ -219,10 +223,10 @@ def _check_customer_scheme(
 def _check_url_may_change(ctx: Context, id_: UUID) -> None:
     """Refuse a URL change while deliveries from before the subscription had a tenant are pending.
 
-    On a single database a trigger does this check. Raises ConflictError or NodeAwayError.
+    On a single database a trigger does this check. Raises ConflictError or NodeUnreachableError.
     """
     for node in ctx.fleet:
-        with ctx.on(node), ctx.lender()(node) as conn:
+        with ctx.on_node(node), ctx.connection_provider()(node) as conn:
             if not subscriptions.check_url_change_allowed(conn, id_):
                 return
 
@@ -239,7 +243,7 @@ def rotate_secret(
     if ctx.caller.is_customer and overlap > MAX_CUSTOMER_SECRET_OVERLAP:
         longest = MAX_CUSTOMER_SECRET_OVERLAP.total_seconds()
         raise ForbiddenError(f"An old secret can stay valid for {longest:.0f} s at most.")
-    with ctx.acting("subscription.rotate_secret", id_) as (conn, actor):
+    with ctx.audited_action("subscription.rotate_secret", id_) as (conn, actor):
         return subscriptions.rotate_secret(
             conn, ctx.endpoint_keyring, id_, overlap=overlap, actor=actor, secret=secret
         )
@@ -248,8 +252,11 @@ def rotate_secret(
 def send_test_event(ctx: Context, id_: UUID, event_type: str | None = None) -> UUID:
     """Publish a test event, and return its id. Tenants are rate limited, on their home node."""
 
-    def publish_on_home_node(homes: Homes) -> UUID:
-        with ctx.on(homes[tenant]), ctx.acting("subscription.test", id_) as (conn, actor):
+    def publish_on_home_node(homes: NodeByTenant) -> UUID:
+        with (
+            ctx.on_node(homes[tenant]),
+            ctx.audited_action("subscription.test", id_) as (conn, actor),
+        ):
             if ctx.caller.tenant is not None:
                 subscriptions.lock_tenant_quota(conn, ctx.caller.tenant)
                 recent_tests = subscriptions.count_recent_test_events(conn, ctx.caller.tenant)
@@ -270,7 +277,7 @@ def send_test_event(ctx: Context, id_: UUID, event_type: str | None = None) -> U
     return publish_on_tenant_nodes(ctx, [tenant], publish_on_home_node)
 
 
-def try_expressions(ctx: Context, fields: Mapping[str, Any]) -> list[bodies.ExpressionTrial]:
+def try_expressions(ctx: Context, fields: Mapping[str, Any]) -> list[bodies.ExpressionTrialResult]:
     """Try the filter and transform of a ``shapes.TrialRequest`` on past events, and audit that.
 
     The audit log omits the expressions, which may quote a payload or hold a receiver's key.
@@ -279,24 +286,24 @@ def try_expressions(ctx: Context, fields: Mapping[str, Any]) -> list[bodies.Expr
         raise ForbiddenError(
             "A trial reveals payloads, so the token needs the scope deliveries too."
         )
-    tenant = ctx.caller.resolve_tenant(read_tenant(fields.get("tenant")))
+    tenant = ctx.caller.resolve_tenant(parse_tenant(fields.get("tenant")))
     types = fields.get("event_types") or ["*"]
-    event_types = check_globs(types, field="event_types", maximum=MAX_EVENT_TYPES)
-    ctx.release()  # free the connection, because checking expressions can take seconds
+    event_types = check_globs(types, field="event_types", maximum=MAX_EVENT_TYPE_PATTERNS)
+    ctx.release_connections()  # free the connection, because checking expressions can take seconds
     terms = SubscriptionOptions(
         name="",
         tenant=tenant,
         event_types=event_types,
-        filter=read_expression("filter", fields.get("filter")),
-        transform=read_expression("transform", fields.get("transform")),
-        transform_content_type=OPTIONS["transform_content_type"].read(
+        filter=parse_expression("filter", fields.get("filter")),
+        transform=parse_expression("transform", fields.get("transform")),
+        transform_content_type=OPTIONS["transform_content_type"].validate_or_default(
             fields.get("transform_content_type")
         ),
     )
-    trials = try_on_recent_events(
-        ctx, terms, min(fields.get("limit", bodies.DEFAULT_TRIAL_EVENTS), bodies.MAX_TRIAL_EVENTS)
+    trials = try_expressions_on_events(
+        ctx, terms, min(fields.get("limit", bodies.DEFAULT_SAMPLE_EVENTS), bodies.MAX_SAMPLE_EVENTS)
     )
-    with ctx.acting("subscription.try") as (conn, actor):
+    with ctx.audited_action("subscription.try") as (conn, actor):
         log_action(
             conn,
             actor=actor,
@@ -308,20 +315,22 @@ def try_expressions(ctx: Context, fields: Mapping[str, Any]) -> list[bodies.Expr
     return trials
 
 
-def try_on_recent_events(
-    ctx: Context, terms: SubscriptionOptions, limit: int = bodies.DEFAULT_TRIAL_EVENTS
-) -> list[bodies.ExpressionTrial]:
+def try_expressions_on_events(
+    ctx: Context, terms: SubscriptionOptions, limit: int = bodies.DEFAULT_SAMPLE_EVENTS
+) -> list[bodies.ExpressionTrialResult]:
     """Try a filter and transform on the newest events of their types. Results reveal payloads."""
-    samples_by_node = ctx.each(
+    samples_by_node = ctx.run_on_each_node(
         lambda conn: bodies.read_sample_events(
             conn, ctx.keyring, event_types=terms.event_types, tenant=terms.tenant, limit=limit
         ),
         ctx.nodes(terms.tenant),
     )
-    ctx.release()
+    ctx.release_connections()
     by_id = {}
     for sample in itertools.chain.from_iterable(samples_by_node):
-        event_id = sample.event_id if isinstance(sample, bodies.ExpressionTrial) else sample.id
+        event_id = (
+            sample.event_id if isinstance(sample, bodies.ExpressionTrialResult) else sample.id
+        )
         by_id[event_id] = sample
     newest = [by_id[id_] for id_ in sorted(by_id, reverse=True)[:limit]]
     return bodies.try_expressions_on_samples(newest, terms, owner=terms.tenant or "")

@@ -9,13 +9,13 @@ from typing import Any
 
 from psycopg import Connection
 
-from fencepost.errors import NodeAwayError, NotFoundError
+from fencepost.errors import NodeUnreachableError, NotFoundError
 from fencepost.events import EVERY_TENANT
 from fencepost.models import Tenant, TenantActivity
 from fencepost.operations.context import Context
 from fencepost.operations.statistics import QueryBatch
 from fencepost.store.configuration import tenants
-from fencepost.store.each_node import latest
+from fencepost.store.each_node import latest_time
 from fencepost.store.fleet import read_tenant_home_nodes
 
 
@@ -31,27 +31,27 @@ def create(
     request_params = dict(limits)
     if node:
         request_params["node"] = node
-    with ctx.acting("tenant.create", id_, request_params=request_params) as (conn, actor):
+    with ctx.audited_action("tenant.create", id_, request_params=request_params) as (conn, actor):
         with suppress(NotFoundError):
             if ctx.fleet and tenants.get_tenant(conn, id_).removed_at:
                 for tenant_node in ctx.nodes(id_):
-                    with ctx.on(tenant_node):
+                    with ctx.on_node(tenant_node):
                         tenants.require_erasure_scan_done(ctx.conn, id_)
         return tenants.create_tenant(conn, id_, limits, node=node, actor=actor)
 
 
 def remove(ctx: Context, id_: str, *, batches: int = 1) -> Tenant:
     """Remove a tenant, and erase the first ``batches`` of its data. Workers erase the rest."""
-    with ctx.acting("tenant.remove", id_) as (conn, actor):
+    with ctx.audited_action("tenant.remove", id_) as (conn, actor):
         removed = tenants.remove_tenant(conn, id_, actor=actor)
 
     def erase_batch_on_node(_: Connection[Any]) -> int:
         with ctx.transaction() as conn:
             return tenants.erase_batch(conn, id_)
 
-    with suppress(NodeAwayError):
+    with suppress(NodeUnreachableError):
         for _ in range(batches):
-            if not any(ctx.each(erase_batch_on_node)):
+            if not any(ctx.run_on_each_node(erase_batch_on_node)):
                 break
         return read(ctx, id_)
     return replace(removed, erased_at=None)
@@ -74,10 +74,10 @@ def with_erasure_status(ctx: Context, tenant: Tenant) -> Tenant:
 
     nodes = ctx.nodes(tenant.id)
     times = []
-    with suppress(NodeAwayError):
-        times = [each.erased_at for each in ctx.each(read_tenant_on_node, nodes)]
+    with suppress(NodeUnreachableError):
+        times = [each.erased_at for each in ctx.run_on_each_node(read_tenant_on_node, nodes)]
     is_done = all(times) and len(times) == len(nodes)
-    return replace(tenant, erased_at=latest(times) if is_done else None)
+    return replace(tenant, erased_at=latest_time(times) if is_done else None)
 
 
 def read_activity(ctx: Context, tenant: Tenant) -> TenantActivity:
@@ -87,10 +87,10 @@ def read_activity(ctx: Context, tenant: Tenant) -> TenantActivity:
 
 def find_unreachable_tenants(ctx: Context, ids: Collection[str | None]) -> Mapping[str | None, str]:
     """Map each of these tenants whose home node is unreachable to that node's name."""
-    if not ctx.missing or not ctx.sees_nodes:
+    if not ctx.unreachable_node_names or not ctx.may_see_node_names:
         return {}
     tenant_ids = [id_ for id_ in ids if id_ and id_ != EVERY_TENANT]
     homes = dict.fromkeys(tenant_ids, ctx.fleet.owner.name) | read_tenant_home_nodes(
         ctx.conn, tenant_ids
     )
-    return {id_: name for id_, name in homes.items() if name in ctx.missing}
+    return {id_: name for id_, name in homes.items() if name in ctx.unreachable_node_names}

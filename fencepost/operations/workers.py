@@ -13,7 +13,7 @@ from fencepost.models import FencedWrite, Worker
 from fencepost.operations.context import Context
 from fencepost.store.sending.workers import health_of, list_fenced_writes, list_workers
 
-_MAX_FENCED_WRITES: Final = 50
+_MAX_FENCED_WRITES_LISTED: Final = 50
 
 
 class WorkerWithHealth(NamedTuple):
@@ -37,14 +37,14 @@ def read_workers(ctx: Context, now: datetime, *, with_fenced: bool = True) -> Wo
     """Load the workers of all reachable nodes."""
 
     def read_node_workers(conn: Connection[Any]) -> WorkersOverview:
-        name = ctx.node.name if ctx.node else None
+        name = ctx.current_node.name if ctx.current_node else None
         rows = [WorkerWithHealth(row, health_of(row, now), name) for row in list_workers(conn)]
         is_served = any(each.health in {"alive", "late"} for each in rows)
-        fenced = list_fenced_writes(conn, limit=_MAX_FENCED_WRITES) if with_fenced else []
+        fenced = list_fenced_writes(conn, limit=_MAX_FENCED_WRITES_LISTED) if with_fenced else []
         unserved: list[str | None] = [] if is_served else [name]
         return WorkersOverview(rows, fenced, unserved)
 
-    return _merge_node_results(ctx.each(read_node_workers))
+    return _merge_node_results(ctx.run_on_each_node(read_node_workers))
 
 
 def _merge_node_results(parts: Sequence[WorkersOverview]) -> WorkersOverview:
@@ -54,7 +54,7 @@ def _merge_node_results(parts: Sequence[WorkersOverview]) -> WorkersOverview:
     fenced = [each for part in parts for each in part.fenced]
     return WorkersOverview(
         sorted(rows, key=_worker_sort_key),
-        sorted(fenced, key=lambda each: each.noted_at, reverse=True)[:_MAX_FENCED_WRITES],
+        sorted(fenced, key=lambda each: each.noted_at, reverse=True)[:_MAX_FENCED_WRITES_LISTED],
         [name for part in parts for name in part.unserved],
     )
 

@@ -50,14 +50,16 @@ class Inbox:
             NotInTransactionError: No transaction is open.
             TypeError: The connection is unsupported or asynchronous.
         """
-        parameters = self._read(headers)
-        ((is_first,),) = connections.join(self._connection)(_SQL.record_request, parameters)
+        parameters = self._sql_params(headers)
+        ((is_first,),) = connections.join_transaction(self._connection)(
+            _SQL.record_request, parameters
+        )
         return bool(is_first)
 
     async def aonce(self, headers: Headers) -> bool:
         """Like ``once``, for an asynchronous connection."""
-        parameters = self._read(headers)
-        run = await connections.join_async(self._connection)
+        parameters = self._sql_params(headers)
+        run = await connections.join_transaction_async(self._connection)
         ((is_first,),) = await run(_SQL.record_request, parameters)
         return bool(is_first)
 
@@ -71,15 +73,15 @@ class Inbox:
             The number deleted, at most ``limit`` to keep the transaction short. Commit and call
                 again until it returns 0.
         """
-        run = connections.join(self._connection)
+        run = connections.join_transaction(self._connection)
         ((count,),) = run(_SQL.purge, {"older_than": older_than, "limit": limit})
         return int(count)
 
     async def apurge(self, older_than: timedelta, *, limit: int = 10_000) -> int:
         """Like ``purge``, for an asynchronous connection."""
-        run = await connections.join_async(self._connection)
+        run = await connections.join_transaction_async(self._connection)
         ((count,),) = await run(_SQL.purge, {"older_than": older_than, "limit": limit})
         return int(count)
 
-    def _read(self, headers: Headers) -> dict[str, object]:
+    def _sql_params(self, headers: Headers) -> dict[str, object]:
         return {"endpoint": str(self._endpoint).encode(), "webhook_id": message_id_of(headers)}

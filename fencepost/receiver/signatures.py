@@ -23,22 +23,22 @@ _WHSEC_PREFIX: Final = "whsec_"
 _PUBLIC_KEY_PREFIX: Final = "whpk_"
 _PUBLIC_KEY_BYTES: Final = 32
 # The most Ed25519 signatures to check in one request, because each check hashes the whole body.
-_MAX_SIGNATURES: Final = 20
+_MAX_ED25519_SIGNATURES: Final = 20
 _SIGNED_CONTENT_PATTERN: Final = re.compile(r"body|(.*)timestamp(_ms)?(.*)body", re.DOTALL)
 _MESSAGE_ID_PATTERN: Final = re.compile(r"[A-Za-z0-9_-]{1,255}")
 _UNIX_SECONDS_PATTERN: Final = re.compile(r"[0-9]{1,12}")
 
-_Text: TypeAlias = str | bytes
-_Pairs: TypeAlias = Iterable[tuple[_Text, _Text | Iterable[_Text]]]
+_StrOrBytes: TypeAlias = str | bytes
+_HeaderPairs: TypeAlias = Iterable[tuple[_StrOrBytes, _StrOrBytes | Iterable[_StrOrBytes]]]
 
 
 class _HasItems(Protocol):
     """A mapping or similar object, such as Flask's headers."""
 
-    def items(self) -> _Pairs: ...
+    def items(self) -> _HeaderPairs: ...
 
 
-Headers: TypeAlias = _HasItems | _Pairs
+Headers: TypeAlias = _HasItems | _HeaderPairs
 """An object with ``items()``, or pairs of a case-insensitive name and one or more values.
 
 Names and values may be bytes, as in ASGI. AWS Lambda's ``headers`` and ``multiValueHeaders`` work.
@@ -128,8 +128,8 @@ def verify(
         ValueError: ``secrets`` is empty or invalid for the scheme. This is a configuration error.
         TypeError: ``body`` was already parsed.
     """
-    secret_list = _read_secrets(secrets)
-    body = _read_body(body)
+    secret_list = _normalize_secrets(secrets)
+    body = _body_as_bytes(body)
     custom_scheme = scheme if isinstance(scheme, Custom) else _SINGLE_SIGNATURE_SCHEMES.get(scheme)
     if custom_scheme:
         signed_at = _verify_single_signature(
@@ -171,9 +171,9 @@ def _verify_standard_webhook(body: bytes, headers: Headers, secrets: list[str], 
     ]
     message_id = message_id_of(headers, f"{family}-id")
     timestamp = _check_unix_seconds(
-        header_of(headers, f"{family}-timestamp"), f"{family}-timestamp"
+        require_header(headers, f"{family}-timestamp"), f"{family}-timestamp"
     )
-    entries = header_of(headers, f"{family}-signature").split(" ")
+    entries = require_header(headers, f"{family}-signature").split(" ")
     hmac_signatures = [text.removeprefix("v1,") for text in entries if text.startswith("v1,")]
     ed25519_signatures = [text.removeprefix("v1a,") for text in entries if text.startswith("v1a,")]
     if not hmac_signatures and not (ed25519_signatures and public_keys):
@@ -199,7 +199,7 @@ def _verify_single_signature(
     if scheme.content != "body":
         if not scheme.timestamp_header:
             raise ValueError("a signed timestamp needs its timestamp_header")
-        timestamp = header_of(headers, scheme.timestamp_header)
+        timestamp = require_header(headers, scheme.timestamp_header)
         if not re.fullmatch(r"[0-9]{1,15}", timestamp):
             raise MalformedHeaderError(
                 f"the header {scheme.timestamp_header} has no time since 1970"
@@ -207,7 +207,7 @@ def _verify_single_signature(
         body = f"{content[1]}{timestamp}{content[3]}".replace("\\n", "\n").encode() + body
         units_per_second = 1000 if content[2] else 1
         signed_at = int(timestamp) / units_per_second
-    value = header_of(headers, scheme.header)
+    value = require_header(headers, scheme.header)
     if not value.startswith(scheme.prefix):
         raise MalformedHeaderError(
             f"the header {scheme.header} does not begin with {scheme.prefix}"
@@ -225,18 +225,18 @@ def _require_signature_match(is_match: object) -> None:
         raise NoMatchError("no signature matches: the secret is wrong or the body was changed")
 
 
-def _read_secrets(secrets: object) -> list[str]:
-    is_several = isinstance(secrets, Iterable) and not isinstance(secrets, _Text)
+def _normalize_secrets(secrets: object) -> list[str]:
+    is_several = isinstance(secrets, Iterable) and not isinstance(secrets, _StrOrBytes)
     secret_list = list(cast("Iterable[Any]", secrets)) if is_several else [cast("Any", secrets)]
     if not secret_list or None in secret_list:
         raise ValueError("there is no secret to verify with; is its variable unset?")
-    if not all(isinstance(one, _Text) for one in secret_list):
+    if not all(isinstance(one, _StrOrBytes) for one in secret_list):
         raise ValueError("a secret must be str or bytes")
     texts = (secret if isinstance(secret, str) else secret.decode() for secret in secret_list)
     return [text.strip() for text in texts]
 
 
-def _read_body(body: object) -> bytes:
+def _body_as_bytes(body: object) -> bytes:
     if isinstance(body, str):
         return body.encode(errors="surrogatepass")
     if isinstance(body, bytes | bytearray | memoryview):
@@ -244,13 +244,13 @@ def _read_body(body: object) -> bytes:
     raise TypeError(f"pass the request's raw body as bytes, not a {type(body).__name__}")
 
 
-def header_of(headers: Headers, name: str) -> str:
+def require_header(headers: Headers, name: str) -> str:
     """Return a required header. Reject a repeated one, which two parsers could read differently."""
     pairs = headers.items() if hasattr(headers, "items") else headers
     values: list[str] = []
     for key, entry in pairs:
         if _decode_if_bytes(key).lower() == name.lower():
-            raw_values = [entry] if isinstance(entry, _Text) else entry
+            raw_values = [entry] if isinstance(entry, _StrOrBytes) else entry
             values.extend(map(_decode_if_bytes, raw_values))
     if not values:
         raise MissingHeaderError(f"there is no header {name}")
@@ -259,7 +259,7 @@ def header_of(headers: Headers, name: str) -> str:
     return values[0]
 
 
-def _decode_if_bytes(value: _Text) -> str:
+def _decode_if_bytes(value: _StrOrBytes) -> str:
     return value if isinstance(value, str) else value.decode("latin-1")
 
 
@@ -269,7 +269,7 @@ def message_id_of(headers: Headers, name: str = "webhook-id") -> str:
     Dots are rejected because they delimit the signed ``id.timestamp.body``. Otherwise part of a
     body could pass as a timestamp, and one signature would be valid for two ids.
     """
-    message_id = header_of(headers, name)
+    message_id = require_header(headers, name)
     if not _MESSAGE_ID_PATTERN.fullmatch(message_id):
         raise MalformedHeaderError(f"the header {name} may only contain letters, digits, _ and -")
     return message_id
@@ -277,7 +277,7 @@ def message_id_of(headers: Headers, name: str = "webhook-id") -> str:
 
 def _parse_timestamped_header(headers: Headers, name: str) -> tuple[str, list[str]]:
     """Return the timestamp and the signatures of a header of the form ``t=…,v1=…,v1=…``."""
-    entries = header_of(headers, name).split(",")
+    entries = require_header(headers, name).split(",")
     times = [entry.removeprefix("t=") for entry in entries if entry.startswith("t=")]
     if len(times) != 1:
         raise MalformedHeaderError(f"the header {name} must have one t=, not {len(times)}")
@@ -322,7 +322,7 @@ def _matches_ed25519(signatures: list[str], public_keys: list[bytes], signed: by
     from cryptography.hazmat.primitives.asymmetric import ed25519  # noqa: PLC0415
 
     for key in map(ed25519.Ed25519PublicKey.from_public_bytes, public_keys):
-        for signature in signatures[:_MAX_SIGNATURES]:
+        for signature in signatures[:_MAX_ED25519_SIGNATURES]:
             with suppress(InvalidSignature, ValueError):
                 key.verify(base64.b64decode(signature, validate=True), signed)
                 return True

@@ -18,7 +18,7 @@ from typing import Final
 
 BEFORE_FIRST_ID: Final = -(2**62)
 
-LOOKBACK_SECONDS: Final = 1.0
+READ_LOOKBACK_SECONDS: Final = 1.0
 """How far a read's starting id (the floor) lags behind the newest id.
 
 This covers the gap between an INSERT taking its id and its transaction showing up in snapshots.
@@ -28,7 +28,7 @@ SWEEP_INTERVAL_SECONDS: Final = 5.0
 _MAX_SWEEP_TIME_FRACTION: Final = 0.02  # the largest fraction of time spent on sweeps
 
 
-class Cursor:
+class OutboxCursor:
     """The read position in an outbox table. Call ``advance`` after handling a read's rows.
 
     Attributes:
@@ -40,21 +40,25 @@ class Cursor:
     def __init__(self) -> None:
         self.floors: dict[int, int] = {}
         self.sweep_seconds = 0.0
-        self._floor = self._next_floor = self._newest = BEFORE_FIRST_ID
-        self._raised_at = -math.inf
+        self._floor = self._next_floor = self._newest_id = BEFORE_FIRST_ID
+        self._floor_raised_at = -math.inf
         # The id after which to continue, if the last read returned a full batch.
-        self._resume: int | None = BEFORE_FIRST_ID
+        self._resume_after_id: int | None = BEFORE_FIRST_ID
         self._is_sweeping = True
         self._swept_at = -math.inf
 
     @property
-    def start(self) -> int:
+    def read_after_id(self) -> int:
         """The id after which the next read starts, unless a transaction in ``floors`` has ended."""
-        return self._floor if self._resume is None else min(self._floor, self._resume)
+        return (
+            self._floor
+            if self._resume_after_id is None
+            else min(self._floor, self._resume_after_id)
+        )
 
-    def sweep(self) -> None:
+    def restart_from_beginning(self) -> None:
         """Start the next read at the beginning of the outbox table."""
-        self._resume = BEFORE_FIRST_ID
+        self._resume_after_id = BEFORE_FIRST_ID
         self._is_sweeping = True
 
     def advance(
@@ -67,26 +71,26 @@ class Cursor:
         ended: float,
     ) -> None:
         """Move past the sorted ids that a read returned. After a full batch, more rows may wait."""
-        if self._resume == BEFORE_FIRST_ID:
+        if self._resume_after_id == BEFORE_FIRST_ID:
             self.sweep_seconds = ended - began
             self._swept_at = ended
         self.floors = {xid: self.floors.get(xid, self._floor) for xid in open_transactions}
-        last_id = ids[-1] if ids else self._resume
-        self._resume = last_id if is_full else None
+        last_id = ids[-1] if ids else self._resume_after_id
+        self._resume_after_id = last_id if is_full else None
         if ids:
-            self._newest = max(self._newest, ids[-1])
+            self._newest_id = max(self._newest_id, ids[-1])
         if self._is_sweeping and not is_full:
             self._end_sweep(last_id)
-        if began - self._raised_at >= LOOKBACK_SECONDS:
+        if began - self._floor_raised_at >= READ_LOOKBACK_SECONDS:
             self._floor = self._next_floor
-            self._next_floor = self._newest
-            self._raised_at = ended
+            self._next_floor = self._newest_id
+            self._floor_raised_at = ended
         sweep_interval = max(SWEEP_INTERVAL_SECONDS, self.sweep_seconds / _MAX_SWEEP_TIME_FRACTION)
         if ended - self._swept_at >= sweep_interval:
-            self.sweep()
+            self.restart_from_beginning()
 
     def _end_sweep(self, last_id: int | None) -> None:
         """End a sweep. Lower the floor if all ids were below it: the sequence has restarted."""
         self._is_sweeping = False
         if last_id is not None and BEFORE_FIRST_ID < last_id <= self._floor:
-            self._floor = self._next_floor = self._newest = last_id
+            self._floor = self._next_floor = self._newest_id = last_id

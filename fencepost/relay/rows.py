@@ -41,7 +41,7 @@ class RefusalCode(StrEnum):
     TENANT_REMOVED = "tenant_removed"
 
 
-class RefusedError(Exception):
+class RowRefusedError(Exception):
     """A row cannot become an event. The message never quotes its content."""
 
     def __init__(self, code: RefusalCode, reason: str) -> None:
@@ -88,7 +88,7 @@ class Row:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Refusal:
+class RefusedRowSummary:
     """A refused row, without its content. Its type and tenant are None unless they are valid."""
 
     id: UUID
@@ -127,30 +127,30 @@ class ValidatedRow(NamedTuple):
 def validate_row(row: Row, rules: ValidationRules) -> ValidatedRow:
     """Validate a decrypted row as ``publish`` would, or raise RefusedError."""
     if row.is_left:
-        raise RefusedError(
+        raise RowRefusedError(
             RefusalCode.TOO_LARGE,
             f"the row has {row.size} bytes, the limit is {rules.max_payload_bytes}; it is too"
             f" large to copy, so it stays in the outbox, with the id {row.id}",
         )
     if rules.require_sealed and not row.was_encrypted:
-        raise RefusedError(
+        raise RowRefusedError(
             RefusalCode.NOT_ENCRYPTED,
             "only encrypted payloads are accepted (FENCEPOST_REQUIRE_SEALED)",
         )
     try:
         content = _validate_fields(row, rules)
     except events.PayloadTooLargeError as error:
-        raise RefusedError(RefusalCode.TOO_LARGE, str(error)) from None
+        raise RowRefusedError(RefusalCode.TOO_LARGE, str(error)) from None
     except events.InvalidJsonError as error:
-        raise RefusedError(RefusalCode.INVALID_JSON, str(error)) from None
+        raise RowRefusedError(RefusalCode.INVALID_JSON, str(error)) from None
     except InvalidInputError as error:
-        raise RefusedError(RefusalCode.INVALID, str(error)) from None
+        raise RowRefusedError(RefusalCode.INVALID, str(error)) from None
     schema = rules.schemas.get(row.event_type)
     if schema:
         validator = json_schemas.compile_stored_schema(schema)
-        if mismatch := json_schemas.find_mismatch(validator, content.payload):
+        if mismatch := json_schemas.find_schema_violation(validator, content.payload):
             reason = f"the payload does not match the schema of {row.event_type}: {mismatch}"
-            raise RefusedError(RefusalCode.SCHEMA_MISMATCH, reason)
+            raise RowRefusedError(RefusalCode.SCHEMA_MISMATCH, reason)
     return content
 
 
@@ -169,7 +169,7 @@ def _validate_fields(row: Row, rules: ValidationRules) -> ValidatedRow:
         raise InvalidInputError("payload", "a row must have either payload or binary_payload")
     events.check_payload(row.body, content_type, max_bytes=rules.max_payload_bytes)
     trace = events.read_traceparent(row.traceparent)
-    return ValidatedRow(row.body, content_type, idempotency_key, _read_refs(row.refs), trace)
+    return ValidatedRow(row.body, content_type, idempotency_key, _parse_refs(row.refs), trace)
 
 
 def _check_tenant(tenant: str, codec: str) -> None:
@@ -180,7 +180,7 @@ def _check_tenant(tenant: str, codec: str) -> None:
         raise InvalidInputError("tenant", reason) from None
 
 
-def _read_refs(text: str | None) -> Mapping[str, str] | None:
+def _parse_refs(text: str | None) -> Mapping[str, str] | None:
     try:
         refs = None if text is None else json.loads(text)
     except (ValueError, RecursionError):
@@ -228,14 +228,14 @@ def decrypt(row: Row, keyring: Keyring) -> Row:
         return row
     try:
         refs, body = _unpack_length_prefixed(
-            keyring.open(row.encrypted, context=_encryption_context(row))
+            keyring.unseal(row.encrypted, context=_encryption_context(row))
         )
     except UndecryptableError as error:
-        raise RefusedError(RefusalCode.UNDECRYPTABLE, str(error)) from None
+        raise RowRefusedError(RefusalCode.UNDECRYPTABLE, str(error)) from None
     except KeyUnavailableError as error:
         if not keyring.can_seal:
             raise
-        raise RefusedError(RefusalCode.KEY_MISSING, str(error)) from None
+        raise RowRefusedError(RefusalCode.KEY_MISSING, str(error)) from None
     return replace(
         row,
         refs=refs.decode() or None,
@@ -269,9 +269,9 @@ def seal_refused_row(row: Row, keyring: Keyring) -> bytes:
 def unseal_refused_row(
     blob: bytes, keyring: Keyring, *, event_id: UUID, published: float = 0
 ) -> Row:
-    """Reverse ``seal_refused_row``. Raises like ``Keyring.open``."""
+    """Reverse ``seal_refused_row``. Raises like ``Keyring.unseal``."""
     head, rest = _unpack_length_prefixed(
-        keyring.open(blob, context=refused_row_seal_context(event_id))
+        keyring.unseal(blob, context=refused_row_seal_context(event_id))
     )
     fields = json.loads(head)
     for name, size in fields.pop("sizes").items():

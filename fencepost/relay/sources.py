@@ -29,7 +29,7 @@ MAX_EXACT_BACKLOG_COUNT: Final = 10_000
 # The age at which a worker's report on a source is outdated. Workers report every 2 seconds.
 _REPORT_STALE_SECONDS: Final = 5
 
-_NAME_PATTERN: Final = re.compile(r"[a-z][a-z0-9_-]{0,39}")
+_SOURCE_NAME_PATTERN: Final = re.compile(r"[a-z][a-z0-9_-]{0,39}")
 
 
 class SourceState(StrEnum):
@@ -105,7 +105,7 @@ class Source:
         return self.reported_lag if self.is_being_read else self.reported_lag + self.unread_seconds
 
     @property
-    def is_late(self) -> bool:
+    def is_lagging(self) -> bool:
         """Whether the source's lag needs attention."""
         threshold = PAUSED_LAG_WARNING_SECONDS if self.paused_at else LAG_WARNING_SECONDS
         return self.lag_seconds >= threshold
@@ -153,7 +153,7 @@ _ADVICE_BY_STATE: Final = {
 
 def check_name(name: object) -> str:
     """Return a source's name if it is valid, or raise InvalidInputError."""
-    if not isinstance(name, str) or not _NAME_PATTERN.fullmatch(name):
+    if not isinstance(name, str) or not _SOURCE_NAME_PATTERN.fullmatch(name):
         raise InvalidInputError(
             "name", "name must be a lowercase letter and up to 39 more, digits, _ or -"
         )

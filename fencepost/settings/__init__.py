@@ -39,7 +39,7 @@ from fencepost.subscriptions.options import HTTP_METHODS
 
 _GENERATED_DEFAULT_HELP: Final = "generated into `FENCEPOST_HOME`, only with the embedded database"
 
-_LOWER_UPPER_SETTING_PAIRS: Final = (
+_SETTING_LIMIT_PAIRS: Final = (
     ("connect_seconds", "deadline_seconds"),
     ("max_payload_bytes", "max_batch_bytes"),
 )
@@ -116,7 +116,7 @@ class Settings:
         read.parse_bool, "`1` rejects unencrypted payloads from the SQL functions", default="0"
     )
     bind: read.ListenAddress = declare_setting(
-        read.parse_address, "dashboard address", default="127.0.0.1:8080"
+        read.parse_listen_address, "dashboard address", default="127.0.0.1:8080"
     )
     dashboard_processes: int = declare_setting(
         read.integer_parser(1, 64),
@@ -130,7 +130,7 @@ class Settings:
         unit="seconds",
     )
     worker_bind: read.ListenAddress | None = declare_setting(
-        read.parse_optional_address,
+        read.parse_listen_address_or_off,
         "where a worker serves `/metrics` and `/healthz`",
         default="off",
     )
@@ -148,7 +148,7 @@ class Settings:
         read.parse_node_name, "name in trails and worker ids", shown="the host name"
     )
     environment: str = declare_setting(
-        read.parse_label,
+        read.parse_display_label,
         "a name such as `production`, shown on every page; workers send nothing from a"
         " [database that has another](../guides/copies.md)",
         default="",
@@ -195,13 +195,13 @@ class Settings:
         shown="`32`, and up to `400` while the receiver answers as fast",
     )
     allow_networks: tuple[Network, ...] = declare_setting(
-        read.networks,
+        read.parse_networks,
         "private CIDRs that endpoints may use; Fencepost itself, its database and cloud metadata "
         "services need an exact `/32`",
         default="",
     )
     tenant_allow_networks: tuple[Network, ...] = declare_setting(
-        read.networks, "private CIDRs that tenants' endpoints may use", default=""
+        read.parse_networks, "private CIDRs that tenants' endpoints may use", default=""
     )
     practice_port: int = declare_setting(
         read.integer_parser(0, 65535),
@@ -286,10 +286,14 @@ class Settings:
         str, "their `signature_header`", shown="the scheme's"
     )
     signature_algorithm: str | None = declare_setting(
-        read.choice_parser(*signing.ALGORITHMS), "their `signature_algorithm`", shown="`sha256`"
+        read.choice_parser(*signing.HMAC_ALGORITHMS),
+        "their `signature_algorithm`",
+        shown="`sha256`",
     )
     signature_encoding: str | None = declare_setting(
-        read.choice_parser(*signing.ENCODINGS), "their `signature_encoding`", shown="`hex`"
+        read.choice_parser(*signing.SIGNATURE_ENCODINGS),
+        "their `signature_encoding`",
+        shown="`hex`",
     )
     signature_prefix: str | None = declare_setting(
         read.parse_signature_prefix,
@@ -332,7 +336,7 @@ class Settings:
         shown="the request's address, or `FENCEPOST_BIND`",
     )
     portal_name: str = declare_setting(
-        read.parse_label, "your company's name in the portal", default=""
+        read.parse_display_label, "your company's name in the portal", default=""
     )
     portal_logo: str = declare_setting(
         read.parse_image_location,
@@ -348,7 +352,7 @@ class Settings:
         default="",
     )
     portal_page: str = declare_setting(
-        read.parse_page_url,
+        read.parse_portal_page_url,
         "your page that shows the portal, for links in e-mail; `{tenant}` stands for the id",
         default="",
     )
@@ -411,10 +415,12 @@ class Settings:
         default="",
     )
     oidc_default_role: str | None = declare_setting(
-        read.role, "role of anyone whom no value matches", shown="none: they are refused"
+        read.parse_role, "role of anyone whom no value matches", shown="none: they are refused"
     )
     oidc_name: str = declare_setting(
-        read.parse_label, "the provider's name on the login button", default="single sign-on"
+        read.parse_display_label,
+        "the provider's name on the login button",
+        default="single sign-on",
     )
     is_embedded: bool = False
     """True if no database URL was set, so the embedded PostgreSQL in ``home`` is used."""
@@ -453,7 +459,9 @@ class Settings:
         errors = gathered.errors
         values: dict[str, Any] = {"warnings": tuple(gathered.warnings)}
         for entry in SETTING_DEFINITIONS:
-            values[entry.field] = entry.read(texts.get(entry.name, entry.default), errors)
+            values[entry.field_name] = entry.parse_or_report(
+                texts.get(entry.name, entry.default), errors
+            )
         values["is_embedded"] = ENV_PREFIX + "DATABASE_URL" not in texts
         if not values["is_embedded"]:
             unset = (name for name in sorted(require) if ENV_PREFIX + name.upper() not in texts)
@@ -461,7 +469,7 @@ class Settings:
                 missing_secret_advice(name, values["home"], is_embedded=False) for name in unset
             ]
         are_all_readable = not errors
-        errors += _conflict_errors(values)
+        errors += _conflicting_setting_errors(values)
         if are_all_readable:
             errors += _header_convention_errors(values)
         _check_database_files(values, errors, uses_replica=uses_replica)
@@ -512,18 +520,20 @@ class Settings:
 
     def keyring(self, key_store: KeyStore | None = None) -> Keyring:
         """Return the payload keys, or raise SettingsError. The key store holds KMS-wrapped keys."""
-        return Keyring.parse(self._secret("keys", Keyring.generate), key_store=key_store)
+        return Keyring.parse(
+            self._get_or_generate_secret("keys", Keyring.generate_key_setting), key_store=key_store
+        )
 
     def endpoint_keyring(self, key_store: KeyStore | None = None) -> Keyring:
         """Return the endpoint keys, or raise SettingsError."""
-        text = self._secret("endpoint_keys", Keyring.generate)
+        text = self._get_or_generate_secret("endpoint_keys", Keyring.generate_key_setting)
         return Keyring.parse(text, purpose="endpoints", key_store=key_store)
 
-    def secret(self) -> bytes:
+    def cookie_signing_key(self) -> bytes:
         """Return the key that signs cookies and cursors, or raise SettingsError."""
-        return self._secret("secret_key", lambda: token_urlsafe(32)).encode()
+        return self._get_or_generate_secret("secret_key", lambda: token_urlsafe(32)).encode()
 
-    def _secret(self, name: str, generate: Callable[[], str]) -> str:
+    def _get_or_generate_secret(self, name: str, generate: Callable[[], str]) -> str:
         """Return a secret, generating it only if an embedded database exists.
 
         A producer with missing keys must fail rather than encrypt with a key the workers lack.
@@ -541,7 +551,7 @@ class Settings:
 SETTING_DEFINITIONS: Final = settings_of(Settings)
 
 
-def as_markdown() -> str:
+def settings_as_markdown() -> str:
     """Render the settings table for the docs."""
     lines = ["| variable | default | |", "|---|---|---|"]
     for entry in SETTING_DEFINITIONS:
@@ -582,7 +592,9 @@ def _unused_secrets(program: Program | None, require: Collection[str]) -> list[s
         return []
     used = {*_SECRETS_BY_PROGRAM[program], *require}
     return [
-        entry.name for entry in SETTING_DEFINITIONS if entry.is_secret and entry.field not in used
+        entry.name
+        for entry in SETTING_DEFINITIONS
+        if entry.is_secret and entry.field_name not in used
     ]
 
 
@@ -590,7 +602,7 @@ def _check_database_files(values: dict[str, Any], errors: list[str], *, uses_rep
     """Check the certificate and password files in the database URLs. Add errors or warnings."""
     names = ("database_url", "replica_url") if uses_replica else ("database_url",)
     for name in filter(values.get, names):
-        for fault in database_files.find_file_faults(values[name]):
+        for fault in database_files.find_file_problems(values[name]):
             message = f"{ENV_PREFIX}{name.upper()}: {fault.message}"
             if fault.is_fatal and name == "database_url":  # the replica is optional
                 errors.append(message)
@@ -598,10 +610,10 @@ def _check_database_files(values: dict[str, Any], errors: list[str], *, uses_rep
                 values["warnings"] += (message,)
 
 
-def _conflict_errors(values: Mapping[str, Any]) -> list[str]:
+def _conflicting_setting_errors(values: Mapping[str, Any]) -> list[str]:
     """Find settings that conflict with each other. Values that failed to parse are None."""
     errors = []
-    for smaller, larger in _LOWER_UPPER_SETTING_PAIRS:
+    for smaller, larger in _SETTING_LIMIT_PAIRS:
         low, high = values[smaller], values[larger]
         if low is not None and high is not None and low > high:
             name = ENV_PREFIX + smaller.upper()
@@ -622,7 +634,7 @@ def _conflict_errors(values: Mapping[str, Any]) -> list[str]:
 def _build_header_conventions(get: Callable[[str], Any]) -> Conventions:
     prefix = get("header_prefix")
     signature = {name: get(name) for name in signing.SIGNATURE_FIELDS if get(name)}
-    if get("signature_scheme") in signing.STANDARD_SCHEMES:
+    if get("signature_scheme") in signing.STANDARD_WEBHOOKS_SCHEMES:
         signature.pop("standard_signature", None)  # these schemes always send that signature
     is_default_prefix = prefix == DEFAULT_HEADER_PREFIX
     default_agent = DEFAULT_CONVENTIONS.user_agent if is_default_prefix else "Webhooks"
@@ -641,7 +653,7 @@ def _build_header_conventions(get: Callable[[str], Any]) -> Conventions:
 
 def _header_convention_errors(values: Mapping[str, Any]) -> list[str]:
     try:
-        _build_header_conventions(values.__getitem__).check()
+        _build_header_conventions(values.__getitem__).validate()
     except InvalidInputError as error:
         return [ENV_PREFIX + str(error).replace(error.field, error.field.upper(), 1)]
     return []
@@ -655,7 +667,7 @@ def _fill_defaults(values: dict[str, Any]) -> None:
         values["trusted_hosts"] += (_bracket_if_ipv6(host),)
     values["outgoing_proxy_bypass"] = values["outgoing_proxy_bypass"] or ()
     if values["node_name"] is None:
-        values["node_name"] = _host_name()
+        values["node_name"] = _default_node_name()
     if values["transport"] in {None, "curl"}:
         values["transport"] = "native"
     if values["concurrency"] is None:
@@ -682,5 +694,5 @@ def _bracket_if_ipv6(host: str) -> str:
     return f"[{host}]" if ":" in host else host
 
 
-def _host_name() -> str:
+def _default_node_name() -> str:
     return re.sub(r"[^A-Za-z0-9._-]", "-", socket.gethostname()).strip("._-")[:100] or "node"

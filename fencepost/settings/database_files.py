@@ -31,17 +31,17 @@ _ENV_VAR_BY_LIBPQ_OPTION: Final = {
 _LIBPQ_FILE_OPTIONS: Final = ("sslrootcert", "sslcert", "sslkey", "sslcrl", "passfile")
 _NON_FILE_OPTION_PATTERN: Final = re.compile(r"sslrootcert=system|passfile=/dev/null|sslkey=\w+:.*")
 """Values that name no file to check: the system's CAs, /dev/null, or a key in an OpenSSL engine."""
-_GROUP_OR_OTHER_BITS: Final = stat.S_IRWXG | stat.S_IRWXO
+_GROUP_OR_OTHER_MODE_BITS: Final = stat.S_IRWXG | stat.S_IRWXO
 
 
-class Fault(NamedTuple):
+class FileProblem(NamedTuple):
     """A problem with a file that libpq opens. If not fatal, libpq connects without the file."""
 
     message: str
     is_fatal: bool
 
 
-def find_file_faults(url: str, environ: Mapping[str, str] = os.environ) -> Iterator[Fault]:
+def find_file_problems(url: str, environ: Mapping[str, str] = os.environ) -> Iterator[FileProblem]:
     """Yield the problems that this process would have with the files that a database URL names."""
     options = {
         name: environ[key] for name, key in _ENV_VAR_BY_LIBPQ_OPTION.items() if environ.get(key)
@@ -56,7 +56,7 @@ def find_file_faults(url: str, environ: Mapping[str, str] = os.environ) -> Itera
         ):
             continue
         if problem := _describe_file_problem(name, Path(path)):
-            yield Fault(f"{name}={path} {problem}", _is_needed_to_connect(name, options))
+            yield FileProblem(f"{name}={path} {problem}", _is_needed_to_connect(name, options))
 
 
 def _will_libpq_open(name: str, options: Mapping[str, str]) -> bool:
@@ -101,7 +101,7 @@ def _describe_file_problem(name: str, path: Path) -> str | None:
     except OSError as error:
         return f"cannot be read: {error.strerror}"
     allowed = stat.S_IRGRP if name == "sslkey" and status.st_uid == 0 else 0
-    if name in {"sslkey", "passfile"} and status.st_mode & _GROUP_OR_OTHER_BITS & ~allowed:
+    if name in {"sslkey", "passfile"} and status.st_mode & _GROUP_OR_OTHER_MODE_BITS & ~allowed:
         mode = "640" if allowed else "600"
         return f"is open to others, so libpq refuses it: chmod {mode} it"
     return None

@@ -16,7 +16,7 @@ from fencepost.errors import SettingsError
 from fencepost.settings import SETTING_DEFINITIONS, Settings
 from fencepost.settings.table import CONFIG_FILE_ENV_VAR, ENV_PREFIX, gather_settings
 
-USED_SETTING_NAMES: Final = frozenset(
+PRODUCER_SETTING_NAMES: Final = frozenset(
     ENV_PREFIX + name
     for name in ("KEYS", "SCHEMA", "OUTBOX", "NODE_NAME", "MAX_PAYLOAD_BYTES", "HOME")
 )
@@ -24,7 +24,7 @@ USED_SETTING_NAMES: Final = frozenset(
 # A producer never connects to this URL. It only checks whether the variable is set.
 _DATABASE_URL_ENV_VAR: Final = ENV_PREFIX + "DATABASE_URL"
 _SETTING_NAME_PATTERN: Final = re.compile(rf"{ENV_PREFIX}\w+")
-_PERMISSIVE_OVERRIDES: Final = {
+_BATCH_LIMIT_OVERRIDE: Final = {
     # MAX_PAYLOAD_BYTES must not exceed the batch limit, so set the highest possible batch limit.
     ENV_PREFIX + "MAX_BATCH_BYTES": str(2**30),
 }
@@ -37,13 +37,13 @@ def load_for_producer(environ: Mapping[str, str] = os.environ) -> Settings:
         environ,
         names=names,
         secrets=[entry.name for entry in SETTING_DEFINITIONS if entry.is_secret],
-        unused=names - USED_SETTING_NAMES - {_DATABASE_URL_ENV_VAR},
+        unused=names - PRODUCER_SETTING_NAMES - {_DATABASE_URL_ENV_VAR},
     )
     if errors := [error for error in gathered.errors if _error_concerns_producer(error)]:
         raise SettingsError("\n".join(errors))
-    texts = {name: text for name, text in gathered.texts.items() if name in USED_SETTING_NAMES}
+    texts = {name: text for name, text in gathered.texts.items() if name in PRODUCER_SETTING_NAMES}
     return replace(
-        Settings.load(texts | _PERMISSIVE_OVERRIDES),
+        Settings.load(texts | _BATCH_LIMIT_OVERRIDE),
         is_embedded=_DATABASE_URL_ENV_VAR not in gathered.texts,
     )
 
@@ -52,4 +52,4 @@ def _error_concerns_producer(error: str) -> bool:
     match = _SETTING_NAME_PATTERN.search(error)
     if match is None:
         return True
-    return match[0].removesuffix("_FILE") in {*USED_SETTING_NAMES, CONFIG_FILE_ENV_VAR}
+    return match[0].removesuffix("_FILE") in {*PRODUCER_SETTING_NAMES, CONFIG_FILE_ENV_VAR}

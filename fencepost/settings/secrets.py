@@ -15,7 +15,7 @@ from fencepost.errors import SettingsError
 POSTGRES_DATA_FOLDER: Final = "postgres"
 """The embedded PostgreSQL's data directory, inside ``FENCEPOST_HOME``."""
 
-_GROUP_OR_OTHER_BITS: Final = stat.S_IRWXG | stat.S_IRWXO
+_GROUP_OR_OTHER_MODE_BITS: Final = stat.S_IRWXG | stat.S_IRWXO
 
 
 def has_embedded_database(home: Path) -> bool:
@@ -23,7 +23,7 @@ def has_embedded_database(home: Path) -> bool:
     return (home / POSTGRES_DATA_FOLDER).is_dir()
 
 
-def wrong_home_advice(home: Path) -> str:
+def wrong_home_folder_advice(home: Path) -> str:
     """Return advice for a program that does not find the embedded database in ``home``."""
     nearby = (folder / ".fencepost" for folder in home.absolute().parents)
     if nearby_home := next(filter(_has_readable_database, nearby), None):
@@ -39,8 +39,9 @@ def missing_secret_advice(name: str, home: Path | None, *, is_embedded: bool) ->
     if home is not None and is_embedded:
         return (
             f"{setting}: is not set, and there is no embedded database in {home};"
-            f" {wrong_home_advice(home)}; with your own database, export FENCEPOST_CONFIG=FILE"
-            " if its settings are in a file, or copy the setting from the workers"
+            f" {wrong_home_folder_advice(home)}; with your own database, export"
+            " FENCEPOST_CONFIG=FILE if its settings are in a file, or copy the setting from the"
+            " workers"
         )
     if name == "secret_key":
         advice = "make one with: openssl rand -hex 32"
@@ -92,7 +93,7 @@ def _create_secret_file(path: Path, text: str) -> None:
 def _read_secret_file(path: Path) -> str:
     with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC), "rb") as file:
         status = os.fstat(file.fileno())
-        if status.st_mode & _GROUP_OR_OTHER_BITS or status.st_uid != os.geteuid():
+        if status.st_mode & _GROUP_OR_OTHER_MODE_BITS or status.st_uid != os.geteuid():
             raise SettingsError(
                 f"{path}: others can read this secret, or it belongs to another user: "
                 "chmod 600 it, or run as its owner"

@@ -21,7 +21,7 @@ UNREADABLE_FILE_MARKER: Final = "\0"
 """Placeholder for an unreadable file: the setting counts as set, and the error is reported once."""
 _FILE_VARIABLE_SUFFIX: Final = "_FILE"
 # Variables that `fencepost listen` reads. They are not settings, but cause no warning.
-_CLIENT_ONLY_VARIABLES: Final = frozenset({"FENCEPOST_URL", "FENCEPOST_TOKEN"})
+_API_CLIENT_ENV_VARS: Final = frozenset({"FENCEPOST_URL", "FENCEPOST_TOKEN"})
 _UTF_16_BOMS: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _CONFIG_LINE_PATTERN: Final = re.compile(
     r"""(?:export\s+)?(?P<name>\w+)\s*=
@@ -36,7 +36,7 @@ _MAX_FILE_BYTES: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Setting:
+class SettingDefinition:
     """The definition of one environment variable."""
 
     name: str
@@ -51,11 +51,11 @@ class Setting:
     parse: Callable[[str], Any]
 
     @property
-    def field(self) -> str:
+    def field_name(self) -> str:
         """The name of the corresponding ``Settings`` field."""
         return self.name.removeprefix(ENV_PREFIX).lower()
 
-    def read(self, text: str | None, errors: list[str]) -> Any:  # noqa: ANN401  # depends on the field
+    def parse_or_report(self, text: str | None, errors: list[str]) -> Any:  # noqa: ANN401  # depends on the field
         """Parse a value. Return None if it is unset or invalid, adding any error to ``errors``."""
         if text is None or text == UNREADABLE_FILE_MARKER:
             return None
@@ -91,10 +91,10 @@ def declare_setting(
     return field(repr=not secret, metadata=metadata)
 
 
-def settings_of(table: type) -> tuple[Setting, ...]:
+def settings_of(table: type) -> tuple[SettingDefinition, ...]:
     """Return the settings that a dataclass declares, in order."""
     return tuple(
-        Setting(name=ENV_PREFIX + each.name.upper(), **each.metadata)
+        SettingDefinition(name=ENV_PREFIX + each.name.upper(), **each.metadata)
         for each in fields(table)
         if each.metadata
     )
@@ -139,7 +139,7 @@ def gather_settings(
     env_values = _fencepost_env_vars(environ)
     sources = [(env_values, gathered.warnings, "")]
     if config := env_values.pop(CONFIG_FILE_ENV_VAR, None):
-        values = _read_config(config, gathered.errors)
+        values = _read_config_file(config, gathered.errors)
         if any(name in values for name in secrets):
             _check_file_permissions(
                 config,
@@ -150,7 +150,7 @@ def gather_settings(
     raw_settings: dict[str, _RawSetting] = {}
     for values, unknown_name_messages, where in sources:
         used = {name: text for name, text in values.items() if name not in skipped}
-        raw_settings |= _settings_from_source(
+        raw_settings |= _collect_raw_settings(
             used,
             known_names,
             gathered.errors,
@@ -173,11 +173,11 @@ def _fencepost_env_vars(environ: Mapping[str, str]) -> dict[str, str]:
     return {
         name: text.strip()
         for name, text in environ.items()
-        if name.startswith(ENV_PREFIX) and text.strip() and name not in _CLIENT_ONLY_VARIABLES
+        if name.startswith(ENV_PREFIX) and text.strip() and name not in _API_CLIENT_ENV_VARS
     }
 
 
-def _settings_from_source(
+def _collect_raw_settings(
     values: Mapping[str, str],
     known_names: Collection[str],
     errors: list[str],
@@ -200,7 +200,7 @@ def _settings_from_source(
     return raw_settings
 
 
-def _read_config(path: str, errors: list[str]) -> dict[str, str]:
+def _read_config_file(path: str, errors: list[str]) -> dict[str, str]:
     """Read ``KEY=VALUE`` lines as a shell would, but without expanding anything.
 
     ``export`` and quotes are optional. A comment begins with ``#`` after a space, or is a line that

@@ -170,7 +170,7 @@ def parse_secret_key(text: str) -> str:
     return text
 
 
-def parse_address(text: str) -> ListenAddress:
+def parse_listen_address(text: str) -> ListenAddress:
     """Parse ``host:port``, with IPv6 addresses in brackets."""
     host, separator, port = text.rpartition(":")
     if not separator or not _is_host(host):
@@ -178,9 +178,9 @@ def parse_address(text: str) -> ListenAddress:
     return ListenAddress(host.removeprefix("[").removesuffix("]"), integer_parser(0, 65535)(port))
 
 
-def parse_optional_address(text: str) -> ListenAddress | None:
+def parse_listen_address_or_off(text: str) -> ListenAddress | None:
     """Parse ``host:port``, or ``off``."""
-    return None if text.lower() in _FALSE_WORDS else parse_address(text)
+    return None if text.lower() in _FALSE_WORDS else parse_listen_address(text)
 
 
 def parse_hosts(text: str) -> tuple[str, ...]:
@@ -192,7 +192,7 @@ def parse_hosts(text: str) -> tuple[str, ...]:
     return names
 
 
-def networks(text: str) -> tuple[Network, ...]:
+def parse_networks(text: str) -> tuple[Network, ...]:
     """Parse comma-separated CIDR networks."""
     return tuple(_parse_ip_network(part.strip()) for part in text.split(",")) if text else ()
 
@@ -206,7 +206,7 @@ def parse_node_name(text: str) -> str:
     return text
 
 
-def parse_label(text: str) -> str:
+def parse_display_label(text: str) -> str:
     """Validate a short label for display."""
     limit = 40
     if len(text) > limit or not text.isprintable():
@@ -302,7 +302,7 @@ def parse_oauth_scopes(text: str) -> tuple[str, ...]:
     return tuple(dict.fromkeys(["openid", *parse_printable_line(text).replace(",", " ").split()]))
 
 
-role: Final = choice_parser(*_ROLES)
+parse_role: Final = choice_parser(*_ROLES)
 
 
 def parse_role_mapping(text: str) -> tuple[tuple[str, str], ...]:
@@ -353,7 +353,7 @@ def is_url_in_origins(url: str, origins: Collection[str]) -> bool:
     )
 
 
-def parse_page_url(text: str) -> str:
+def parse_portal_page_url(text: str) -> str:
     """Validate the URL of a page, in which ``{tenant}`` stands for a tenant's id."""
     if text and not _matches_pattern(rf"https?://{_URL_AUTHORITY_PATTERN}([/?#][!-~]*)?", text):
         raise ValueError("must be a URL such as https://app.example.com/{tenant}/webhooks")

@@ -12,7 +12,7 @@ from msgspec import Meta
 
 from fencepost.access.accounts import (
     MAX_NAME_LENGTH,
-    MAX_TOKEN_DAYS,
+    MAX_TOKEN_LIFETIME_DAYS,
     ROLES,
     TOKEN_ROLES,
     TOKEN_SCOPES,
@@ -106,7 +106,7 @@ class TokenTerms(TypedDict, total=False):
     tenant: Annotated[TenantId | None, Meta(description="restricts the token to this tenant")]
     scopes: Scopes | None
     days: Annotated[
-        Annotated[int, Meta(ge=1, le=MAX_TOKEN_DAYS)] | None,
+        Annotated[int, Meta(ge=1, le=MAX_TOKEN_LIFETIME_DAYS)] | None,
         Meta(description="days until it expires; null means never"),
     ]
 

@@ -16,7 +16,7 @@ from msgspec import Meta
 
 from fencepost import events
 from fencepost.deliveries.states import State
-from fencepost.text import MAX_REASON_LENGTH
+from fencepost.text import MAX_REASON_TEXT_LENGTH
 
 Item = TypeVar("Item")
 
@@ -26,7 +26,7 @@ MAX_CURSOR: Final = 1024
 SEARCH_KINDS: Final = ("delivery", "event", "replay", "subscription", "tenant", "worker")
 BULK_STATES: Final = ("DRAFT", "RUNNING", "PAUSED", "CANCELLED", "DONE", "FAILED")
 LINE: Final = {"format": "line"}
-"""Non-blank text without control characters, as accepted by ``check_line``."""
+"""Non-blank text without control characters, as accepted by ``check_single_line_text``."""
 
 MOMENT: Final = "RFC 3339, in UTC"
 
@@ -48,7 +48,7 @@ ReasonText: TypeAlias = Annotated[
     str,
     Meta(
         description="one line for the timeline; a bulk action needs it in its draft or its start",
-        max_length=MAX_REASON_LENGTH,
+        max_length=MAX_REASON_TEXT_LENGTH,
         examples=["the endpoint has been fixed"],
         extra_json_schema=LINE,
     ),

@@ -16,7 +16,7 @@ from uuid import UUID
 import msgspec
 
 from fencepost import models, shapes
-from fencepost.catalogue.entries import Entry
+from fencepost.catalogue.entries import EventTypeWithUsage
 from fencepost.deliveries.dead_letters import DeadGroups
 from fencepost.deliveries.explanation import Explanation
 from fencepost.deliveries.timeline import Timeline
@@ -24,12 +24,12 @@ from fencepost.expressions.sandbox import TransformedBody
 from fencepost.health.alerts import Alert
 from fencepost.health.diagnosis import Diagnosis
 from fencepost.health.incidents import Incident
-from fencepost.health.story import IncidentReport, headline
-from fencepost.health.story import timeline as tell
-from fencepost.relay.rows import Refusal
+from fencepost.health.story import IncidentReport, incident_headline
+from fencepost.health.story import build_incident_timeline as tell
+from fencepost.relay.rows import RefusedRowSummary
 from fencepost.relay.sources import Source
 from fencepost.stats.figures import Figures, Percentiles, Stats, TimeSeries, TimeWindow
-from fencepost.subscriptions.credentials import MASK
+from fencepost.subscriptions.credentials import MASKED_VALUE
 
 Shape = TypeVar("Shape")
 
@@ -56,13 +56,13 @@ def to_shape(shape: type[Shape], source: object, /, **overrides: object) -> Shap
         if name == "fleet_node":
             continue
         if name in overrides:
-            fields[name] = _json_value(overrides[name])
+            fields[name] = _to_json_value(overrides[name])
         elif name not in _FIELDS_ADDED_BY_CALLER or hasattr(source, name):
-            fields[name] = _json_value(getattr(source, name))
+            fields[name] = _to_json_value(getattr(source, name))
     return cast("Shape", fields)
 
 
-def _json_value(value: object) -> object:
+def _to_json_value(value: object) -> object:
     if isinstance(value, datetime):
         return format_rfc3339(value)
     if isinstance(value, Mapping):
@@ -77,7 +77,7 @@ def delivery_json(delivery: models.Delivery) -> shapes.Delivery:
     return to_shape(shapes.Delivery, delivery, state=delivery.current_state)
 
 
-def catalogue_entry_json(entry: Entry) -> shapes.DetailedCatalogueEntry:
+def catalogue_entry_json(entry: EventTypeWithUsage) -> shapes.DetailedCatalogueEntry:
     """Convert an event type with its example, schema and findings."""
     findings = [to_shape(shapes.Finding, each) for each in entry.findings]
     return to_shape(shapes.DetailedCatalogueEntry, entry, findings=findings)
@@ -130,7 +130,7 @@ def logged_event_json(logged: _LoggedEventLike) -> shapes.LoggedEvent:
         published_at=logged.event.created_at,
         refs=logged.refs,
         routing=str(logged.routing),
-        why=logged.routing.why,
+        why=logged.routing.why_no_delivery,
         deliveries=[delivery_json(each) for each in logged.deliveries],
         filtered=[to_shape(shapes.FilteredSubscription, each) for each in logged.filtered],
     )
@@ -219,7 +219,7 @@ def subscription_json(
         shapes.Subscription,
         sub,
         url=url or sub.endpoint_masked,
-        headers=dict.fromkeys(sub.header_names, MASK),
+        headers=dict.fromkeys(sub.header_names, MASKED_VALUE),
         client_certificate=certificate,
         state=sub.shown_state,
         **_health_fields(diagnosis),
@@ -257,7 +257,7 @@ def _base64url(data: bytes) -> str:
     return base64.urlsafe_b64encode(data).decode().rstrip("=")
 
 
-def new_secret_json(
+def subscription_with_secret_json(
     sub: models.Subscription,
     secret: str,
     *,
@@ -337,7 +337,7 @@ def detailed_incident_json(story: IncidentReport, *, for_customer: bool) -> shap
     ]
     return {
         **incident_json(story.incident),
-        "summary": headline(story, for_customer=for_customer),
+        "summary": incident_headline(story, for_customer=for_customer),
         "account": to_shape(shapes.IncidentAccount, story.account),
         "timeline": entries,
     }
@@ -380,7 +380,7 @@ def stats_json(stats: Stats, *, tenant: str | None = None) -> shapes.Stats:
     }
 
 
-def series_json(
+def time_series_json(
     series: TimeSeries,
     window: TimeWindow,
     *,
@@ -406,8 +406,8 @@ def _figures_json(figures: Figures) -> shapes.Figures:
     return to_shape(
         shapes.Figures,
         figures,
-        segments={each.kind: _percentiles_json(each) for each in figures.percentiles()},
-        waits={each.kind: _percentiles_json(each) for each in figures.waits()},
+        segments={each.kind: _percentiles_json(each) for each in figures.segment_percentiles()},
+        waits={each.kind: _percentiles_json(each) for each in figures.wait_percentiles()},
         dead_lettered=figures.dead,
         dead_letter_reasons=figures.dead_letters_by_reason,
         fenced_writes=figures.fenced,
@@ -425,7 +425,7 @@ def source_json(source: Source) -> shapes.Source:
     return to_shape(shapes.Source, source)
 
 
-def refused_row_json(row: Refusal) -> shapes.RefusedRow:
+def refused_row_json(row: RefusedRowSummary) -> shapes.RefusedRow:
     """Convert a source's refused row, without its content."""
     return to_shape(shapes.RefusedRow, row)
 

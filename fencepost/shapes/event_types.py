@@ -17,7 +17,7 @@ from fencepost.shapes.common import Detail, EventType, Id, Moment
 from fencepost.subscriptions import headers
 
 Validation: TypeAlias = Annotated[
-    entries.Validation, Meta(description="what happens to a payload that breaks the schema")
+    entries.ValidationMode, Meta(description="what happens to a payload that breaks the schema")
 ]
 Feature: TypeAlias = Annotated[
     str, Meta(pattern=entries.FEATURE_NAME_PATTERN, examples=["beta-exports"])
@@ -30,7 +30,7 @@ CatalogueFile: TypeAlias = Annotated[
 TypeLabel: TypeAlias = Annotated[
     str,
     Meta(
-        max_length=entries.MAX_GROUP_LENGTH,
+        max_length=entries.MAX_GROUP_NAME_LENGTH,
         pattern=headers.VALUE_PATTERN,
         description="what a header template's `{event.label}` says for it; empty for its name",
     ),
@@ -41,7 +41,7 @@ class EventTypeChange(TypedDict, total=False):
     """The fields to set. Null removes an example or a schema."""
 
     description: Annotated[str, Meta(max_length=entries.MAX_DESCRIPTION_LENGTH)]
-    group: Annotated[str, Meta(max_length=entries.MAX_GROUP_LENGTH, examples=["Billing"])]
+    group: Annotated[str, Meta(max_length=entries.MAX_GROUP_NAME_LENGTH, examples=["Billing"])]
     label: TypeLabel
     example: Annotated[Any, Meta(description="a payload, for documentation and test events")]
     schema: Annotated[Detail | bool | None, Meta(description="a self-contained JSON Schema")]
@@ -97,7 +97,7 @@ class ImportQuery(TypedDict, total=False):
     """Parameters for importing event types."""
 
     dry_run: Annotated[Literal["0", "1", "false", "true"], Meta(description="save nothing")]
-    validation: Annotated[entries.Validation, Meta(description="for each type with a schema")]
+    validation: Annotated[entries.ValidationMode, Meta(description="for each type with a schema")]
     name_from: Annotated[
         str, Meta(min_length=1, description="the payloads' field that has their type's name")
     ]

@@ -10,7 +10,7 @@ from typing import (
 
 from msgspec import Meta
 
-from fencepost.health.incidents import Stage, StepKind
+from fencepost.health.incidents import HistoryStepKind, Stage
 from fencepost.health.story import TimelineEntryKind
 from fencepost.shapes.bulk import Replay
 from fencepost.shapes.common import Count, Id, Moment
@@ -60,7 +60,7 @@ class IncidentEntry(TypedDict):
         str,
         Meta(
             description="what it is about",
-            extra_json_schema={"enum": [*TimelineEntryKind, *StepKind]},
+            extra_json_schema={"enum": [*TimelineEntryKind, *HistoryStepKind]},
         ),
     ]
     summary: Annotated[str, Meta(description="what happened, for people")]

@@ -34,10 +34,10 @@ Many: TypeAlias = (
 """One value, or a list of alternatives. In a query string, repeat the parameter."""
 
 Text: TypeAlias = Annotated[
-    str, Meta(min_length=1, max_length=filters.MAX_TEXT_LENGTH, extra_json_schema=LINE)
+    str, Meta(min_length=1, max_length=filters.MAX_SEARCH_TEXT_LENGTH, extra_json_schema=LINE)
 ]
 Flag: TypeAlias = Literal["0", "1"]
-Attempts: TypeAlias = Annotated[int, Meta(ge=0, le=filters.MAX_ATTEMPTS)]
+Attempts: TypeAlias = Annotated[int, Meta(ge=0, le=filters.MAX_INTEGER_FILTER_VALUE)]
 Cursor: TypeAlias = Annotated[str, Meta(min_length=1, max_length=MAX_CURSOR)]
 Glob: TypeAlias = Annotated[
     str,
@@ -85,7 +85,11 @@ class DeadTraits(TypedDict, total=False):
     max_attempts: Attempts
     min_ms: Annotated[
         int,
-        Meta(ge=0, le=filters.MAX_ATTEMPTS, description="minimum time from received to finished"),
+        Meta(
+            ge=0,
+            le=filters.MAX_INTEGER_FILTER_VALUE,
+            description="minimum time from received to finished",
+        ),
     ]
     q: Annotated[
         Text, Meta(description="delivery or event id prefix, or exact idempotency key or reference")

@@ -22,7 +22,12 @@ from fencepost.subscriptions import credentials, headers, options, signing, spec
 from fencepost.subscriptions.urls import MAX_URL_CHARACTERS
 
 SubscriptionName: TypeAlias = Annotated[
-    str, Meta(max_length=options.MAX_NAME_LENGTH, extra_json_schema=LINE, examples=["billing"])
+    str,
+    Meta(
+        max_length=options.MAX_SUBSCRIPTION_NAME_LENGTH,
+        extra_json_schema=LINE,
+        examples=["billing"],
+    ),
 ]
 Url: TypeAlias = Annotated[
     str,
@@ -38,13 +43,15 @@ EventTypes: TypeAlias = Annotated[
     Meta(
         description="event types to send; `*` matches any characters, including dots",
         min_length=1,
-        max_length=options.MAX_EVENT_TYPES,
+        max_length=options.MAX_EVENT_TYPE_PATTERNS,
         extra_json_schema={"default": ["*"]},
     ),
 ]
 Scheme: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*signing.SCHEMES]})]
-Algorithm: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*signing.ALGORITHMS]})]
-Encoding: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*signing.ENCODINGS]})]
+Algorithm: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*signing.HMAC_ALGORITHMS]})]
+Encoding: TypeAlias = Annotated[
+    str, Meta(extra_json_schema={"enum": [*signing.SIGNATURE_ENCODINGS]})
+]
 HeaderName: TypeAlias = Annotated[
     str, Meta(max_length=headers.MAX_NAME_CHARACTERS, pattern=headers.NAME_PATTERN)
 ]
@@ -54,14 +61,16 @@ CustomHeaders: TypeAlias = Annotated[
 ]
 _UNLESS_PRESET = Meta(description="ignored while there is a `retry_preset`, with its own delays")
 Seconds: TypeAlias = Annotated[float, Meta(gt=0, le=options.MAX_BACKOFF_SECONDS)]
-Preset: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*retry.PRESETS]})]
+Preset: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*retry.RETRY_PRESETS]})]
 Statuses: TypeAlias = Annotated[
-    list[Annotated[int, Meta(ge=300, le=599)]], Meta(max_length=options.MAX_STATUSES)
+    list[Annotated[int, Meta(ge=300, le=599)]], Meta(max_length=options.MAX_HTTP_STATUSES_LISTED)
 ]
 Successes: TypeAlias = Annotated[
-    list[Annotated[int, Meta(ge=200, le=599)]], Meta(max_length=options.MAX_STATUSES)
+    list[Annotated[int, Meta(ge=200, le=599)]], Meta(max_length=options.MAX_HTTP_STATUSES_LISTED)
 ]
-Phrase: TypeAlias = Annotated[str, Meta(max_length=options.MAX_TEXT_LENGTH, extra_json_schema=LINE)]
+Phrase: TypeAlias = Annotated[
+    str, Meta(max_length=options.MAX_TEXT_OPTION_LENGTH, extra_json_schema=LINE)
+]
 Credential: TypeAlias = Annotated[
     str, Meta(max_length=credentials.MAX_OAUTH2_VALUE_LENGTH, extra_json_schema=LINE)
 ]
@@ -150,7 +159,7 @@ class Expressions(TypedDict, total=False):
 class Limits(TypedDict, total=False):
     """Limits on requests, across all workers. Null means no limit."""
 
-    max_in_flight: Annotated[int, Meta(ge=1, le=options.MAX_IN_FLIGHT)] | None
+    max_in_flight: Annotated[int, Meta(ge=1, le=options.MAX_IN_FLIGHT_REQUESTS)] | None
     rate_limit_per_second: (
         Annotated[float, Meta(ge=options.MIN_RATE_PER_SECOND, le=options.MAX_RATE_PER_SECOND)]
         | None
@@ -200,7 +209,10 @@ class Terms(Limits, Expressions, total=False):
     no_retry_statuses: Annotated[Statuses | None, Meta(description="dead-lettered immediately")]
     ordered: Annotated[bool | None, Meta(description="deliver one at a time, in publishing order")]
     deadline_seconds: Annotated[
-        Annotated[float, Meta(ge=options.MIN_DEADLINE_SECONDS, le=options.MAX_DEADLINE_SECONDS)]
+        Annotated[
+            float,
+            Meta(ge=options.MIN_ATTEMPT_DEADLINE_SECONDS, le=options.MAX_ATTEMPT_DEADLINE_SECONDS),
+        ]
         | None,
         Meta(
             description="for one request; bound tokens may set"
@@ -208,7 +220,9 @@ class Terms(Limits, Expressions, total=False):
         ),
     ]
     user_agent: (
-        Annotated[str, Meta(max_length=options.MAX_TEXT_LENGTH, pattern=headers.VALUE_PATTERN)]
+        Annotated[
+            str, Meta(max_length=options.MAX_TEXT_OPTION_LENGTH, pattern=headers.VALUE_PATTERN)
+        ]
         | None
     )
     success_statuses: Annotated[Successes | None, Meta(description="empty means every 2xx")]

@@ -13,11 +13,11 @@ from typing import (
 from msgspec import Meta
 
 from fencepost.access.accounts import (
-    MAX_HOST_NAME_LENGTH,
-    MAX_LINK_SECONDS,
-    SESSION_SECONDS,
+    MAX_PORTAL_LINK_SECONDS,
+    MAX_PORTAL_NAME_LENGTH,
+    SESSION_LIFETIME_SECONDS,
 )
-from fencepost.models import MAX_CONTACTS, MAX_TENANT_FEATURES
+from fencepost.models import MAX_TENANT_CONTACTS, MAX_TENANT_FEATURES
 from fencepost.shapes.common import LINE, Count, Moment, TenantId
 from fencepost.shapes.event_types import Feature
 from fencepost.shapes.subscriptions import Backlogged, HealthProblems, HealthWord, Limits
@@ -25,7 +25,9 @@ from fencepost.shapes.subscriptions import Backlogged, HealthProblems, HealthWor
 Address: TypeAlias = Annotated[
     str, Meta(examples=["ops@example.com"], extra_json_schema={"format": "email"})
 ]
-HostName: TypeAlias = Annotated[str, Meta(max_length=MAX_HOST_NAME_LENGTH, extra_json_schema=LINE)]
+HostName: TypeAlias = Annotated[
+    str, Meta(max_length=MAX_PORTAL_NAME_LENGTH, extra_json_schema=LINE)
+]
 
 
 class OnNode(TypedDict, total=False):
@@ -38,7 +40,7 @@ class TenantChange(Limits, total=False):
     """The settings to change. Null clears one."""
 
     contacts: Annotated[
-        Annotated[list[Address], Meta(max_length=MAX_CONTACTS)] | None,
+        Annotated[list[Address], Meta(max_length=MAX_TENANT_CONTACTS)] | None,
         Meta(description="who is told by e-mail when an endpoint fails; replaces the list"),
     ]
     features: Annotated[
@@ -98,10 +100,12 @@ class PortalTerms(PortalUser, total=False):
     ]
     read_only: bool
     expires_in: Annotated[
-        int, Meta(ge=1, le=MAX_LINK_SECONDS, description="seconds to use it; default an hour")
+        int,
+        Meta(ge=1, le=MAX_PORTAL_LINK_SECONDS, description="seconds to use it; default an hour"),
     ]
     session_expires_in: Annotated[
-        int, Meta(ge=1, le=SESSION_SECONDS, description="seconds from login; default 12 hours")
+        int,
+        Meta(ge=1, le=SESSION_LIFETIME_SECONDS, description="seconds from login; default 12 hours"),
     ]
 
 

@@ -45,12 +45,12 @@ class DurationKind(IntEnum):
     TOTAL = 12  # from being received to DELIVERED or DLQ, of deliveries that no operator touched
 
 
-MEASURE_BY_SEGMENT_KIND: Final[Mapping[SegmentKind, DurationKind]] = MappingProxyType(
+DURATION_KIND_BY_SEGMENT: Final[Mapping[SegmentKind, DurationKind]] = MappingProxyType(
     {kind: DurationKind[kind.name] for kind in SegmentKind if kind is not SegmentKind.FENCED}
 )
 """The kind of duration for each timeline segment, except ``fenced``, which is a worker's time."""
 
-MEASURE_BY_WAIT_REASON: Final = MappingProxyType(
+DURATION_KIND_BY_WAIT_REASON: Final = MappingProxyType(
     {
         WaitReason.WORKER: DurationKind.WAITING_WORKER,
         WaitReason.SLOT: DurationKind.WAITING_SLOT,
@@ -100,7 +100,7 @@ later workers leave such events out of the rollups.
 END_TO_END_KIND: Final = "total"
 """The name under which a delivery's end-to-end duration is listed among the timeline segments."""
 
-MEASURES_IN_SEGMENT: Final[Mapping[str, tuple[DurationKind, ...]]] = {
+DURATION_KINDS_IN_SEGMENT: Final[Mapping[str, tuple[DurationKind, ...]]] = {
     SegmentKind.INGEST: (DurationKind.INGEST,),
     SegmentKind.WAITING: (
         DurationKind.WAITING,
@@ -132,7 +132,7 @@ class TimeWindow:
 
 @dataclass(frozen=True, slots=True)
 class Percentiles:
-    """Percentiles of one kind of duration, accurate to ``histograms.RELATIVE_ERROR``."""
+    """Percentiles of one kind of duration, accurate to ``histograms.MAX_PERCENTILE_ERROR``."""
 
     kind: str
     count: int
@@ -172,7 +172,7 @@ class Figures:
     cells: Mapping[int, int] = field(default_factory=dict, repr=False)
 
     @classmethod
-    def added_up(cls, parts: Iterable[Figures]) -> Self:
+    def sum_of(cls, parts: Iterable[Figures]) -> Self:
         """Return the sum of several periods or nodes."""
         counters = Counter[str]()
         cells = Counter[int]()
@@ -190,13 +190,13 @@ class Figures:
         return max(0, self.failed - self.dead + expired)
 
     @property
-    def growth(self) -> int:
+    def backlog_growth(self) -> int:
         """The change in the number of unfinished deliveries. Needs the ``PARKED`` histogram.
 
         A parked segment ends when a finished delivery is replayed, which adds one, or when a dead
         letter is discarded, which cancels out that discard. Replaying a retry changes nothing.
         """
-        added = self.received + self.histogram(DurationKind.PARKED).total
+        added = self.received + self.duration_histogram(DurationKind.PARKED).total_count
         return added - self.delivered - self.dead - self.discarded
 
     @property
@@ -225,7 +225,7 @@ class Figures:
         }
         return dict(sorted(counts.items(), key=lambda item: (-item[1], item[0])))
 
-    def histogram(self, *measures: DurationKind) -> Histogram:
+    def duration_histogram(self, *measures: DurationKind) -> Histogram:
         """Return the combined histogram of the given kinds of duration."""
         cells = sorted(self.cells)
         counts: dict[int, int] = {}
@@ -237,29 +237,41 @@ class Figures:
                 counts[cell - start] = counts.get(cell - start, 0) + self.cells[cell]
         return Histogram(counts)
 
-    def percentiles(self) -> tuple[Percentiles, ...]:
+    def segment_percentiles(self) -> tuple[Percentiles, ...]:
         """Return percentiles for each kind of timeline segment that has data, and for the total.
 
         Every occurrence counts: a delivery with three attempts was in flight three times.
         """
         merged = (
-            (kind, self.histogram(*measures)) for kind, measures in MEASURES_IN_SEGMENT.items()
+            (kind, self.duration_histogram(*measures))
+            for kind, measures in DURATION_KINDS_IN_SEGMENT.items()
         )
-        return tuple(_percentiles(kind, histogram) for kind, histogram in merged if histogram.total)
+        return tuple(
+            _histogram_percentiles(kind, histogram)
+            for kind, histogram in merged
+            if histogram.total_count
+        )
 
-    def percentiles_of(self, kind: str) -> Percentiles | None:
+    def percentiles_of_segment(self, kind: str) -> Percentiles | None:
         """Return the percentiles of one segment kind or ``total``, or None without data."""
-        histogram = self.histogram(*MEASURES_IN_SEGMENT[kind])
-        return _percentiles(kind, histogram) if histogram.total else None
+        histogram = self.duration_histogram(*DURATION_KINDS_IN_SEGMENT[kind])
+        return _histogram_percentiles(kind, histogram) if histogram.total_count else None
 
-    def waits(self) -> tuple[Percentiles, ...]:
+    def wait_percentiles(self) -> tuple[Percentiles, ...]:
         """Return percentiles of waiting time for each reason to wait, including a pause."""
-        merged = ((reason, self.histogram(MEASURE_BY_WAIT_REASON[reason])) for reason in WaitReason)
-        return tuple(_percentiles(kind, histogram) for kind, histogram in merged if histogram.total)
+        merged = (
+            (reason, self.duration_histogram(DURATION_KIND_BY_WAIT_REASON[reason]))
+            for reason in WaitReason
+        )
+        return tuple(
+            _histogram_percentiles(kind, histogram)
+            for kind, histogram in merged
+            if histogram.total_count
+        )
 
 
-def _percentiles(kind: str, histogram: Histogram) -> Percentiles:
-    return Percentiles(str(kind), histogram.total, *histogram.percentiles(0.5, 0.95, 0.99, 1))
+def _histogram_percentiles(kind: str, histogram: Histogram) -> Percentiles:
+    return Percentiles(str(kind), histogram.total_count, *histogram.percentiles(0.5, 0.95, 0.99, 1))
 
 
 def _ratio_or_none(part: int, whole: int) -> float | None:
@@ -280,13 +292,13 @@ class TimeSeries:
     steps: Sequence[tuple[datetime, Figures]]
 
     @classmethod
-    def added_up(cls, parts: Sequence[TimeSeries]) -> Self:
+    def sum_of(cls, parts: Sequence[TimeSeries]) -> Self:
         """Return the sum of series that have the same steps."""
         steps = [
-            (step_parts[0][0], Figures.added_up(figures for _, figures in step_parts))
+            (step_parts[0][0], Figures.sum_of(figures for _, figures in step_parts))
             for step_parts in zip(*(part.steps for part in parts), strict=True)
         ]
-        return cls(Figures.added_up(part.whole for part in parts), steps)
+        return cls(Figures.sum_of(part.whole for part in parts), steps)
 
 
 @dataclass(frozen=True, slots=True)
@@ -334,7 +346,7 @@ class PeriodRange(NamedTuple):
     until: datetime
 
 
-def floor(at: datetime, length: timedelta) -> datetime:
+def round_down_to_period(at: datetime, length: timedelta) -> datetime:
     """Round down to the start of a period."""
     return at - (at - PERIOD_ALIGNMENT_EPOCH) % length
 
@@ -355,7 +367,7 @@ def split_into_periods(
         return
     *shorter, longest = lengths
     first = round_up_to_period(since, longest)
-    last = floor(until, longest)
+    last = round_down_to_period(until, longest)
     if first >= last:
         yield from split_into_periods(since, until, shorter)
         return

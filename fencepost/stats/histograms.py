@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Final, Self
 
-RELATIVE_ERROR: Final = 0.02
+MAX_PERCENTILE_ERROR: Final = 0.02
 """The maximum error of a percentile, relative to the exact nearest-rank value."""
 
 ZERO_THRESHOLD_MS: Final = 0.01
@@ -19,11 +19,11 @@ ZERO_THRESHOLD_MS: Final = 0.01
 OVERFLOW_BUCKET: Final = 999
 """The overflow bucket, for durations of thousands of years."""
 
-LOG_BUCKET_RATIO: Final = math.log((1 + RELATIVE_ERROR) / (1 - RELATIVE_ERROR))
+LOG_BUCKET_RATIO: Final = math.log((1 + MAX_PERCENTILE_ERROR) / (1 - MAX_PERCENTILE_ERROR))
 """The natural logarithm of gamma, the ratio between the upper bounds of adjacent buckets."""
 
 
-def bucket_of(ms: float) -> int:
+def bucket_of_duration(ms: float) -> int:
     """Return the bucket of a duration. ``rollups.sql`` uses the same formula.
 
     Bucket ``n`` has the inclusive upper bound ``ZERO_THRESHOLD_MS * gamma ** n``.
@@ -41,7 +41,7 @@ def bucket_duration_ms(bucket: int) -> float:
     """
     if bucket == 0:
         return 0.0
-    return ZERO_THRESHOLD_MS * math.exp(LOG_BUCKET_RATIO * bucket) * (1 - RELATIVE_ERROR)
+    return ZERO_THRESHOLD_MS * math.exp(LOG_BUCKET_RATIO * bucket) * (1 - MAX_PERCENTILE_ERROR)
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,13 +53,13 @@ class Histogram:
     @classmethod
     def of(cls, durations_ms: Iterable[float]) -> Self:
         """Build a histogram from durations."""
-        return cls(Counter(bucket_of(ms) for ms in durations_ms))
+        return cls(Counter(bucket_of_duration(ms) for ms in durations_ms))
 
     def __add__(self, other: Histogram) -> Histogram:
         return Histogram(Counter(self.counts) + Counter(other.counts))
 
     @property
-    def total(self) -> int:
+    def total_count(self) -> int:
         """The number of durations counted."""
         return sum(self.counts.values())
 

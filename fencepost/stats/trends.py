@@ -13,8 +13,8 @@ from fencepost.stats.figures import DAY, HOUR, MINUTE, Figures
 TREND_WINDOW: Final = timedelta(minutes=5)
 MAX_BACKLOG_COUNTED: Final = 100_000
 
-_MIN_BACKLOG_CHANGE: Final = 3
-_NOISE_FRACTION: Final = 0.005
+_MIN_SIGNIFICANT_CHANGE: Final = 3
+_BACKLOG_NOISE_FRACTION: Final = 0.005
 """A change in the backlog below this fraction of the new deliveries is ignored as noise."""
 
 
@@ -32,14 +32,14 @@ class BacklogTrend:
     @classmethod
     def of(cls, size: int, recent: Figures, covered: timedelta) -> BacklogTrend:
         """Build a trend from recent figures and the time that they cover."""
-        noise = max(_MIN_BACKLOG_CHANGE, _NOISE_FRACTION * recent.received)
-        if not size or abs(recent.growth) < noise:
+        noise = max(_MIN_SIGNIFICANT_CHANGE, _BACKLOG_NOISE_FRACTION * recent.received)
+        if not size or abs(recent.backlog_growth) < noise:
             return cls(size, is_known=covered > timedelta())
-        per_minute = recent.growth / max(1.0, covered / MINUTE)
+        per_minute = recent.backlog_growth / max(1.0, covered / MINUTE)
         return cls(size, _round_to_two_digits(per_minute))
 
     @classmethod
-    def added_up(cls, parts: Sequence[BacklogTrend]) -> BacklogTrend:
+    def sum_of(cls, parts: Sequence[BacklogTrend]) -> BacklogTrend:
         """Return the combined trend of several nodes, whose rollups may lag differently."""
         return cls(
             min(sum(part.size for part in parts), MAX_BACKLOG_COUNTED + 1),
@@ -48,7 +48,7 @@ class BacklogTrend:
         )
 
     @property
-    def is_capped(self) -> bool:
+    def is_size_capped(self) -> bool:
         """Whether the count hit its limit, so that ``size`` is only a lower bound."""
         return self.size > MAX_BACKLOG_COUNTED
 
@@ -74,13 +74,13 @@ class BacklogTrend:
             return text
         fitting_units = (each for each in ((DAY, "d"), (HOUR, "h")) if time_left > 2 * each[0])
         unit, name = next(fitting_units, (MINUTE, "min"))
-        qualifier = "more than" if self.is_capped else "about"
+        qualifier = "more than" if self.is_size_capped else "about"
         return f"{text}, empty in {qualifier} {max(1, round(time_left / unit)):,} {name}"
 
     @property
-    def describe_backlog(self) -> str:
+    def backlog_sentence(self) -> str:
         """A sentence on the backlog's size and trend, with a leading space; empty if no backlog."""
-        size = f"{self.size - 1:,}+" if self.is_capped else f"{self.size:,}"
+        size = f"{self.size - 1:,}+" if self.is_size_capped else f"{self.size:,}"
         when = ""
         if self.direction == "growing":
             when = f" over the last {TREND_WINDOW // MINUTE} minutes"

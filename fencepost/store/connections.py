@@ -16,17 +16,17 @@ from psycopg.rows import tuple_row
 from psycopg.types.json import set_json_dumps
 from psycopg.types.numeric import Int8Dumper
 
-from fencepost.connections import wrong_node
+from fencepost.connections import as_wrong_node_error
 from fencepost.errors import DatabaseUnavailableError, SchemaError, SettingsError
 from fencepost.store.encodings import replace_unstorable_chars, unstorable_text_error
-from fencepost.store.queries import to_json
+from fencepost.store.queries import to_json_bytes
 
-Role = Literal["owner", "worker", "dashboard", "producer"]
+DatabaseRole = Literal["owner", "worker", "dashboard", "producer"]
 
 STATEMENT_TIMEOUT: Final = timedelta(seconds=15)
 _MAX_IDENTIFIER_BYTES: Final = 63
 
-_SESSION_TIMEOUTS: Final[Mapping[str, str]] = {
+_SESSION_TIMEOUT_SETTINGS: Final[Mapping[str, str]] = {
     "lock_timeout": "5s",
     "idle_in_transaction_session_timeout": "15s",
     "client_connection_check_interval": "5s",
@@ -81,7 +81,7 @@ _TCP_OPTIONS: Final[Mapping[str, Any]] = {
 def connect(
     url: str,
     *,
-    role: Role,
+    role: DatabaseRole,
     schema: str = "public",
     name: str = "fencepost",
     statement_limit: timedelta = STATEMENT_TIMEOUT,
@@ -99,7 +99,7 @@ def connect(
         conn = _open_connection(url, name)
     try:
         with translate_database_errors():
-            prepare(conn, role=role, schema=schema, statement_limit=statement_limit)
+            configure_session(conn, role=role, schema=schema, statement_limit=statement_limit)
     except BaseException:
         conn.close()
         raise
@@ -128,10 +128,10 @@ def connect_without_role(url: str, *, timeout: int | None = None) -> Connection[
     return psycopg.connect(url, autocommit=True, client_encoding="utf8", connect_timeout=timeout)
 
 
-def prepare(
+def configure_session(
     conn: Connection[Any],
     *,
-    role: Role,
+    role: DatabaseRole,
     schema: str,
     statement_limit: timedelta = STATEMENT_TIMEOUT,
 ) -> None:
@@ -146,14 +146,14 @@ def prepare(
     """
     # psycopg would pick int2, int4 or int8 by value, and prepare a statement for each.
     conn.adapters.register_dumper(int, Int8Dumper)
-    set_json_dumps(to_json, conn)
+    set_json_dumps(to_json_bytes, conn)
     if role == "worker":
         replace_unstorable_chars(conn)
     settings = {
         "search_path": f'"{schema}", pg_temp',
         **_REQUIRED_SETTINGS,
         "statement_timeout": format_postgres_duration(statement_limit),
-        **_SESSION_TIMEOUTS,
+        **_SESSION_TIMEOUT_SETTINGS,
     }
     is_pooled = is_through_pooler(conn)
     # Behind a pooler, only workers need synchronous_commit on. For the other roles, the
@@ -325,7 +325,7 @@ def _require_session_settings(conn: Connection[Any], wanted: Mapping[str, str]) 
 
 
 def _is_setting_acceptable(name: str, setting: str, wanted: str) -> bool:
-    if name in _SESSION_TIMEOUTS or name == "statement_timeout":
+    if name in _SESSION_TIMEOUT_SETTINGS or name == "statement_timeout":
         return setting != "0"
     return setting.replace('"', "") == wanted.replace('"', "")
 
@@ -336,7 +336,7 @@ def translate_database_errors() -> Iterator[None]:
     try:
         yield
     except psycopg.Error as error:
-        if translated := wrong_node(error) or unstorable_text_error(error):
+        if translated := as_wrong_node_error(error) or unstorable_text_error(error):
             raise translated from error
         if is_outage(error):
             text = _TLS_FILE_ERROR_PATTERN.sub(_TLS_FILE_HINT, str(error))

@@ -44,11 +44,11 @@ def sum_capped_counts(counts: Iterable[int], cap: int = MAX_ROWS_COUNTED) -> int
     return min(sum(counts), cap + 1)
 
 
-def earliest(times: Iterable[datetime | None]) -> datetime | None:
+def earliest_time(times: Iterable[datetime | None]) -> datetime | None:
     """Return the earliest time that is not None."""
     return min(filter(None, times), default=None)
 
 
-def latest(times: Iterable[datetime | None]) -> datetime | None:
+def latest_time(times: Iterable[datetime | None]) -> datetime | None:
     """Return the latest time that is not None."""
     return max(filter(None, times), default=None)

@@ -18,7 +18,7 @@ from psycopg.pq import Format
 from fencepost.errors import InvalidInputError
 from fencepost.store.queries import jsonb_array, text_array
 
-_SINGLE_BYTE_NAME_PATTERN: Final = re.compile(r"LATIN\d+|WIN\d+|ISO_8859_\d")
+_SINGLE_BYTE_ENCODING_PATTERN: Final = re.compile(r"LATIN\d+|WIN\d+|ISO_8859_\d")
 # The size of an array's header in PostgreSQL's binary format, as queries.py writes it.
 _ARRAY_HEADER_BYTES: Final = 20
 
@@ -35,7 +35,7 @@ def unstorable_text_error(error: object) -> InvalidInputError | None:
     )
 
 
-def codec_of(encoding: str) -> str:
+def python_codec_for(encoding: str) -> str:
     """Return Python's codec for a server encoding. SQL_ASCII stores the UTF-8 that it is given."""
     name = encoding.replace("SQL_ASCII", "UTF8").replace("WIN", "cp").replace("KOI8", "koi8_")
     try:
@@ -47,9 +47,9 @@ def codec_of(encoding: str) -> str:
 def replace_unstorable_chars(conn: Connection[Any]) -> None:
     """Make a connection send ``?`` for unstorable characters in arrays of text or JSON."""
     encoding = conn.info.parameter_status("server_encoding") or ""
-    if not _SINGLE_BYTE_NAME_PATTERN.fullmatch(encoding):
+    if not _SINGLE_BYTE_ENCODING_PATTERN.fullmatch(encoding):
         return
-    codec = codec_of(encoding)
+    codec = python_codec_for(encoding)
     for name, kind in (("text", type(text_array([]))), ("jsonb", type(jsonb_array([])))):
 
         class ReplacingDumper(Dumper):

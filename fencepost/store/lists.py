@@ -24,16 +24,16 @@ from fencepost.deliveries.states import HELD, WAITING, Phase, State
 from fencepost.deliveries.timeline import SEGMENT_RULES, SegmentKind
 from fencepost.events import glob_to_sql_like
 from fencepost.store.queries import load_sql_file
-from fencepost.subscriptions.conventions import OWN_TYPE_PREFIX_PATTERN, UNBRANDED_TYPE_PREFIX
+from fencepost.subscriptions.conventions import BRANDED_TYPE_PREFIX_PATTERN, UNBRANDED_TYPE_PREFIX
 
 _SQL = load_sql_file("lists.sql")
 Row = TypeVar("Row")
 _Query: TypeAlias = LiteralString | bytes | sql.SQL | sql.Composed
 _Params: TypeAlias = Mapping[str, Any] | None
-_Part: TypeAlias = tuple[sql.Composable, dict[str, Any]]
+_ConditionWithParams: TypeAlias = tuple[sql.Composable, dict[str, Any]]
 _ID_PREFIX_PATTERN = re.compile(r"[0-9a-f]{8,32}")
-_SENT_TYPE_CONDITION = sql.SQL(_SQL.type_as_sent).format(
-    renamed=OWN_TYPE_PREFIX_PATTERN.pattern, name=UNBRANDED_TYPE_PREFIX
+_TYPE_AS_SENT_CONDITION = sql.SQL(_SQL.type_as_sent).format(
+    renamed=BRANDED_TYPE_PREFIX_PATTERN.pattern, name=UNBRANDED_TYPE_PREFIX
 )
 _STATE_PREDICATES = ((WAITING, _SQL.waiting), (HELD, _SQL.held), ({State.DLQ}, _SQL.dead))
 """The indexed condition that is equivalent to each group of states.
@@ -79,7 +79,7 @@ def fetch_value(conn: Connection[Any], query: _Query, params: _Params = None) ->
 
 def resolve_relative_times(conn: Connection[Any], scope: DeliveryFilter) -> DeliveryFilter:
     """Resolve a filter's relative time bounds against the database's clock."""
-    return scope.pinned(read_database_time(conn)) if scope.has_relative_time else scope
+    return scope.with_absolute_times(read_database_time(conn)) if scope.has_relative_time else scope
 
 
 def read_database_time(conn: Connection[Any]) -> datetime:
@@ -108,7 +108,7 @@ def one_index_covers_states(states: Collection[State]) -> bool:
     return any(group.issuperset(states) for group, _ in _STATE_PREDICATES)
 
 
-def _id_and_state_conditions(scope: DeliveryFilter) -> Iterator[_Part]:
+def _id_and_state_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithParams]:
     if scope.id:
         yield sql.SQL(_SQL.id), {"f_id": list(scope.id)}
     if len(scope.tenant) == 1:
@@ -124,11 +124,11 @@ def _id_and_state_conditions(scope: DeliveryFilter) -> Iterator[_Part]:
     if scope.phase is not None:
         yield sql.SQL(_PHASE_PREDICATES[scope.phase]), {}
     if scope.type:
-        condition = _SENT_TYPE_CONDITION if scope.as_sent else sql.SQL(_SQL.type)
+        condition = _TYPE_AS_SENT_CONDITION if scope.as_sent else sql.SQL(_SQL.type)
         yield condition, {"f_type": [glob_to_sql_like(glob) for glob in scope.type]}
 
 
-def _state_conditions(states: Sequence[State]) -> Iterator[_Part]:
+def _state_conditions(states: Sequence[State]) -> Iterator[_ConditionWithParams]:
     """Yield the predicates of the partial indexes that cover the states, and IN if still needed."""
     for group, clause in _STATE_PREDICATES:
         if group.issuperset(states):
@@ -138,12 +138,12 @@ def _state_conditions(states: Sequence[State]) -> Iterator[_Part]:
         yield sql.SQL(_SQL.state).format(states=state_literals), {}
 
 
-def _outcome_conditions(scope: DeliveryFilter) -> Iterator[_Part]:
-    can_use_dlq_index = scope.is_by_entry and len(scope.sub) == 1
+def _outcome_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithParams]:
+    can_use_dlq_index = scope.is_sorted_by_dlq_time and len(scope.sub) == 1
     if can_use_dlq_index and len(scope.code) == 1 and scope.code[0].low == scope.code[0].high:
         yield sql.SQL(_SQL.code_one), {"f_code": scope.code[0].low}
     elif scope.code:
-        any_status = sql.SQL(" OR ").join(map(_status_condition, scope.code))
+        any_status = sql.SQL(" OR ").join(map(_http_status_condition, scope.code))
         yield sql.SQL("({})").format(any_status), {}
         # A subscription may accept other statuses as success. A filter that asks for DELIVERED must
         # find those, so it cannot use the index of failures.
@@ -154,12 +154,12 @@ def _outcome_conditions(scope: DeliveryFilter) -> Iterator[_Part]:
         yield sql.SQL(_SQL.err_one), {"f_err": str(scope.stored_error_classes[0])}
     elif scope.err:
         yield sql.SQL(_SQL.err), {"f_err": [str(item) for item in scope.stored_error_classes]}
-    if scope.has_5xx_status is not None:
-        yield sql.SQL(_SQL.err_5xx), {"f_answered": scope.has_5xx_status}
-    yield from _attempt_and_ms_conditions(scope)
+    if scope.requires_http_status is not None:
+        yield sql.SQL(_SQL.err_5xx), {"f_answered": scope.requires_http_status}
+    yield from _attempt_and_duration_conditions(scope)
 
 
-def _attempt_and_ms_conditions(scope: DeliveryFilter) -> Iterator[_Part]:
+def _attempt_and_duration_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithParams]:
     if scope.min_attempts is not None:
         yield sql.SQL(_SQL.min_attempts), {"f_min_attempts": scope.min_attempts}
     if scope.max_attempts is not None:
@@ -168,13 +168,13 @@ def _attempt_and_ms_conditions(scope: DeliveryFilter) -> Iterator[_Part]:
         yield sql.SQL(_SQL.min_ms), {"f_min_ms": scope.min_ms}
 
 
-def _status_condition(code: StatusCodeRange) -> sql.Composable:
+def _http_status_condition(code: StatusCodeRange) -> sql.Composable:
     if code == NO_RESPONSE_RANGE:
         return sql.SQL(_SQL.no_code)
     return sql.SQL(_SQL.code).format(low=sql.Literal(code.low), high=sql.Literal(code.high))
 
 
-def _history_conditions(scope: DeliveryFilter) -> Iterator[_Part]:
+def _history_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithParams]:
     if scope.q is not None or scope.ref_hash:
         yield _search_condition(scope)
     if scope.replay is not None:
@@ -201,21 +201,21 @@ def incident_condition(column: LiteralString) -> sql.Composed:
     return sql.SQL(_SQL.touched).format(**columns)
 
 
-def _time_range_conditions(scope: DeliveryFilter) -> Iterator[_Part]:
+def _time_range_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithParams]:
     if scope.has_relative_time:
         raise ValueError("pin the filter first")
     if scope.counted:
         yield from _statistic_conditions(scope, scope.counted)
         return
     if scope.since is not None:
-        condition = _SQL.entered_since if scope.is_by_entry else _SQL.since
+        condition = _SQL.entered_since if scope.is_sorted_by_dlq_time else _SQL.since
         yield sql.SQL(condition), {"f_since": scope.since}
     if scope.until is not None:
-        condition = _SQL.entered_until if scope.is_by_entry else _SQL.until
+        condition = _SQL.entered_until if scope.is_sorted_by_dlq_time else _SQL.until
         yield sql.SQL(condition), {"f_until": scope.until}
 
 
-def _statistic_conditions(scope: DeliveryFilter, statistic: str) -> Iterator[_Part]:
+def _statistic_conditions(scope: DeliveryFilter, statistic: str) -> Iterator[_ConditionWithParams]:
     """Yield conditions for the deliveries that the rollups counted in one statistic.
 
     If the statistic is a duration, ``min_ms`` is its lower bound.
@@ -250,7 +250,7 @@ def id_range_of_prefix(text: str) -> tuple[UUID, UUID] | None:
     return UUID(digits.ljust(32, "0")), UUID(digits.ljust(32, "f"))
 
 
-def _search_condition(scope: DeliveryFilter) -> _Part:
+def _search_condition(scope: DeliveryFilter) -> _ConditionWithParams:
     text = scope.q or ""
     of_tenants = _SQL.q_of_tenants if scope.tenant else _SQL.everything
     by_key = sql.SQL(_SQL.q_key).format(of_tenants=sql.SQL(of_tenants))

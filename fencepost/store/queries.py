@@ -19,7 +19,7 @@ from psycopg.rows import RowFactory
 
 _Row = TypeVar("_Row")
 
-_NAME_LINE_PATTERN = re.compile(r"^-- name: (\w+)$", re.MULTILINE)
+_STATEMENT_NAME_PATTERN = re.compile(r"^-- name: (\w+)$", re.MULTILINE)
 _PLACEHOLDER_PATTERN = re.compile(r"%\((\w+)\)s")
 _SQL_FOLDER = Path(__file__).parent
 
@@ -40,7 +40,7 @@ class Queries:
         return iter(self._statements.items())
 
 
-def read_text(file: str) -> str:
+def read_sql_text(file: str) -> str:
     """Return the whole text of a ``.sql`` file."""
     return (_SQL_FOLDER / file).read_text(encoding="utf-8")
 
@@ -51,7 +51,7 @@ def load_sql_file(file: str) -> Queries:
 
     Parameters are named, ``%(like_this)s``; a literal percent sign is ``%%``.
     """
-    parts = _NAME_LINE_PATTERN.split(read_text(file))
+    parts = _STATEMENT_NAME_PATTERN.split(read_sql_text(file))
     names = parts[1::2]
     texts = parts[2::2]
     if len(set(names)) != len(names):
@@ -99,14 +99,14 @@ def _number_placeholders(query: str) -> tuple[bytes, list[str]]:
 _PACK_ARRAY_HEADER: Final = struct.Struct("!iiIii").pack
 _PACK_LENGTH: Final = struct.Struct("!i").pack
 _ENCODED_NULL: Final = _PACK_LENGTH(-1)
-_bigint: Final = struct.Struct("!iq").pack
-_float: Final = struct.Struct("!id").pack
+_pack_bigint: Final = struct.Struct("!iq").pack
+_pack_float: Final = struct.Struct("!id").pack
 _ENCODED_BOOLS: Final = {value: _PACK_LENGTH(1) + bytes((value,)) for value in (False, True)}
 _UUID_LENGTH_PREFIX: Final = _PACK_LENGTH(16)
 _POSTGRES_EPOCH: Final = datetime(2000, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
 _JSONB_VERSION: Final = b"\x01"
-_to_json: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False).encode
+_encode_compact_json: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False).encode
 
 
 class _EncodedArray(bytes):
@@ -139,52 +139,56 @@ def _register_array_type(name: str) -> Callable[[list[bytes]], _EncodedArray]:
     return build_array
 
 
-_uuids = _register_array_type("uuid")
-_bigints = _register_array_type("int8")
-_floats = _register_array_type("float8")
-_texts = _register_array_type("text")
-_bools = _register_array_type("bool")
-_jsonbs = _register_array_type("jsonb")
-_byteas = _register_array_type("bytea")
-_timestamps = _register_array_type("timestamptz")
+_build_uuid_array = _register_array_type("uuid")
+_build_bigint_array = _register_array_type("int8")
+_build_float_array = _register_array_type("float8")
+_build_text_array = _register_array_type("text")
+_build_bool_array = _register_array_type("bool")
+_build_jsonb_array = _register_array_type("jsonb")
+_build_bytea_array = _register_array_type("bytea")
+_build_timestamp_array = _register_array_type("timestamptz")
 
 
 def uuid_array(values: Iterable[UUID]) -> _EncodedArray:
     """Encode a ``uuid[]``."""
-    return _uuids([_UUID_LENGTH_PREFIX + value.int.to_bytes(16) for value in values])
+    return _build_uuid_array([_UUID_LENGTH_PREFIX + value.int.to_bytes(16) for value in values])
 
 
 def uuid_array_from_bytes(values: Iterable[bytes]) -> _EncodedArray:
     """Encode a ``uuid[]`` from UUIDs that are given as 16 raw bytes."""
-    return _uuids([_UUID_LENGTH_PREFIX + value for value in values])
+    return _build_uuid_array([_UUID_LENGTH_PREFIX + value for value in values])
 
 
 def bigint_array(values: Iterable[int | None]) -> _EncodedArray:
     """Encode a ``bigint[]``."""
-    return _bigints([_ENCODED_NULL if value is None else _bigint(8, value) for value in values])
+    return _build_bigint_array(
+        [_ENCODED_NULL if value is None else _pack_bigint(8, value) for value in values]
+    )
 
 
 def float_array(values: Iterable[float | None]) -> _EncodedArray:
     """Encode a ``double precision[]``."""
-    return _floats([_ENCODED_NULL if value is None else _float(8, value) for value in values])
+    return _build_float_array(
+        [_ENCODED_NULL if value is None else _pack_float(8, value) for value in values]
+    )
 
 
 def timestamp_array(values: Iterable[datetime | None]) -> _EncodedArray:
     """Encode a ``timestamptz[]`` from aware datetimes."""
     microseconds = (None if at is None else (at - _POSTGRES_EPOCH) // _MICROSECOND for at in values)
-    return _timestamps(
-        [_ENCODED_NULL if value is None else _bigint(8, value) for value in microseconds]
+    return _build_timestamp_array(
+        [_ENCODED_NULL if value is None else _pack_bigint(8, value) for value in microseconds]
     )
 
 
 def bool_array(values: Iterable[bool]) -> _EncodedArray:
     """Encode a ``boolean[]``."""
-    return _bools([_ENCODED_BOOLS[value] for value in values])
+    return _build_bool_array([_ENCODED_BOOLS[value] for value in values])
 
 
 def text_array(values: Iterable[str | None]) -> _EncodedArray:
     """Encode a ``text[]``."""
-    return _texts(
+    return _build_text_array(
         [
             _ENCODED_NULL if value is None else _with_length_prefix(value.encode())
             for value in values
@@ -194,19 +198,21 @@ def text_array(values: Iterable[str | None]) -> _EncodedArray:
 
 def bytea_array(values: Iterable[bytes | None]) -> _EncodedArray:
     """Encode a ``bytea[]``."""
-    return _byteas(
+    return _build_bytea_array(
         [_ENCODED_NULL if value is None else _with_length_prefix(value) for value in values]
     )
 
 
 def jsonb_array(values: Iterable[Any]) -> _EncodedArray:
     """Encode a ``jsonb[]``."""
-    return _jsonbs([_with_length_prefix(_JSONB_VERSION + to_json(value)) for value in values])
+    return _build_jsonb_array(
+        [_with_length_prefix(_JSONB_VERSION + to_json_bytes(value)) for value in values]
+    )
 
 
-def to_json(value: object) -> bytes:
+def to_json_bytes(value: object) -> bytes:
     """Return JSON in UTF-8: ``jsonb`` refuses escaped non-ASCII characters under SQL_ASCII."""
-    return _to_json(value).encode(errors="backslashreplace")
+    return _encode_compact_json(value).encode(errors="backslashreplace")
 
 
 def _with_length_prefix(raw: bytes) -> bytes:

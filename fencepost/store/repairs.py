@@ -19,7 +19,7 @@ MAX_TRAIL_ROWS_TO_COPY: Final = 50_000
 """``unpartition_trail`` blocks workers while it copies, so it copies fewer trail rows than this."""
 
 
-def restore_rows_and_triggers(conn: Connection[Any], patience: timedelta) -> None:
+def restore_seeds_and_triggers(conn: Connection[Any], patience: timedelta) -> None:
     """Restore the seed rows and trigger modes that schema-only dumps and test frameworks lose."""
     conn.execute(_SQL.seed)
     for repair in fetch_column(conn, _SQL.list_trigger_repairs):
@@ -46,7 +46,9 @@ def unpartition_trail(conn: Connection[Any]) -> None:
         if not name.endswith("_default")
     )
     if rows < MAX_TRAIL_ROWS_TO_COPY:
-        with suppress(ddl.BlockedError):  # if the trail is locked, the next migration tries again
+        with suppress(
+            ddl.TableLockedError
+        ):  # if the trail is locked, the next migration tries again
             ddl.run_with_lock_retries(
                 conn, partial(conn.execute, _SQL.end_partitioning), timedelta(seconds=5)
             )

@@ -30,7 +30,7 @@ from fencepost.store.installation import ddl, grants, objects, rights
 from fencepost.store.lists import fetch_column, fetch_value
 from fencepost.store.queries import load_sql_file
 
-ROLES = rights.ROLES
+DATABASE_ROLES = rights.ROLES
 RIGHTS_LOST_MESSAGE = (
     "Fencepost's roles lack their rights, as after a restore; run `fencepost migrate`."
 )
@@ -51,7 +51,7 @@ def migrate(
     url: str,
     schema: str = "public",
     *,
-    patience: timedelta = ddl.LOCK_RETRY_PERIOD,
+    patience: timedelta = ddl.LOCK_RETRY_TIMEOUT,
     despite_subscribers: bool = False,
     say: Callable[[str], object] = lambda _line: None,
 ) -> str:
@@ -74,23 +74,23 @@ def migrate(
     with locked_admin_connection(url, schema, patience) as conn:
         # Check for obstacles before any role or schema is created.
         if not _is_installed(conn, schema):
-            _check_upgrade(conn, schema, None, despite_subscribers=despite_subscribers)
-        rights.prepare(conn, schema)
-        with _explain_errors(conn, schema):
+            _check_can_upgrade(conn, schema, None, despite_subscribers=despite_subscribers)
+        rights.create_roles_and_schemas(conn, schema)
+        with _explain_migration_errors(conn, schema):
             current = _find_revision(conn)
             if current is not None and current > head_revision():
                 check_revision(conn)
                 return current
             if current is not None:
-                _check_upgrade(conn, schema, current, despite_subscribers=despite_subscribers)
+                _check_can_upgrade(conn, schema, current, despite_subscribers=despite_subscribers)
                 _restore_rights(conn, schema, current, patience, say)
                 conn.execute(_SQL.seed_version, {"revision": current})
                 _check_no_outdated_workers(conn)
             _take_owner_role(conn)
             if current != head_revision():
-                _upgrade(url, schema, patience, is_new=current is None)
+                _run_pending_migrations(url, schema, patience, is_new=current is None)
             _keep_revision_in_dumps(conn, patience)
-            repairs.restore_rows_and_triggers(conn, patience)
+            repairs.restore_seeds_and_triggers(conn, patience)
             if not _list_replication_subscribers(conn, schema):
                 repairs.unpartition_trail(conn)
     return head_revision()
@@ -132,7 +132,7 @@ def current_revision(conn: Connection[Any]) -> str | None:
     return fetch_value(conn, "SELECT version_num FROM fencepost_schema_version")
 
 
-def revision_from_catalogue(conn: Connection[Any]) -> str | None:
+def revision_from_pg_catalog(conn: Connection[Any]) -> str | None:
     """Return the revision of the last complete migration, from the system catalogue alone."""
     return fetch_value(conn, _SQL.read_dumped_revision)
 
@@ -147,7 +147,7 @@ def _find_revision(conn: Connection[Any]) -> str | None:
     except psycopg.errors.InsufficientPrivilege:  # a NOINHERIT login must SET ROLE first
         _take_owner_role(conn)
         current = current_revision(conn)
-    current = current or revision_from_catalogue(conn)
+    current = current or revision_from_pg_catalog(conn)
     if current is None and fetch_value(conn, "SELECT to_regclass('webhook_outbox')"):
         raise SchemaError(
             "This schema has no revision: it comes from a schema-only dump of a version before"
@@ -218,11 +218,11 @@ def _is_installed(conn: Connection[Any], schema: str) -> bool:
 
 
 @contextmanager
-def _explain_errors(conn: Connection[Any], schema: str) -> Iterator[None]:
+def _explain_migration_errors(conn: Connection[Any], schema: str) -> Iterator[None]:
     """Turn lock timeouts, name clashes and missing rights into a SchemaError with advice."""
     try:
         yield
-    except ddl.BlockedError as error:
+    except ddl.TableLockedError as error:
         raise SchemaError(
             "A transaction is blocking the migration; find it in pg_stat_activity by"
             " its xact_start, end it, and run `fencepost migrate` again."
@@ -230,7 +230,7 @@ def _explain_errors(conn: Connection[Any], schema: str) -> Iterator[None]:
     except _NAME_CLASH_ERRORS as error:
         raise _name_clash_error(schema, error.diag.message_primary or "") from error
     except psycopg.errors.InsufficientPrivilege as error:
-        misowned = grants.list_with_wrong_owner(objects.list_objects(conn, schema, head_revision()))
+        misowned = grants.list_misowned_objects(objects.list_objects(conn, schema, head_revision()))
         owner = f"{misowned[0].owner!r}, who owns them now, or as " if misowned else ""
         raise SchemaError(
             f"The login {conn.info.user!r} lacks a right ({error.diag.message_primary}). The role"
@@ -247,7 +247,7 @@ def _name_clash_error(schema: str, clashes: str) -> SchemaError:
     )
 
 
-def _check_upgrade(
+def _check_can_upgrade(
     conn: Connection[Any], schema: str, current: str | None, *, despite_subscribers: bool
 ) -> None:
     """Raise SchemaError if upgrading would clash with existing names or stop replication."""
@@ -282,13 +282,13 @@ def _restore_rights(
             grants_restored = grants.restore_grants(conn, schema_objects)
     if owners_restored or grants_restored:
         say(
-            f"Restored {owners_restored:,} owners and {grants_restored:,} grants. Each login that publishes needs:"
-            " GRANT fencepost_producer TO login"
+            f"Restored {owners_restored:,} owners and {grants_restored:,} grants. Each login that"
+            " publishes needs: GRANT fencepost_producer TO login"
         )
 
 
 def _keep_revision_in_dumps(conn: Connection[Any], patience: timedelta) -> None:
-    if revision_from_catalogue(conn) != head_revision():
+    if revision_from_pg_catalog(conn) != head_revision():
         serves_from = fetch_value(conn, "SELECT serves_from FROM fencepost_schema_version")
         statement = sql.SQL(_SQL.keep_revision_in_dumps).format(head_revision(), serves_from)
         ddl.run_with_lock_retries(conn, partial(conn.execute, statement), patience)
@@ -298,7 +298,7 @@ def _list_replication_subscribers(conn: Connection[Any], schema: str) -> list[st
     return fetch_column(conn, _SQL.list_subscribers, {"schema": schema})
 
 
-def _upgrade(url: str, schema: str, patience: timedelta, *, is_new: bool) -> None:
+def _run_pending_migrations(url: str, schema: str, patience: timedelta, *, is_new: bool) -> None:
     """Run the pending migrations as the owner role, so that this role owns every object."""
     from alembic import command
     from alembic.config import Config
@@ -340,7 +340,7 @@ def _upgrade(url: str, schema: str, patience: timedelta, *, is_new: bool) -> Non
         config.attributes.update(
             connection=connection, schema=schema, is_new=is_new, after_revision=apply_grants
         )
-        ddl.retry(driver_conn, try_upgrade, patience)
+        ddl.retry_on_lock_timeout(driver_conn, try_upgrade, patience)
 
 
 def _check_no_outdated_workers(conn: Connection[Any]) -> None:
@@ -348,8 +348,8 @@ def _check_no_outdated_workers(conn: Connection[Any]) -> None:
     if workers := conn.execute(_SQL.list_unsupported_workers).fetchall():
         worker_list = ", ".join(f"{worker_id} ({version})" for worker_id, version in workers)
         raise SchemaError(
-            f"Workers older than 0.4.0 cannot run on the new schema: {worker_list}. Stop them, and run"
-            " `fencepost migrate` again. One that was killed counts for a minute."
+            f"Workers older than 0.4.0 cannot run on the new schema: {worker_list}. Stop them, and"
+            " run `fencepost migrate` again. One that was killed counts for a minute."
         )
 
 

@@ -10,7 +10,7 @@ from types import MappingProxyType
 from typing import Final
 from urllib.parse import parse_qs, urlsplit
 
-from fencepost.deliveries.retry import MAX_RETRY_AFTER, header
+from fencepost.deliveries.retry import MAX_RETRY_AFTER, get_response_header
 from fencepost.models import AttemptResult
 
 # Each template escapes the payload, so that the payload cannot break out of its code block, mention
@@ -52,12 +52,12 @@ BODY_TEMPLATES: Final = MappingProxyType(
 _SUCCESS_WORDS: Final = frozenset({"", "1", "ok", "accepted", "success", "true"})
 _FAILURE_WORDS: Final = frozenset({"error", "fail", "failed", "failure"})
 _DISCORD_URL_PATTERN: Final = re.compile(r"https://([a-z]+\.)?discord(app)?\.com/api/")
-_API_VERSION_PATTERN: Final = re.compile(r"/api/v([0-9]{1,3})/")
+_DISCORD_VERSION_PATTERN: Final = re.compile(r"/api/v([0-9]{1,3})/")
 # From this version on, Discord's API gives retry delays in seconds. Its default version is 6.
-_RETRY_IN_SECONDS_SINCE_API: Final = 8
+_FIRST_API_WITH_RETRY_SECONDS: Final = 8
 
 
-def transform_expression(transform: str) -> str:
+def resolve_transform(transform: str) -> str:
     """Return the expression for a subscription's ``transform``, which may name a template."""
     return BODY_TEMPLATES.get(transform, transform)
 
@@ -96,12 +96,12 @@ def discord_retry_after(url: str, transform: str | None, reply: AttemptResult) -
     """
     if transform != "discord" and not _DISCORD_URL_PATTERN.match(url):
         return None
-    version = _API_VERSION_PATTERN.search(url)
-    is_old_api = version is None or int(version[1]) < _RETRY_IN_SECONDS_SINCE_API
+    version = _DISCORD_VERSION_PATTERN.search(url)
+    is_old_api = version is None or int(version[1]) < _FIRST_API_WITH_RETRY_SECONDS
     parsed_body = _parse_json_or_text(reply.body)
     wait = parsed_body.get("retry_after") if isinstance(parsed_body, dict) else None
     if is_old_api and not reply.body:
-        wait = _parse_json_or_text((header(reply, "retry-after") or "").encode())
+        wait = _parse_json_or_text((get_response_header(reply, "retry-after") or "").encode())
     if not isinstance(wait, int | float) or not wait >= 0:
         return None
     units_per_second = 1000 if is_old_api and isinstance(wait, int) else 1

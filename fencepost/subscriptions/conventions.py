@@ -15,7 +15,7 @@ from fencepost.subscriptions.headers import check_name
 DEFAULT_HEADER_PREFIX: Final = "Fencepost-"
 RETRY_PRESET_NAMES: Final = ("standard-webhooks", "three-days")
 
-OWN_TYPE_PREFIX_PATTERN: Final = re.compile(r"^fencepost(?=[.](test|endpoint[.]))")
+BRANDED_TYPE_PREFIX_PATTERN: Final = re.compile(r"^fencepost(?=[.](test|endpoint[.]))")
 UNBRANDED_TYPE_PREFIX: Final = "webhook"
 """Replaces "fencepost" in the event types that customers see. The pattern also runs in SQL."""
 
@@ -49,7 +49,7 @@ class Conventions:
     http_method: str = "POST"
 
     @property
-    def worker_overrides(self) -> dict[str, object]:
+    def non_default_send_settings(self) -> dict[str, object]:
         """The settings that affect what a worker sends and that differ from the defaults."""
         names = ("header_prefix", "event_type_header", "user_agent", "endpoint_notices")
         values = {name: getattr(self, name) for name in names}
@@ -60,45 +60,45 @@ class Conventions:
         }
 
     @property
-    def has_own_name(self) -> bool:
+    def has_custom_header_prefix(self) -> bool:
         """Whether a custom header prefix is set, which hides the name Fencepost from customers."""
         return self.header_prefix != DEFAULT_HEADER_PREFIX
 
     @property
     def portal_cookie_prefix(self) -> str:
         """How the names of the portal's cookies begin."""
-        return "webhook_portal_" if self.has_own_name else "fencepost_portal_"
+        return "webhook_portal_" if self.has_custom_header_prefix else "fencepost_portal_"
 
     @cached_property
-    def headers(self) -> DeliveryHeaderNames:
+    def header_names(self) -> DeliveryHeaderNames:
         """The names of the headers that identify a delivery, with the installation's prefix."""
         suffixes = (name.replace("_", "-").title() for name in DeliveryHeaderNames._fields)
         names = DeliveryHeaderNames(*(self.header_prefix + word for word in suffixes))
         return names._replace(event_type=self.event_type_header or names.event_type)
 
     @property
-    def scheme(self) -> str:
+    def default_signature_scheme(self) -> str:
         """The default signature scheme."""
         return str(self.signature.get("signature_scheme") or "standard")
 
-    def check(self) -> None:
+    def validate(self) -> None:
         """Raise InvalidInputError for a reserved or duplicate header name or a bad signature."""
-        if self.has_own_name:
-            for name in self.headers:
+        if self.has_custom_header_prefix:
+            for name in self.header_names:
                 if name != self.event_type_header:
                     check_name("header_prefix", name)
         if self.event_type_header:
-            other_headers = list(self.headers._replace(event_type=events.TRACEPARENT_HEADER))
+            other_headers = list(self.header_names._replace(event_type=events.TRACEPARENT_HEADER))
             check_name("event_type_header", self.event_type_header, taken=other_headers)
         check_signature_fields(
-            self.fill_signature_defaults({}), self.header_templates, taken=self.headers
+            self.fill_signature_defaults({}), self.header_templates, taken=self.header_names
         )
 
-    def for_customer(self, event_type: str) -> str:
+    def event_type_for_customer(self, event_type: str) -> str:
         """Return an event type as customers see it. Only Fencepost's own types can differ."""
-        if not self.has_own_name:
+        if not self.has_custom_header_prefix:
             return event_type
-        return OWN_TYPE_PREFIX_PATTERN.sub(UNBRANDED_TYPE_PREFIX, event_type)
+        return BRANDED_TYPE_PREFIX_PATTERN.sub(UNBRANDED_TYPE_PREFIX, event_type)
 
     def prefixed_header_name(self, name: str) -> str:
         """Replace ``Fencepost-`` in a header's name with the installation's prefix."""
@@ -108,7 +108,7 @@ class Conventions:
         """Return the event type to send in a request. Alerts to the operator are not renamed."""
         test_event_type = events.type_of_test_event(event_type)
         if test_event_type or to_tenant:
-            return self.for_customer(test_event_type or event_type)
+            return self.event_type_for_customer(test_event_type or event_type)
         return event_type
 
     def fill_signature_defaults(self, requested_fields: Mapping[str, Any]) -> dict[str, Any]:
@@ -126,31 +126,39 @@ class Conventions:
         is_customized = any(
             fields.get(name) for name in ("signature_header", *signing.CUSTOM_SCHEME_FIELDS)
         )
-        if requested_scheme is None or (requested_scheme == self.scheme and not is_customized):
+        if requested_scheme is None or (
+            requested_scheme == self.default_signature_scheme and not is_customized
+        ):
             fields = {**self.signature, **fields}
         elif self.signature.get("standard_signature") and requested_scheme not in {
             "standard",
             "ed25519",
         }:
             fields.setdefault("standard_signature", True)
-        fields["signature_scheme"] = requested_scheme or self.scheme
+        fields["signature_scheme"] = requested_scheme or self.default_signature_scheme
         uses_fencepost_header = (
-            signing.read_signature(fields).header == f"{DEFAULT_HEADER_PREFIX}Signature"
+            signing.signature_from_fields(fields).header == f"{DEFAULT_HEADER_PREFIX}Signature"
         )
-        if self.has_own_name and uses_fencepost_header and not fields.get("signature_header"):
+        if (
+            self.has_custom_header_prefix
+            and uses_fencepost_header
+            and not fields.get("signature_header")
+        ):
             fields["signature_header"] = f"{self.header_prefix}Signature"
         return fields
 
 
 def check_signature_fields(
     fields: Mapping[str, Any], header_templates: Sequence[str], *, taken: Sequence[str] = ()
-) -> signing.Signature:
+) -> signing.SignatureFormat:
     """Raise InvalidInputError unless the signature's fields and the header templates agree."""
     has_signing_template = templates.needs_secret(header_templates)
     signature = signing.check_signature(
         fields, taken=taken, has_signing_template=has_signing_template
     )
-    templates.check_no_conflicts(header_templates, scheme=signature.scheme, taken=signature.names)
+    templates.check_no_header_conflicts(
+        header_templates, scheme=signature.scheme, taken=signature.header_names
+    )
     return signature
 
 

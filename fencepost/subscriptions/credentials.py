@@ -20,11 +20,11 @@ from fencepost.errors import InvalidInputError
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.options import MAX_PEM_LENGTH
 from fencepost.subscriptions.urls import check_new_url
-from fencepost.text import check_line, mask_url
+from fencepost.text import check_single_line_text, mask_url
 from fencepost.trust import tls_context_without_cas
 from fencepost.trust.pem import PEM_BLOCK_PATTERN, load_client_certificate
 
-MASK: Final = "••••"
+MASKED_VALUE: Final = "••••"
 """Shown instead of a secret value. It is not a valid value, so it cannot be saved by mistake."""
 
 OAUTH2_CLIENT_AUTH_METHODS: Final = ("basic", "body")
@@ -65,28 +65,28 @@ class OAuth2Client:
         return {k: v for k, v in fields.items() if v or k not in {"resource", "parameters"}}
 
     @property
-    def shown(self) -> dict[str, Any]:
+    def masked_fields(self) -> dict[str, Any]:
         """The fields with their secrets masked."""
         return self.as_json() | {
             "token_url": mask_url(self.token_url),
-            "client_secret": MASK,
+            "client_secret": MASKED_VALUE,
         }
 
-    def is_masked(self, masked_stored: Mapping[str, Any] | None) -> bool:
+    def has_masked_values(self, masked_stored: Mapping[str, Any] | None) -> bool:
         """Return whether the secret or token URL is a masked placeholder for the stored value."""
         if masked_stored is None:
             return False
-        return self.client_secret == MASK or self.token_url == masked_stored["token_url"]
+        return self.client_secret == MASKED_VALUE or self.token_url == masked_stored["token_url"]
 
-    def unmasked(self, stored: OAuth2Client) -> OAuth2Client:
+    def with_stored_secrets(self, stored: OAuth2Client) -> OAuth2Client:
         """Replace masked values with stored ones. A new token URL never gets the stored secret."""
-        is_same_url = self.token_url in (stored.token_url, stored.shown["token_url"])
-        if self.client_secret == MASK and not is_same_url:
+        is_same_url = self.token_url in (stored.token_url, stored.masked_fields["token_url"])
+        if self.client_secret == MASKED_VALUE and not is_same_url:
             raise _invalid_field_error(
                 "oauth2", "a new token_url needs the client_secret again", "client_secret"
             )
         token_url = stored.token_url if is_same_url else self.token_url
-        secret = stored.client_secret if self.client_secret == MASK else self.client_secret
+        secret = stored.client_secret if self.client_secret == MASKED_VALUE else self.client_secret
         return replace(self, token_url=token_url, client_secret=secret)
 
 
@@ -121,14 +121,16 @@ def parse_oauth2_client(
         return None
     fields = _check_known_fields("oauth2", value, tuple(OAuth2Client.__dataclass_fields__))
     if masked_stored is not None:
-        fields.setdefault("client_secret", MASK)
+        fields.setdefault("client_secret", MASKED_VALUE)
     for name in ("token_url", "client_id", "client_secret"):
-        if name not in fields or (fields[name] == MASK and masked_stored is None):
+        if name not in fields or (fields[name] == MASKED_VALUE and masked_stored is None):
             raise _invalid_field_error("oauth2", f"{name} is missing", name)
     try:
         fields["parameters"] = _parse_oauth2_parameters(fields.get("parameters", {}))
         for name in fields.keys() - {"token_url", "parameters"}:
-            fields[name] = check_line(fields[name], field=name, max_length=MAX_OAUTH2_VALUE_LENGTH)
+            fields[name] = check_single_line_text(
+                fields[name], field=name, max_length=MAX_OAUTH2_VALUE_LENGTH
+            )
         if masked_stored is None or fields["token_url"] != masked_stored["token_url"]:
             fields["token_url"] = check_new_url(fields["token_url"], rules).url
     except InvalidInputError as error:
@@ -161,7 +163,9 @@ def _parse_oauth2_parameters(value: object) -> dict[str, str]:
                 f"{name} is a secret, but parameters are shown and stored as they are"
             )
     return {
-        str(name): check_line(text, field=f"parameters: {name}", max_length=MAX_OAUTH2_VALUE_LENGTH)
+        str(name): check_single_line_text(
+            text, field=f"parameters: {name}", max_length=MAX_OAUTH2_VALUE_LENGTH
+        )
         for name, text in value.items()
         if text not in (None, "")
     }

@@ -14,7 +14,7 @@ from fencepost.events import EVERY_TENANT
 Address = IPv4Address | IPv6Address
 Network = IPv4Network | IPv6Network
 
-NOT_PUBLIC_MESSAGE: Final = "{host} is not allowed; use a server with a public address"
+HOST_NOT_PUBLIC_MESSAGE: Final = "{host} is not allowed; use a server with a public address"
 
 # ``ipaddress.is_global`` is not used: its result for NAT64, 6to4, site-local and multicast
 # addresses differs between patch releases of Python, and is the unsafe one in older ones.
@@ -83,7 +83,7 @@ _OVERRIDABLE_BLOCK_REASONS: Final = frozenset(
 _WILDCARD_HOSTS: Final = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 - only compared, never bound
 
 
-def read_address(text: str) -> Address | None:
+def parse_ip_address(text: str) -> Address | None:
     """Parse an IP address, unwrapping IPv4-mapped IPv6.
 
     Return None for names, zones (``fe80::1%eth0``), and the short, octal or hexadecimal forms that
@@ -106,12 +106,12 @@ def reason_blocked(address: str, *, allow_networks: Iterable[Network] = ()) -> s
     ``allow_networks`` are exempt. A cloud metadata service must be listed exactly (/32 or /128), so
     that allowing ``169.254.0.0/16`` or ``0.0.0.0/0`` does not expose credentials.
     """
-    ip = read_address(address)
+    ip = parse_ip_address(address)
     if ip is None:
         return "not an address"
     networks = tuple(allow_networks)
     if ip in _CLOUD_METADATA_ADDRESSES:
-        return None if _is_listed_individually(networks, address) else "a cloud metadata service"
+        return None if _is_exact_ip_allowed(networks, address) else "a cloud metadata service"
     if any(ip in network for network in networks):
         return None
     if isinstance(ip, IPv4Address):
@@ -123,8 +123,8 @@ def reason_blocked(address: str, *, allow_networks: Iterable[Network] = ()) -> s
     return next((why for network, why in _FORBIDDEN_V6_NETWORKS if ip in network), None)
 
 
-def _is_listed_individually(networks: Iterable[Network], address: str) -> bool:
-    ip = read_address(address)
+def _is_exact_ip_allowed(networks: Iterable[Network], address: str) -> bool:
+    ip = parse_ip_address(address)
     return ip is not None and any(net.num_addresses == 1 and ip in net for net in networks)
 
 
@@ -147,37 +147,37 @@ class EndpointRules:
     practice: tuple[str, int] | None = None
     """The address and port of the practice receiver, which may use plain HTTP."""
 
-    def of(self, tenant: str | None) -> EndpointRules:
+    def for_tenant(self, tenant: str | None) -> EndpointRules:
         """Return the rules for a subscription's tenant. None and ``*`` get the operator's rules."""
-        return self if tenant in (None, EVERY_TENANT) else self.of_tenants()
+        return self if tenant in (None, EVERY_TENANT) else self.for_tenant_endpoints()
 
-    def of_tenants(self) -> EndpointRules:
+    def for_tenant_endpoints(self) -> EndpointRules:
         """Return the rules for tenants' endpoints, which get none of the operator's exemptions."""
         setting = "FENCEPOST_TENANT_ALLOW_NETWORKS"
         return replace(self, allow_networks=self.tenant_networks, setting=setting, practice=None)
 
-    def for_actor(self, tenant: str | None) -> EndpointRules:
+    def for_bound_tenant(self, tenant: str | None) -> EndpointRules:
         """Return the rules for a user or token that is bound to ``tenant``, or for an operator."""
-        return self if tenant is None else self.for_customers()
+        return self if tenant is None else self.with_customer_safe_errors()
 
-    def for_customers(self) -> EndpointRules:
+    def with_customer_safe_errors(self) -> EndpointRules:
         """Return the rules for tenants' endpoints, with error messages that tenants may see."""
-        return replace(self.of_tenants(), is_discreet=True)
+        return replace(self.for_tenant_endpoints(), is_discreet=True)
 
-    def refusal(self, address: str, port: int) -> str | None:
+    def reason_refused(self, address: str, port: int) -> str | None:
         """Return why an address and port are blocked, or None. Fencepost's own are blocked too."""
         is_practice = (address, port) == self.practice
         reason = (
             None if is_practice else reason_blocked(address, allow_networks=self.allow_networks)
         )
-        if reason is not None or _is_listed_individually(self.allow_networks, address):
+        if reason is not None or _is_exact_ip_allowed(self.allow_networks, address):
             return reason
         own_hosts = (host for host, own_port in self.own if own_port == port)
         if any(_reaches_host(host, address) for host in own_hosts):
             return "Fencepost's own"
         return None
 
-    def setting_to_allow(self, address: str) -> str | None:
+    def setting_to_allow_address(self, address: str) -> str | None:
         """Return the ``NAME=value`` that allows a blocked loopback, private or NAT address."""
         reason = reason_blocked(address, allow_networks=self.allow_networks)
         if reason not in _OVERRIDABLE_BLOCK_REASONS:
@@ -188,16 +188,16 @@ class EndpointRules:
 
 def _reaches_host(host: str, address: str) -> bool:
     """Return whether ``address`` reaches a server that listens on ``host``."""
-    ip = read_address(address)
+    ip = parse_ip_address(address)
     if ip is None:
         return False
     if host in _WILDCARD_HOSTS:
-        return _is_local(str(ip))
+        return _is_address_of_this_host(str(ip))
     return str(ip) in _resolve_own_host(host)
 
 
 @cache
-def _is_local(address: str) -> bool:
+def _is_address_of_this_host(address: str) -> bool:
     """Return whether an address belongs to this machine, by trying to bind to it."""
     family = socket.AF_INET if isinstance(ip_address(address), IPv4Address) else socket.AF_INET6
     try:

@@ -11,7 +11,7 @@ from fencepost.errors import InvalidInputError
 Header = tuple[str, str]
 
 MAX_HEADERS: Final = 20
-MAX_HEADER_BYTES: Final = 4096
+MAX_TOTAL_HEADER_BYTES: Final = 4096
 MAX_NAME_CHARACTERS: Final = 64
 
 NAME_PATTERN: Final = r"^[!#$%&'*+.^_`|~0-9A-Za-z-]+$"  # a token of RFC 9110, section 5.6.2
@@ -69,8 +69,8 @@ def check_headers(headers: Mapping[str, str], *, reserved_names: Iterable[str] =
                 f"the value of {name} must be printable ASCII without leading or trailing spaces"
             )
         size += len(name) + len(value) + len(": \r\n")
-    if size > MAX_HEADER_BYTES:
-        raise _invalid_headers_error(f"together longer than {MAX_HEADER_BYTES} bytes")
+    if size > MAX_TOTAL_HEADER_BYTES:
+        raise _invalid_headers_error(f"together longer than {MAX_TOTAL_HEADER_BYTES} bytes")
 
 
 def check_name(field: str, name: object, *, taken: Iterable[str] = ()) -> None:

@@ -20,23 +20,23 @@ from fencepost.errors import InvalidInputError
 from fencepost.events import check_content_type, check_globs
 from fencepost.subscriptions import signing, templates
 from fencepost.subscriptions.conventions import RETRY_PRESET_NAMES
-from fencepost.text import check_line
+from fencepost.text import check_single_line_text
 
-MAX_NAME_LENGTH: Final = 120
-MAX_TEXT_LENGTH: Final = 200
+MAX_SUBSCRIPTION_NAME_LENGTH: Final = 120
+MAX_TEXT_OPTION_LENGTH: Final = 200
 MAX_PEM_LENGTH: Final = 32_768
 MAX_ATTEMPTS: Final = 1000
-MAX_EVENT_TYPES: Final = 200
-MAX_STATUSES: Final = 100
-MAX_IN_FLIGHT: Final = 10_000
+MAX_EVENT_TYPE_PATTERNS: Final = 200
+MAX_HTTP_STATUSES_LISTED: Final = 100
+MAX_IN_FLIGHT_REQUESTS: Final = 10_000
 MAX_BACKOFF_SECONDS: Final = 7 * 86_400
 MIN_RATE_PER_SECOND: Final = 0.001
 MAX_RATE_PER_SECOND: Final = 10_000
-MIN_DEADLINE_SECONDS: Final = 0.1
-MAX_DEADLINE_SECONDS: Final = 300
+MIN_ATTEMPT_DEADLINE_SECONDS: Final = 0.1
+MAX_ATTEMPT_DEADLINE_SECONDS: Final = 300
 HTTP_METHODS: Final = ("POST", "PUT", "PATCH")
 
-_HIGHEST_STATUS: Final = 599
+_HIGHEST_HTTP_STATUS: Final = 599
 _PRINTABLE_ASCII: Final = re.compile(r"[ -~]*")
 
 
@@ -52,13 +52,13 @@ class OptionType(ABC):
 
     @property
     @abstractmethod
-    def expected(self) -> str:
+    def valid_values_text(self) -> str:
         """A description of the valid values, for error messages and the reference docs."""
 
     def check(self, name: str, value: object) -> object:
         """Return a value in its stored form, or raise InvalidInputError. ``value`` is not None."""
         if not self.accepts(value):
-            raise InvalidInputError(name, f"{name} must be {self.expected}")
+            raise InvalidInputError(name, f"{name} must be {self.valid_values_text}")
         return value
 
     def accepts(self, value: object) -> bool:
@@ -73,7 +73,7 @@ class Text(OptionType):
     is_ascii: bool = False
 
     @property
-    def expected(self) -> str:
+    def valid_values_text(self) -> str:
         return "printable ASCII" if self.is_ascii else "text"
 
     def accepts(self, value: object) -> bool:
@@ -82,7 +82,9 @@ class Text(OptionType):
     def check(self, name: str, value: object) -> object:
         if value == "":
             return None
-        return super().check(name, check_line(value, field=name, max_length=MAX_TEXT_LENGTH))
+        return super().check(
+            name, check_single_line_text(value, field=name, max_length=MAX_TEXT_OPTION_LENGTH)
+        )
 
 
 @dataclass(frozen=True)
@@ -92,7 +94,7 @@ class Choice(OptionType):
     values: tuple[str, ...]
 
     @property
-    def expected(self) -> str:
+    def valid_values_text(self) -> str:
         return f"one of {', '.join(self.values)}"
 
     def accepts(self, value: object) -> bool:
@@ -107,7 +109,7 @@ class RegexText(OptionType):
     form: str
 
     @property
-    def expected(self) -> str:
+    def valid_values_text(self) -> str:
         return self.form
 
     def accepts(self, value: object) -> bool:
@@ -120,7 +122,9 @@ class RegexText(OptionType):
 class MediaType(OptionType):
     """A media type for a UTF-8 body."""
 
-    expected = "a media type such as application/cloudevents+json, with no charset but UTF-8"
+    valid_values_text = (
+        "a media type such as application/cloudevents+json, with no charset but UTF-8"
+    )
 
     def check(self, name: str, value: object) -> object:
         return None if value == "" else super().check(name, value)
@@ -144,7 +148,7 @@ class Number(OptionType):
     is_whole: bool = False
 
     @property
-    def expected(self) -> str:
+    def valid_values_text(self) -> str:
         if not self.lowest:
             return f"a number above 0 and at most {self.highest}"
         noun = "whole number" if self.is_whole else "number"
@@ -166,7 +170,7 @@ class Flag(OptionType):
     """A boolean option."""
 
     written_as = "flag"
-    expected = "true or false"
+    valid_values_text = "true or false"
 
     def accepts(self, value: object) -> bool:
         return isinstance(value, bool)
@@ -181,17 +185,18 @@ class HttpStatusSet(OptionType):
     lowest: int
 
     @property
-    def expected(self) -> str:
-        return f"a list of up to {MAX_STATUSES} statuses from {self.lowest} to {_HIGHEST_STATUS}"
+    def valid_values_text(self) -> str:
+        bounds = f"from {self.lowest} to {_HIGHEST_HTTP_STATUS}"
+        return f"a list of up to {MAX_HTTP_STATUSES_LISTED} statuses {bounds}"
 
     def check(self, name: str, value: object) -> object:
-        status_type = Number(self.lowest, _HIGHEST_STATUS, is_whole=True)
+        status_type = Number(self.lowest, _HIGHEST_HTTP_STATUS, is_whole=True)
         if (
             not isinstance(value, list | tuple)
-            or len(value) > MAX_STATUSES
+            or len(value) > MAX_HTTP_STATUSES_LISTED
             or not all(map(status_type.accepts, value))
         ):
-            raise InvalidInputError(name, f"{name} must be {self.expected}")
+            raise InvalidInputError(name, f"{name} must be {self.valid_values_text}")
         return tuple(sorted(set(value)))
 
 
@@ -199,19 +204,19 @@ class EventTypePatterns(OptionType):
     """Event types, in which ``*`` stands for any text."""
 
     written_as = "texts"
-    expected = "a non-empty list"
+    valid_values_text = "a non-empty list"
 
     def check(self, name: str, value: object) -> object:
         if not isinstance(value, list | tuple) or not value:
-            raise InvalidInputError(name, f"{name} must be {self.expected}")
-        return check_globs(value, field=name, maximum=MAX_EVENT_TYPES)
+            raise InvalidInputError(name, f"{name} must be {self.valid_values_text}")
+        return check_globs(value, field=name, maximum=MAX_EVENT_TYPE_PATTERNS)
 
 
 class HeaderTemplates(OptionType):
     """Header templates, written one per line in a form."""
 
     written_as = "lines"
-    expected = "a list of `NAME: VALUE`"
+    valid_values_text = "a list of `NAME: VALUE`"
 
     def check(self, name: str, value: object) -> object:
         del name
@@ -219,17 +224,17 @@ class HeaderTemplates(OptionType):
 
 
 class Expression(OptionType):
-    """A CEL expression. ``spec.read_expression`` validates it, because that needs the sandbox."""
+    """A CEL expression. ``spec.parse_expression`` validates it, because that needs the sandbox."""
 
     written_as = "expression"
-    expected = "an expression, as text"
+    valid_values_text = "an expression, as text"
 
 
 class CaCertificates(OptionType):
     """Certificates in PEM. Text around them is dropped."""
 
     written_as = "document"
-    expected = f"certificates in PEM, up to {MAX_PEM_LENGTH} characters"
+    valid_values_text = f"certificates in PEM, up to {MAX_PEM_LENGTH} characters"
 
     def check(self, name: str, value: object) -> object:
         if value == "":
@@ -244,7 +249,7 @@ class CaCertificates(OptionType):
                     .decode()
                     .strip()
                 )
-        raise InvalidInputError(name, f"{name} must be {self.expected}")
+        raise InvalidInputError(name, f"{name} must be {self.valid_values_text}")
 
 
 class FormInput(NamedTuple):
@@ -276,12 +281,12 @@ class Option:
     name: str = ""
     default: Any = None
 
-    def read(self, value: object) -> Any:  # noqa: ANN401 - the field's type
+    def validate_or_default(self, value: object) -> Any:  # noqa: ANN401 - the field's type
         """Return a validated value in its stored form, or the option's default for None."""
         return self.default if value is None else self.kind.check(self.name, value)
 
 
-_WAIT_SECONDS_TYPE: Final = Number(0, MAX_BACKOFF_SECONDS)
+_BACKOFF_SECONDS_TYPE: Final = Number(0, MAX_BACKOFF_SECONDS)
 
 
 # fmt: off
@@ -297,11 +302,11 @@ class SendingOptions:
         Text(), "The signature's header, if the scheme allows a choice.", FormInput(),
     )] = None
     signature_algorithm: Annotated[str | None, Option(
-        Choice(signing.ALGORITHMS), "The hash of a custom signature; sha256 if unset.",
+        Choice(signing.HMAC_ALGORITHMS), "The hash of a custom signature; sha256 if unset.",
         FormInput("custom", "Algorithm", "default: sha256"),
     )] = None
     signature_encoding: Annotated[str | None, Option(
-        Choice(signing.ENCODINGS), "How a custom signature is written; hex if unset.",
+        Choice(signing.SIGNATURE_ENCODINGS), "How a custom signature is written; hex if unset.",
         FormInput("custom", "Encoding", "default: hex"),
     )] = None
     signature_prefix: Annotated[str | None, Option(
@@ -335,10 +340,10 @@ class SendingOptions:
         "Attempts before a delivery is a dead letter.", FormInput("limits", "Attempts", "default"),
     )] = 5
     backoff_base_seconds: Annotated[float, Option(
-        _WAIT_SECONDS_TYPE, "The delay after the first failure, without a preset.",
+        _BACKOFF_SECONDS_TYPE, "The delay after the first failure, without a preset.",
     )] = 15.0
     backoff_cap_seconds: Annotated[float, Option(
-        _WAIT_SECONDS_TYPE, "The longest delay between attempts, without a preset.",
+        _BACKOFF_SECONDS_TYPE, "The longest delay between attempts, without a preset.",
     )] = 3600.0
     retry_statuses: Annotated[Sequence[int], Option(
         HttpStatusSet(300), "Further HTTP statuses to retry.", flag="--retry-status",
@@ -363,7 +368,8 @@ class SendingOptions:
         FormInput("request", "User-Agent", "default"), by_customers=True,
     )] = None
     deadline_seconds: Annotated[float | None, Option(
-        Number(MIN_DEADLINE_SECONDS, MAX_DEADLINE_SECONDS), "How long one attempt may take.",
+        Number(MIN_ATTEMPT_DEADLINE_SECONDS, MAX_ATTEMPT_DEADLINE_SECONDS),
+        "How long one attempt may take.",
         FormInput("request", "Deadline (seconds)"), by_customers=True,
     )] = None
     success_statuses: Annotated[Sequence[int], Option(
@@ -395,14 +401,14 @@ class SendingOptions:
     def signs_with_one_secret(self) -> bool:
         """Whether requests have room for one signature only, made with the oldest valid secret."""
         signature = self.signature
-        is_single = signature.is_single and bool(signature.header)
-        return is_single or templates.fits_only_one_secret(self.header_templates)
+        is_single = signature.fits_one_signature_only and bool(signature.header)
+        return is_single or templates.uses_only_one_secret(self.header_templates)
 
     @property
-    def signature(self) -> signing.Signature:
+    def signature(self) -> signing.SignatureFormat:
         """How the subscription's requests are signed."""
         fields = {name: getattr(self, name) for name in signing.SIGNATURE_FIELDS}
-        return signing.read_signature(fields)
+        return signing.signature_from_fields(fields)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -420,7 +426,7 @@ class SubscriptionOptions(SendingOptions):
         FormInput("limits", "Requests per second", "no limit"),
     )] = None
     max_in_flight: Annotated[int | None, Option(
-        Number(1, MAX_IN_FLIGHT, is_whole=True), "Concurrent requests, over all workers.",
+        Number(1, MAX_IN_FLIGHT_REQUESTS, is_whole=True), "Concurrent requests, over all workers.",
         FormInput("limits", "Max. in flight", "no limit"),
     )] = None
     ordered: Annotated[bool, Option(
@@ -466,7 +472,7 @@ def options_as_markdown() -> str:
     lines = ["| Field and flag | Meaning |", "|---|---|"]
     for name, option in OPTIONS.items():
         default = ", ".join(option.default) if isinstance(option.default, tuple) else option.default
-        sentences = [option.help, f"Takes {option.kind.expected}."]
+        sentences = [option.help, f"Takes {option.kind.valid_values_text}."]
         if default not in (None, ""):
             default_text = default if isinstance(default, str) else str(default).lower()
             sentences.append(f"Default: `{default_text.removesuffix('.0')}`.")

@@ -13,7 +13,7 @@ from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, Conventions
 from fencepost.subscriptions.headers import Header
 from fencepost.subscriptions.options import SendingOptions
 
-_UNESCAPED_CHARACTERS: Final = string.punctuation.replace("%", "")
+_TENANT_HEADER_SAFE_CHARS: Final = string.punctuation.replace("%", "")
 
 
 def user_agent(options: SendingOptions, conventions: Conventions) -> str:
@@ -63,7 +63,7 @@ def request_headers(
         timestamp, signature_headers = signed
         headers.append(("webhook-timestamp", str(timestamp)))
         headers += signature_headers
-    names = conventions.headers
+    names = conventions.header_names
     delivery_headers = [
         (names.delivery, str(delivery_id)),
         (names.attempt, str(attempt)),
@@ -73,13 +73,13 @@ def request_headers(
     if events.type_of_test_event(event_type):
         delivery_headers.append((names.test, "true"))
     if tenant is not None:
-        delivery_headers.append((names.tenant, quote(tenant, safe=_UNESCAPED_CHARACTERS)))
+        delivery_headers.append((names.tenant, quote(tenant, safe=_TENANT_HEADER_SAFE_CHARS)))
     if traceparent:
         delivery_headers.append(
             (events.TRACEPARENT_HEADER, events.child_traceparent(traceparent, delivery_id, attempt))
         )
     # Drop any of Fencepost's headers whose name a custom or signature header already uses.
-    if custom or names != DEFAULT_CONVENTIONS.headers:
+    if custom or names != DEFAULT_CONVENTIONS.header_names:
         used_names = {name.lower() for name, _ in (*headers, *custom)}
         delivery_headers = [
             header for header in delivery_headers if header[0].lower() not in used_names

@@ -46,11 +46,11 @@ SCHEMES: Final = (
     "svix",
     "custom",
 )
-STANDARD_SCHEMES: Final = frozenset({"standard", "ed25519"})
+STANDARD_WEBHOOKS_SCHEMES: Final = frozenset({"standard", "ed25519"})
 """The schemes that the Standard Webhooks specification defines."""
 
-ALGORITHMS: Final = ("sha256", "sha1", "sha512")
-ENCODINGS: Final = ("hex", "base64")
+HMAC_ALGORITHMS: Final = ("sha256", "sha1", "sha512")
+SIGNATURE_ENCODINGS: Final = ("hex", "base64")
 SIGNATURE_PREFIX_PATTERN: Final = r"^[!-~][ -~]{0,31}$"
 SIGNED_CONTENT_PATTERN: Final = r"^(body|(v[0-9]:)?timestamp(_ms)?(\\n|[ -/:-@_|~]{0,2})body)$"
 
@@ -74,14 +74,14 @@ MAX_SECRET_LENGTH: Final = 256
 _WHSEC_PREFIX: Final = "whsec_"
 _PRIVATE_KEY_PREFIX = "whsk_"
 _PUBLIC_KEY_PREFIX = "whpk_"
-_STANDARD_HEADER: Final = "webhook-signature"
-_STANDARD_KEY_BYTES: Final = range(24, 65)
+_STANDARD_WEBHOOKS_HEADER: Final = "webhook-signature"
+_STANDARD_KEY_SIZE_RANGE: Final = range(24, 65)
 _BASE64_KEY_SCHEMES: Final = frozenset({"standard", "svix"})
 
 
 @dataclass(frozen=True, slots=True)
-class Signature:
-    """How a subscription's requests are signed. ``read_signature`` makes one."""
+class SignatureFormat:
+    """How a subscription's requests are signed. ``signature_from_fields`` makes one."""
 
     scheme: str
     header: str
@@ -93,7 +93,7 @@ class Signature:
     with_standard: bool = False
 
     @property
-    def is_single(self) -> bool:
+    def fits_one_signature_only(self) -> bool:
         """Whether the scheme's header has room for only one signature."""
         return self.scheme in {"github", "shopify", "custom"}
 
@@ -103,7 +103,7 @@ class Signature:
         return self.scheme in _BASE64_KEY_SCHEMES
 
     @property
-    def names(self) -> list[str]:
+    def header_names(self) -> list[str]:
         """The names of the headers that the signature sets."""
         names = ["svix-id"] if self.scheme == "svix" else []
         if self.timestamp_header:
@@ -111,14 +111,14 @@ class Signature:
         if self.header:
             names.append(self.header)
         if self.with_standard:
-            names.append(_STANDARD_HEADER)
+            names.append(_STANDARD_WEBHOOKS_HEADER)
         return names
 
-    def in_words(self) -> str:
+    def describe(self) -> str:
         """Describe the signature format in one line."""
         if not self.header:
             return f"{self.scheme}, by its header templates"
-        if not self.is_single:
+        if not self.fits_one_signature_only:
             return f"{self.scheme}, in {self.header}"
         prefix = f" after {self.prefix!r}" if self.prefix else ""
         time = f", with the time in {self.timestamp_header}" if self.timestamp_header else ""
@@ -138,7 +138,7 @@ class Signature:
         """
         if not secrets:
             raise ValueError("a request needs at least one secret to be signed with")
-        if self.scheme in STANDARD_SCHEMES:
+        if self.scheme in STANDARD_WEBHOOKS_SCHEMES:
             return [(self.header, _standard_signatures(secrets, message_id, timestamp, body))]
         headers = [("svix-id", message_id)] if self.scheme == "svix" else []
         time = str(timestamp * 1000) if "_ms" in self.content else str(timestamp)
@@ -146,13 +146,13 @@ class Signature:
             headers.append((self.timestamp_header, time))
         if self.scheme == "svix":
             value = _standard_signatures(secrets, message_id, timestamp, body)
-        elif self.is_single:
-            signed = self.before_body(time).encode() + body
+        elif self.fits_one_signature_only:
+            signed = self.signed_text_before_body(time).encode() + body
             mac = hmac.digest(secrets[-1].encode(), signed, self.algorithm)
-            encoded_mac = mac.hex() if self.encoding == "hex" else _base64(mac)
+            encoded_mac = mac.hex() if self.encoding == "hex" else _encode_base64(mac)
             value = self.prefix + encoded_mac
         else:
-            signed = self.before_body(time).encode() + body
+            signed = self.signed_text_before_body(time).encode() + body
             # Receivers compare lower-case hex and split on commas, so do not add spaces.
             macs = [f"v1={hmac_sha256(secret.encode(), signed).hex()}" for secret in secrets]
             value = ",".join((f"t={time}", *macs))
@@ -160,11 +160,14 @@ class Signature:
             headers.append((self.header, value))
         if self.with_standard:
             headers.append(
-                (_STANDARD_HEADER, _standard_signatures(secrets, message_id, timestamp, body))
+                (
+                    _STANDARD_WEBHOOKS_HEADER,
+                    _standard_signatures(secrets, message_id, timestamp, body),
+                )
             )
         return headers
 
-    def before_body(self, time: str) -> str:
+    def signed_text_before_body(self, time: str) -> str:
         """Return what precedes the body in the signed bytes, such as the timestamp and a dot."""
         text = self.content.removesuffix("body").replace("_ms", "").replace("\\n", "\n")
         return text.replace("timestamp", time)
@@ -173,14 +176,14 @@ class Signature:
 _SIGNATURES_BY_SCHEME: Final = {
     each.scheme: each
     for each in (
-        Signature("standard", _STANDARD_HEADER),
-        Signature("ed25519", _STANDARD_HEADER),
-        Signature("svix", "svix-signature", timestamp_header="svix-timestamp"),
-        Signature("stripe", "Fencepost-Signature", content="timestamp.body"),
-        Signature("prefixed", "Fencepost-Signature", content="t=timestamp.body"),
-        Signature("github", "X-Hub-Signature-256", prefix="sha256="),
-        Signature("shopify", "X-Shopify-Hmac-Sha256", encoding="base64"),
-        Signature("custom", ""),
+        SignatureFormat("standard", _STANDARD_WEBHOOKS_HEADER),
+        SignatureFormat("ed25519", _STANDARD_WEBHOOKS_HEADER),
+        SignatureFormat("svix", "svix-signature", timestamp_header="svix-timestamp"),
+        SignatureFormat("stripe", "Fencepost-Signature", content="timestamp.body"),
+        SignatureFormat("prefixed", "Fencepost-Signature", content="t=timestamp.body"),
+        SignatureFormat("github", "X-Hub-Signature-256", prefix="sha256="),
+        SignatureFormat("shopify", "X-Shopify-Hmac-Sha256", encoding="base64"),
+        SignatureFormat("custom", ""),
     )
 }
 
@@ -188,13 +191,13 @@ _SIGNATURES_BY_SCHEME: Final = {
 def option_applies_to_scheme(name: str, scheme: str) -> bool:
     """Return whether the option ``name``, one of ``SIGNATURE_FIELDS``, applies to a scheme."""
     if name == "signature_header":
-        return scheme not in {*STANDARD_SCHEMES, "svix"}
+        return scheme not in {*STANDARD_WEBHOOKS_SCHEMES, "svix"}
     if name == "standard_signature":
-        return scheme not in STANDARD_SCHEMES
+        return scheme not in STANDARD_WEBHOOKS_SCHEMES
     return scheme == "custom" or name not in CUSTOM_SCHEME_FIELDS
 
 
-def read_signature(fields: Mapping[str, Any]) -> Signature:
+def signature_from_fields(fields: Mapping[str, Any]) -> SignatureFormat:
     """Return the signature that stored ``SIGNATURE_FIELDS`` describe."""
     scheme = fields.get("signature_scheme") or "standard"
     overrides: dict[str, Any] = {}
@@ -212,12 +215,12 @@ def read_signature(fields: Mapping[str, Any]) -> Signature:
 
 def check_signature(
     fields: Mapping[str, Any], *, taken: Sequence[str] = (), has_signing_template: bool = False
-) -> Signature:
-    """Like ``read_signature``, but raise InvalidInputError if the fields do not fit together.
+) -> SignatureFormat:
+    """Like ``signature_from_fields``, but raise InvalidInputError if the fields conflict.
 
     ``taken`` are header names already in use. ``custom`` needs no header if a template signs.
     """
-    signature = read_signature(fields)
+    signature = signature_from_fields(fields)
     scheme = signature.scheme
     header = signature.header
     timestamp_header = signature.timestamp_header
@@ -233,7 +236,7 @@ def check_signature(
         raise InvalidInputError(
             "signature_header", "signature_header: the scheme 'custom' needs it"
         )
-    if header and scheme not in STANDARD_SCHEMES:
+    if header and scheme not in STANDARD_WEBHOOKS_SCHEMES:
         check_name("signature_header", header, taken=taken)
     if timestamp_header:
         check_name("signature_timestamp_header", timestamp_header, taken=[header, *taken])
@@ -249,15 +252,15 @@ def check_signature(
 def generate_secret(scheme: str = "standard") -> str:
     """Return a new secret: a prefix and 32 random bytes in base64. The default suits any HMAC."""
     prefix = _PRIVATE_KEY_PREFIX if scheme == "ed25519" else _WHSEC_PREFIX
-    return prefix + _base64(token_bytes(32))
+    return prefix + _encode_base64(token_bytes(32))
 
 
 def public_key(secret: str) -> str | None:
     """Return the ``whpk_`` key of a private key, or None for a shared secret."""
-    key = _private_key(secret)
+    key = _parse_private_key(secret)
     if key is None:
         return None
-    return _PUBLIC_KEY_PREFIX + _base64(key.public_key().public_bytes_raw())
+    return _PUBLIC_KEY_PREFIX + _encode_base64(key.public_key().public_bytes_raw())
 
 
 def verification_key(secret: str, scheme: str) -> str:
@@ -275,7 +278,7 @@ def to_standard_secret(secret: str) -> str:
     """Return a shared secret in the form that a Standard Webhooks library takes."""
     if _decode_prefixed_secret(secret, _WHSEC_PREFIX):
         return secret
-    return _WHSEC_PREFIX + _base64(secret.encode())
+    return _WHSEC_PREFIX + _encode_base64(secret.encode())
 
 
 def check_secret(secret: str, scheme: str = "standard") -> str:
@@ -284,7 +287,7 @@ def check_secret(secret: str, scheme: str = "standard") -> str:
     A missing prefix or padding is added, since Standard Webhooks libraries accept such secrets.
     """
     if scheme == "ed25519":
-        if _private_key(secret) is None:
+        if _parse_private_key(secret) is None:
             raise InvalidInputError(
                 "secret",
                 f"a private key must be {_PRIVATE_KEY_PREFIX} and base64 of 32 or 64 bytes",
@@ -314,11 +317,11 @@ def check_secret(secret: str, scheme: str = "standard") -> str:
     return secret
 
 
-def has_unusual_length(secret: str, scheme: str) -> bool:
+def has_nonstandard_key_size(secret: str, scheme: str) -> bool:
     """Return whether a standard secret's key is outside the specification's 24 to 64 bytes."""
     return (
         scheme == "standard"
-        and len(_decode_prefixed_secret(secret, _WHSEC_PREFIX)) not in _STANDARD_KEY_BYTES
+        and len(_decode_prefixed_secret(secret, _WHSEC_PREFIX)) not in _STANDARD_KEY_SIZE_RANGE
     )
 
 
@@ -326,23 +329,25 @@ def _standard_signatures(
     secrets: Sequence[str], message_id: str, timestamp: int, body: bytes
 ) -> str:
     signed = f"{message_id}.{timestamp}.".encode() + body
-    return " ".join([_sign_with_version(_standard_key(secret), signed) for secret in secrets])
+    return " ".join(
+        [_sign_with_version(_standard_signing_key(secret), signed) for secret in secrets]
+    )
 
 
 def _sign_with_version(key: bytes | Ed25519PrivateKey, signed: bytes) -> str:
     if isinstance(key, bytes):
-        return f"v1,{_base64(hmac_sha256(key, signed))}"
-    return f"v1a,{_base64(key.sign(signed))}"
+        return f"v1,{_encode_base64(hmac_sha256(key, signed))}"
+    return f"v1a,{_encode_base64(key.sign(signed))}"
 
 
 @lru_cache(maxsize=1024)
-def _standard_key(secret: str) -> bytes | Ed25519PrivateKey:
-    return _private_key(secret) or _decode_prefixed_secret(
+def _standard_signing_key(secret: str) -> bytes | Ed25519PrivateKey:
+    return _parse_private_key(secret) or _decode_prefixed_secret(
         to_standard_secret(secret), _WHSEC_PREFIX
     )
 
 
-def _private_key(secret: str) -> Ed25519PrivateKey | None:
+def _parse_private_key(secret: str) -> Ed25519PrivateKey | None:
     """Parse a ``whsk_`` key: a 32-byte seed, to which some libraries append the public key."""
     raw = _decode_prefixed_secret(secret, _PRIVATE_KEY_PREFIX)
     if len(raw) not in (32, 64):
@@ -360,5 +365,5 @@ def _decode_prefixed_secret(secret: str, prefix: str) -> bytes:
     return data if secret.startswith(prefix) else b""
 
 
-def _base64(data: bytes) -> str:
+def _encode_base64(data: bytes) -> str:
     return base64.b64encode(data).decode("ascii")

@@ -10,7 +10,7 @@ from typing import Any, Final, cast
 from fencepost.deliveries import retry
 from fencepost.errors import InvalidInputError
 from fencepost.events import EVERY_TENANT, check_tenant
-from fencepost.expressions.sandbox import Purpose
+from fencepost.expressions.sandbox import ExpressionKind
 from fencepost.expressions.saving import check_expression
 from fencepost.models import Subscription
 from fencepost.subscriptions import chat, signing, templates
@@ -20,7 +20,7 @@ from fencepost.subscriptions.conventions import (
     check_signature_fields,
 )
 from fencepost.subscriptions.credentials import (
-    MASK,
+    MASKED_VALUE,
     ClientCertificate,
     OAuth2Client,
     parse_client_certificate,
@@ -29,14 +29,14 @@ from fencepost.subscriptions.credentials import (
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.headers import check_headers, is_valid_name
 from fencepost.subscriptions.options import (
-    MAX_NAME_LENGTH,
-    MIN_DEADLINE_SECONDS,
+    MAX_SUBSCRIPTION_NAME_LENGTH,
+    MIN_ATTEMPT_DEADLINE_SECONDS,
     OPTIONS,
     Number,
     SubscriptionOptions,
 )
 from fencepost.subscriptions.urls import Endpoint, check_new_url, check_url
-from fencepost.text import check_line, escape_keeping_lines
+from fencepost.text import check_single_line_text, escape_keeping_lines
 
 WRITABLE_FIELDS: Final = (
     "name",
@@ -75,13 +75,13 @@ class SubscriptionChange:
     terms: SubscriptionOptions
     endpoint: Endpoint | None
     headers: Mapping[str, str] | None = field(repr=False)
-    """All custom headers after the update. A value of ``MASK`` keeps the stored value."""
+    """All custom headers after the update. A value of ``MASKED_VALUE`` keeps the stored value."""
     oauth2: OAuth2Client | EllipsisType | None = ...
     """``...`` if unchanged, None to remove the client. A masked field keeps its stored value."""
     client_certificate: ClientCertificate | EllipsisType | None = ...
 
 
-def read_spec(
+def parse_subscription_spec(
     fields: object, rules: EndpointRules, conventions: Conventions = DEFAULT_CONVENTIONS
 ) -> SubscriptionSpec:
     """Validate a new subscription. Raise InvalidInputError for the first invalid field.
@@ -90,17 +90,17 @@ def read_spec(
     in an ordered subscription, one failing event would block later events for days.
     """
     values = dict(_check_field_names(fields, (*WRITABLE_FIELDS, "secret")))
-    name = _read_name(values.get("name"))
-    tenant_rules = rules.of(read_tenant(values.get("tenant")))
+    name = _parse_name(values.get("name"))
+    tenant_rules = rules.for_tenant(parse_tenant(values.get("tenant")))
     endpoint = check_new_url(values.get("url"), tenant_rules)
     if "retry_preset" not in values and not any(map(values.get, (*BACKOFF_FIELDS, "ordered"))):
         values = {**values, "retry_preset": conventions.retry_preset}
-    values = {**values, **_read_signing_options(values, None, conventions)}
+    values = {**values, **_parse_signing_options(values, None, conventions)}
     for option_name in ("http_method", "off_when_gone"):
         if values.get(option_name) is None:
             values[option_name] = getattr(conventions, option_name)
-    terms = _read_options(values, SubscriptionOptions(name=name), rules)
-    headers = _read_custom_headers(values.get("headers"), terms)
+    terms = _parse_options(values, SubscriptionOptions(name=name), rules)
+    headers = _parse_custom_headers(values.get("headers"), terms)
     secret = values.get("secret")
     if secret is not None:
         if not isinstance(secret, str):
@@ -109,7 +109,7 @@ def read_spec(
         templates.check_secret_fits_header(terms.header_templates, secret)
     oauth2 = parse_oauth2_client(values.get("oauth2"), tenant_rules)
     certificate = parse_client_certificate(values.get("client_certificate"))
-    _check_credentials(
+    _check_credential_conflicts(
         [*headers, *_generated_header_names(terms)],
         endpoint.origin,
         oauth2=oauth2,
@@ -125,7 +125,7 @@ def read_spec(
     )
 
 
-def read_change(
+def parse_subscription_change(
     fields: object,
     current: Subscription,
     rules: EndpointRules,
@@ -137,20 +137,20 @@ def read_change(
     ``headers`` replaces all headers. Changing a backoff field clears the preset.
     """
     values = _check_field_names(fields, WRITABLE_FIELDS)
-    name = _read_name(values["name"]) if "name" in values else current.name
-    tenant = _read_tenant_change(values.get("tenant", current.tenant), current.tenant)
+    name = _parse_name(values["name"]) if "name" in values else current.name
+    tenant = _parse_tenant_change(values.get("tenant", current.tenant), current.tenant)
     endpoint = None
     if values.get("url", current.endpoint_masked) != current.endpoint_masked:
-        endpoint = check_new_url(values["url"], rules.of(tenant))
+        endpoint = check_new_url(values["url"], rules.for_tenant(tenant))
     elif tenant not in (current.tenant, EVERY_TENANT):
-        check_url(current.endpoint_origin, rules.of(tenant))
-    values = {**values, **_read_signing_options(values, current, conventions)}
-    terms = _read_options(values, replace(current.terms, name=name), rules)
+        check_url(current.endpoint_origin, rules.for_tenant(tenant))
+    values = {**values, **_parse_signing_options(values, current, conventions)}
+    terms = _parse_options(values, replace(current.options, name=name), rules)
     headers = None
-    masked_headers = dict.fromkeys(current.header_names, MASK)
+    masked_headers = dict.fromkeys(current.header_names, MASKED_VALUE)
     if values.get("headers", masked_headers) != masked_headers:
-        headers = _read_custom_headers(values["headers"], terms, stored=current.header_names)
-    elif clashing_names := {*map(str.lower, terms.signature.names)} & {
+        headers = _parse_custom_headers(values["headers"], terms, stored=current.header_names)
+    elif clashing_names := {*map(str.lower, terms.signature.header_names)} & {
         *map(str.lower, masked_headers)
     }:
         raise InvalidInputError(
@@ -158,19 +158,19 @@ def read_change(
             f"signature_header: {min(clashing_names)} is a custom header already",
         )
     else:
-        templates.check_no_conflicts(
+        templates.check_no_header_conflicts(
             terms.header_templates, scheme=terms.signature_scheme, taken=masked_headers
         )
     oauth2: OAuth2Client | EllipsisType | None = ...
     if values.get("oauth2", current.oauth2) != current.oauth2:
-        oauth2 = parse_oauth2_client(values["oauth2"], rules.of(tenant), current.oauth2)
+        oauth2 = parse_oauth2_client(values["oauth2"], rules.for_tenant(tenant), current.oauth2)
     certificate: ClientCertificate | EllipsisType | None = ...
     if "client_certificate" in values and not _is_current_certificate(
         values["client_certificate"], current
     ):
         certificate = parse_client_certificate(values["client_certificate"])
     custom_headers = masked_headers if headers is None else headers
-    _check_credentials(
+    _check_credential_conflicts(
         [*custom_headers, *_generated_header_names(terms)],
         endpoint.origin if endpoint else current.endpoint_origin,
         oauth2=current.oauth2 if oauth2 is ... else oauth2,
@@ -192,7 +192,7 @@ def _is_current_certificate(certificate: object, current: Subscription) -> bool:
     return isinstance(certificate, Mapping) and certificate.keys() == {"subject", "expires_at"}
 
 
-def _check_credentials(
+def _check_credential_conflicts(
     header_names: Iterable[str], origin: str, *, oauth2: object, certificate: object
 ) -> None:
     if oauth2 and "authorization" in map(str.lower, header_names):
@@ -203,10 +203,10 @@ def _check_credentials(
         raise InvalidInputError("client_certificate", "client_certificate needs an https URL")
 
 
-def read_tenant_limits(fields: object) -> dict[str, float | None]:
+def parse_tenant_limits(fields: object) -> dict[str, float | None]:
     """Validate a tenant's limits, which have the same ranges as a subscription's."""
     values = _check_field_names(fields, ("max_in_flight", "rate_limit_per_second"))
-    return {name: OPTIONS[name].read(value) for name, value in values.items()}
+    return {name: OPTIONS[name].validate_or_default(value) for name, value in values.items()}
 
 
 def _check_field_names(fields: object, allowed_names: Iterable[str]) -> Mapping[str, Any]:
@@ -218,21 +218,21 @@ def _check_field_names(fields: object, allowed_names: Iterable[str]) -> Mapping[
     return fields
 
 
-def _read_name(value: object) -> str:
-    return check_line(value, field="name", max_length=MAX_NAME_LENGTH)
+def _parse_name(value: object) -> str:
+    return check_single_line_text(value, field="name", max_length=MAX_SUBSCRIPTION_NAME_LENGTH)
 
 
-def _read_options(
+def _parse_options(
     values: Mapping[str, Any], old: SubscriptionOptions, rules: EndpointRules
 ) -> SubscriptionOptions:
     """Validate each given option, then the rules that involve several options."""
     deadline = values.get("deadline_seconds")
     if rules.is_discreet and deadline not in (None, old.deadline_seconds):
-        Number(MIN_DEADLINE_SECONDS, MAX_CUSTOMER_DEADLINE_SECONDS).check(
+        Number(MIN_ATTEMPT_DEADLINE_SECONDS, MAX_CUSTOMER_DEADLINE_SECONDS).check(
             "deadline_seconds", deadline
         )
     new = replace(
-        old, **{name: _read_option(name, values[name]) for name in OPTIONS if name in values}
+        old, **{name: _parse_option(name, values[name]) for name in OPTIONS if name in values}
     )
     preset = new.retry_preset
     clears_preset = "retry_preset" not in values and any(
@@ -254,17 +254,17 @@ def _read_options(
         )
     return replace(
         new,
-        transform_content_type=_transform_content_type(values, new),
-        max_attempts=_read_max_attempts(values, old, preset),
+        transform_content_type=_content_type_of_transform(values, new),
+        max_attempts=_resolve_max_attempts(values, old, preset),
         retry_preset=preset,
-        tenant=_read_tenant_change(values.get("tenant", old.tenant), old.tenant),
+        tenant=_parse_tenant_change(values.get("tenant", old.tenant), old.tenant),
     )
 
 
-def _read_option(name: str, value: object) -> Any:  # noqa: ANN401 - the option's type
+def _parse_option(name: str, value: object) -> Any:  # noqa: ANN401 - the option's type
     if OPTIONS[name].kind.written_as == "expression":
-        return read_expression(cast("Purpose", name), value)
-    return OPTIONS[name].read(value)
+        return parse_expression(cast("ExpressionKind", name), value)
+    return OPTIONS[name].validate_or_default(value)
 
 
 class _CheckedExpression(str):
@@ -277,12 +277,12 @@ def check_expressions(fields: Mapping[str, Any]) -> dict[str, Any]:
     """Validate the expressions in advance, which is slow, and mark them to skip later checks."""
     checked = dict(fields)
     for purpose in ("filter", "transform"):
-        if text := read_expression(purpose, fields.get(purpose)):
+        if text := parse_expression(purpose, fields.get(purpose)):
             checked[purpose] = _CheckedExpression(text)
     return checked
 
 
-def read_expression(purpose: Purpose, value: object) -> str | None:
+def parse_expression(purpose: ExpressionKind, value: object) -> str | None:
     """Validate a filter or transformation. Empty text means no expression."""
     if value is None:
         return None
@@ -303,39 +303,41 @@ def read_expression(purpose: Purpose, value: object) -> str | None:
     return text or None
 
 
-def read_tenant(value: object) -> str | None:
+def parse_tenant(value: object) -> str | None:
     """Validate the tenant of a subscription, which may also be ``*`` or None."""
     if value is None:
         return None
     return EVERY_TENANT if value == EVERY_TENANT else check_tenant(value)
 
 
-def _read_tenant_change(value: object, old: str | None) -> str | None:
+def _parse_tenant_change(value: object, old: str | None) -> str | None:
     if old is not None and value != old:
         raise InvalidInputError(
             "tenant", "tenant cannot be changed once it is set; add another subscription"
         )
-    return read_tenant(value)
+    return parse_tenant(value)
 
 
-def _read_signing_options(
+def _parse_signing_options(
     values: Mapping[str, Any], old: Subscription | None, conventions: Conventions
 ) -> dict[str, Any]:
     """Return all of ``signing.SIGNATURE_FIELDS``, and the header templates, which may sign too."""
     stored_lines = old and old.header_templates
-    lines = values.get(templates.OPTION_NAME, stored_lines)
+    lines = values.get(templates.TEMPLATES_OPTION_NAME, stored_lines)
     lines = conventions.header_templates if lines is None else templates.check_templates(lines)
-    fields = _read_signature_fields(values, old, conventions)
-    if old is None or fields != _stored_signature(old) or lines != old.header_templates:
+    fields = _parse_signature_fields(values, old, conventions)
+    if old is None or fields != _stored_signature_fields(old) or lines != old.header_templates:
         check_signature_fields(fields, lines)
-    return dict.fromkeys(signing.SIGNATURE_FIELDS) | fields | {templates.OPTION_NAME: lines}
+    return (
+        dict.fromkeys(signing.SIGNATURE_FIELDS) | fields | {templates.TEMPLATES_OPTION_NAME: lines}
+    )
 
 
-def _stored_signature(terms: SubscriptionOptions) -> dict[str, Any]:
+def _stored_signature_fields(terms: SubscriptionOptions) -> dict[str, Any]:
     return {name: getattr(terms, name) for name in signing.SIGNATURE_FIELDS}
 
 
-def _read_signature_fields(
+def _parse_signature_fields(
     values: Mapping[str, Any], old: Subscription | None, conventions: Conventions
 ) -> dict[str, Any]:
     """Return the signature fields after a change.
@@ -344,7 +346,7 @@ def _read_signature_fields(
     that also apply to it.
     """
     requested_fields = {
-        name: OPTIONS[name].read(values[name])
+        name: OPTIONS[name].validate_or_default(values[name])
         for name in signing.SIGNATURE_FIELDS
         if name in values
     }
@@ -352,8 +354,8 @@ def _read_signature_fields(
         requested_fields.pop("signature_scheme", None)
     if old is None:
         return conventions.fill_signature_defaults(requested_fields)
-    stored = _stored_signature(old)
-    scheme = requested_fields.get("signature_scheme", conventions.scheme)
+    stored = _stored_signature_fields(old)
+    scheme = requested_fields.get("signature_scheme", conventions.default_signature_scheme)
     if "signature_scheme" not in values or scheme == old.signature_scheme:
         return stored | requested_fields
     if former_fields := (old.former_signatures or {}).get(scheme):
@@ -372,10 +374,10 @@ def _read_signature_fields(
 
 def _generated_header_names(terms: SubscriptionOptions) -> list[str]:
     """Return the names of the headers that the signature and the header templates set."""
-    return [*terms.signature.names, *templates.header_names(terms.header_templates)]
+    return [*terms.signature.header_names, *templates.header_names(terms.header_templates)]
 
 
-def _transform_content_type(values: Mapping[str, Any], new: SubscriptionOptions) -> str | None:
+def _content_type_of_transform(values: Mapping[str, Any], new: SubscriptionOptions) -> str | None:
     """Return ``transform_content_type``, or None if the transform is not an expression."""
     if new.transform and new.transform not in chat.BODY_TEMPLATES:
         return new.transform_content_type
@@ -385,7 +387,7 @@ def _transform_content_type(values: Mapping[str, Any], new: SubscriptionOptions)
     return None
 
 
-def _read_custom_headers(
+def _parse_custom_headers(
     value: object, terms: SubscriptionOptions, stored: Iterable[str] = ()
 ) -> Mapping[str, str]:
     if value is None:
@@ -394,27 +396,27 @@ def _read_custom_headers(
         raise InvalidInputError("headers", "headers must be an object of names and values")
     stored_names = {name.lower() for name in stored}
     for name, text in value.items():
-        if text == MASK and is_valid_name(name) and name.lower() not in stored_names:
+        if text == MASKED_VALUE and is_valid_name(name) and name.lower() not in stored_names:
             message = f"{name} has no saved value to keep; give it one, or leave it out"
             raise InvalidInputError("headers", message)
-    unmasked = {name: "" if text == MASK else text for name, text in value.items()}
+    unmasked = {name: "" if text == MASKED_VALUE else text for name, text in value.items()}
     check_headers(unmasked, reserved_names=_generated_header_names(terms))
     return dict(value)
 
 
-def _read_max_attempts(
+def _resolve_max_attempts(
     values: Mapping[str, Any], old: SubscriptionOptions, preset: str | None
 ) -> int:
     value: int | None = values.get("max_attempts")
     if value is None:
         if preset is not None:
-            return retry.PRESETS[preset].max_attempts
+            return retry.RETRY_PRESETS[preset].max_attempts
         keeps_old_value = "max_attempts" not in values and old.retry_preset is None
         return old.max_attempts if keeps_old_value else retry.DEFAULT_MAX_ATTEMPTS
-    if preset is not None and value != retry.PRESETS[preset].max_attempts:
+    if preset is not None and value != retry.RETRY_PRESETS[preset].max_attempts:
         raise InvalidInputError(
             "max_attempts",
-            f"max_attempts: {preset} makes {retry.PRESETS[preset].max_attempts} attempts;"
+            f"max_attempts: {preset} makes {retry.RETRY_PRESETS[preset].max_attempts} attempts;"
             " leave it out, or set retry_preset to null",
         )
     return value

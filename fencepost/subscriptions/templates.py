@@ -18,9 +18,9 @@ from uuid import UUID
 
 from fencepost.errors import InvalidInputError
 from fencepost.subscriptions.headers import MAX_HEADERS, Header, check_name, is_valid_value
-from fencepost.subscriptions.signing import ALGORITHMS, ENCODINGS
+from fencepost.subscriptions.signing import HMAC_ALGORITHMS, SIGNATURE_ENCODINGS
 
-OPTION_NAME: Final = "header_templates"
+TEMPLATES_OPTION_NAME: Final = "header_templates"
 MAX_TEMPLATE_LENGTH: Final = 300
 
 PLACEHOLDERS: Final = {
@@ -43,10 +43,10 @@ PLACEHOLDERS: Final = {
 """The placeholders allowed between braces, with descriptions for operators and customers."""
 
 _REF_PLACEHOLDER_PREFIX: Final = "event.refs."
-_TOKEN_PATTERN: Final = re.compile(r"\{\{|\}\}|\{([^{}]*)\}|[{}]|[^{}]+")
-_SIGNED_VALUE_NAME_PATTERN: Final = re.compile(r"(body|timestamp_ms|timestamp|id)")
-_SIGNED_SEPARATOR_PATTERN: Final = re.compile(r"(v[0-9])?[!-/:-@|~]{0,2}")
-_UNESCAPED_CHARACTERS: Final = " " + string.punctuation.replace("%", "")
+_TEMPLATE_TOKEN_PATTERN: Final = re.compile(r"\{\{|\}\}|\{([^{}]*)\}|[{}]|[^{}]+")
+_HMAC_INPUT_NAME_PATTERN: Final = re.compile(r"(body|timestamp_ms|timestamp|id)")
+_HMAC_INPUT_SEPARATOR_PATTERN: Final = re.compile(r"(v[0-9])?[!-/:-@|~]{0,2}")
+_NOT_PERCENT_ENCODED: Final = " " + string.punctuation.replace("%", "")
 # Headers that start with "content-" are reserved, but Ghost's webhook format needs Content-Version.
 _ALLOWED_RESERVED_HEADERS: Final = frozenset({"content-version"})
 
@@ -94,9 +94,9 @@ def parse(line: str) -> Template:
             f"each is NAME: VALUE, in at most {MAX_TEMPLATE_LENGTH} printable ASCII characters"
         )
     if name.lower() not in _ALLOWED_RESERVED_HEADERS:
-        check_name(OPTION_NAME, name)
+        check_name(TEMPLATES_OPTION_NAME, name)
     return Template(
-        name, tuple(_parse_piece(name, token) for token in _TOKEN_PATTERN.finditer(text))
+        name, tuple(_parse_piece(name, token) for token in _TEMPLATE_TOKEN_PATTERN.finditer(text))
     )
 
 
@@ -112,7 +112,7 @@ def check_templates(lines: object) -> tuple[str, ...]:
     return tuple(line.strip() for line in lines)
 
 
-def check_no_conflicts(lines: Sequence[str], *, scheme: str, taken: Iterable[str]) -> None:
+def check_no_header_conflicts(lines: Sequence[str], *, scheme: str, taken: Iterable[str]) -> None:
     """Raise InvalidInputError if templates conflict with the signature scheme or other headers."""
     if scheme == "ed25519" and needs_secret(lines):
         raise _invalid_template_error(
@@ -147,7 +147,7 @@ def sends_plain_secret(lines: Iterable[str]) -> bool:
     return any(isinstance(piece, SecretPlaceholder) for piece in _parse_all_pieces(lines))
 
 
-def fits_only_one_secret(lines: Iterable[str]) -> bool:
+def uses_only_one_secret(lines: Iterable[str]) -> bool:
     """Return whether any template uses only one secret, even while several secrets are valid."""
     return any(
         isinstance(piece, SecretPlaceholder)
@@ -169,7 +169,7 @@ def needs_event_refs(lines: Iterable[str]) -> bool:
 def list_used_placeholders(lines: Iterable[str]) -> dict[str, str]:
     """Return the entries of ``PLACEHOLDERS`` that templates use."""
     used = {
-        _placeholder_help_key(piece)
+        _documented_placeholder_name(piece)
         for piece in _parse_all_pieces(lines)
         if not isinstance(piece, str)
     }
@@ -201,7 +201,7 @@ def placeholder_values(
     return needed | {"event.id": str(event_id)}
 
 
-def render(
+def render_headers(
     lines: Iterable[str], values: Mapping[str, str], *, timestamp: int, signer: SigningInputs | str
 ) -> list[Header]:
     """Render the templates as headers, omitting those whose value is empty.
@@ -218,12 +218,12 @@ def render(
         if isinstance(piece, str):
             return piece
         if isinstance(piece, ValuePlaceholder):
-            return quote(all_values.get(piece.name, ""), safe=_UNESCAPED_CHARACTERS)
+            return quote(all_values.get(piece.name, ""), safe=_NOT_PERCENT_ENCODED)
         if isinstance(signer, str):
             return signer
         if isinstance(piece, SecretPlaceholder):
-            return quote(signer.secrets[-1], safe=f"{_UNESCAPED_CHARACTERS}%")
-        return _sign(piece, all_values, signer)
+            return quote(signer.secrets[-1], safe=f"{_NOT_PERCENT_ENCODED}%")
+        return _render_signature(piece, all_values, signer)
 
     templates = map(parse, lines)
     headers = (
@@ -233,7 +233,9 @@ def render(
     return [(name, value) for name, value in headers if value]
 
 
-def _sign(placeholder: HmacPlaceholder, values: Mapping[str, str], signer: SigningInputs) -> str:
+def _render_signature(
+    placeholder: HmacPlaceholder, values: Mapping[str, str], signer: SigningInputs
+) -> str:
     """Compute a signature placeholder. ``{signature}`` uses only the oldest valid secret."""
     hmac_inputs = {
         "body": signer.body,
@@ -272,16 +274,19 @@ def _parse_hmac_placeholder(
 ) -> HmacPlaceholder:
     match arguments:
         case [algorithm, encoding, *rest] if (
-            algorithm in ALGORITHMS and encoding in ENCODINGS and len(rest) <= 1
+            algorithm in HMAC_ALGORITHMS and encoding in SIGNATURE_ENCODINGS and len(rest) <= 1
         ):
             signed_content = rest[0] if rest else "body"
-            content = _SIGNED_VALUE_NAME_PATTERN.split(signed_content)
-            if "body" in content and all(map(_SIGNED_SEPARATOR_PATTERN.fullmatch, content[::2])):
+            content = _HMAC_INPUT_NAME_PATTERN.split(signed_content)
+            if "body" in content and all(
+                map(_HMAC_INPUT_SEPARATOR_PATTERN.fullmatch, content[::2])
+            ):
                 content_parts = tuple("" if word == "+" else word for word in content)
                 return HmacPlaceholder(algorithm, encoding, content_parts, of_each_secret)
     raise _invalid_template_error(
         f"{header}: write a signature as {{signature sha256 hex timestamp.body}}, with"
-        f" {' or '.join(ALGORITHMS)}, {' or '.join(ENCODINGS)}, and content that has the body"
+        f" {' or '.join(HMAC_ALGORITHMS)}, {' or '.join(SIGNATURE_ENCODINGS)}, and content that"
+        " has the body"
     )
 
 
@@ -295,7 +300,9 @@ def _value_placeholder_names(lines: Iterable[str]) -> set[str]:
     return {piece.name for piece in _parse_all_pieces(lines) if isinstance(piece, ValuePlaceholder)}
 
 
-def _placeholder_help_key(piece: ValuePlaceholder | SecretPlaceholder | HmacPlaceholder) -> str:
+def _documented_placeholder_name(
+    piece: ValuePlaceholder | SecretPlaceholder | HmacPlaceholder,
+) -> str:
     if isinstance(piece, HmacPlaceholder):
         keyword = "signatures" if piece.of_each_secret else "signature"
         return f"{keyword} HASH ENCODING CONTENT"
@@ -307,4 +314,4 @@ def _placeholder_help_key(piece: ValuePlaceholder | SecretPlaceholder | HmacPlac
 
 
 def _invalid_template_error(message: str) -> InvalidInputError:
-    return InvalidInputError(OPTION_NAME, f"{OPTION_NAME}: {message}")
+    return InvalidInputError(TEMPLATES_OPTION_NAME, f"{TEMPLATES_OPTION_NAME}: {message}")

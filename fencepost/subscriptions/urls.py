@@ -12,12 +12,12 @@ from urllib3.util import Url, parse_url
 
 from fencepost.errors import InvalidInputError
 from fencepost.subscriptions.egress import (
-    NOT_PUBLIC_MESSAGE,
+    HOST_NOT_PUBLIC_MESSAGE,
     EndpointRules,
-    read_address,
+    parse_ip_address,
     reason_blocked,
 )
-from fencepost.text import mask_path
+from fencepost.text import mask_url_path
 
 MAX_URL_CHARACTERS: Final = 2048
 
@@ -27,7 +27,7 @@ _HOST_AND_PORT_PATTERN: Final = re.compile(
 # Looser than RFC 1123, because Docker Compose and internal DNS names can contain underscores.
 _DNS_LABEL_PATTERN: Final = re.compile(r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
 _NUMERIC_LABEL_PATTERN: Final = re.compile(r"[0-9]+|0x[0-9a-f]*")
-_MASKED_PART_PATTERN: Final = re.compile(r"[/?]\*\*\*")
+_MASKED_URL_PART_PATTERN: Final = re.compile(r"[/?]\*\*\*")
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 
 # Names such as localhost get fixed addresses without a DNS or hosts-file lookup (RFC 6761). They
@@ -90,8 +90,8 @@ def check_url(text: object, rules: EndpointRules) -> Endpoint:
         raise _invalid_url_error("a URL must begin with https://")
     is_practice = (parsed.host, parsed.port) == rules.practice
     if scheme == "http" and not (rules.allow_http or is_practice):
-        raise _invalid_url_error(_plain_http_message(split.hostname or "", rules))
-    host, port = _check_authority(split.netloc)
+        raise _invalid_url_error(_http_not_allowed_message(split.hostname or "", rules))
+    host, port = _parse_host_and_port(split.netloc)
     _check_parsers_agree(host, split, parsed)
     if port is None:
         port = _DEFAULT_PORTS[scheme]
@@ -116,12 +116,12 @@ def _check_parsers_agree(host: str, split: SplitResult, parsed: Url) -> None:
 def check_new_url(text: object, rules: EndpointRules) -> Endpoint:
     """Like ``check_url``, but refuse a URL that was copied or edited from its masked form."""
     endpoint = check_url(text, rules)
-    if _MASKED_PART_PATTERN.search(endpoint.url):
+    if _MASKED_URL_PART_PATTERN.search(endpoint.url):
         raise _invalid_url_error("*** stands for a hidden part of a URL; enter the whole URL")
     return endpoint
 
 
-def parse_developer_url(text: str) -> Endpoint:
+def parse_unrestricted_url(text: str) -> Endpoint:
     """Parse an http or https URL that a developer gave for their own server. Any host will do."""
     parsed = parse_url(text)
     scheme = parsed.scheme or "http"
@@ -135,7 +135,7 @@ def _build_endpoint(parsed: Url, scheme: str, host: str, port: int) -> Endpoint:
     origin = f"{scheme}://{origin_host}"
     if port != _DEFAULT_PORTS[scheme]:
         origin += f":{port}"
-    masked = origin + mask_path(parsed.path or "")
+    masked = origin + mask_url_path(parsed.path or "")
     if parsed.query is not None:
         masked += "?***"
     return Endpoint(parsed.url, scheme, host, port, origin, masked)
@@ -146,7 +146,7 @@ def addresses_without_dns(host: str, rules: EndpointRules) -> tuple[str, ...]:
 
     For a loopback name, return only the allowed addresses, or all of them if none is allowed.
     """
-    address = read_address(host)
+    address = parse_ip_address(host)
     if address is not None:
         return (str(address),)
     name = host.removesuffix(".")
@@ -161,14 +161,14 @@ def _check_characters(text: str) -> None:
     if any(letter <= " " or letter == "\x7f" for letter in text):
         raise _invalid_url_error("a space or control character must be percent-encoded")
     if not text.isascii():
-        raise _invalid_url_error(_non_ascii_message(text))
+        raise _invalid_url_error(_non_ascii_error_message(text))
     if "\\" in text:
         raise _invalid_url_error("a backslash is not allowed")
     if "#" in text:
         raise _invalid_url_error("a fragment (#…) is never sent; leave it out")
 
 
-def _non_ascii_message(text: str) -> str:
+def _non_ascii_error_message(text: str) -> str:
     try:
         host = urlsplit(text).hostname or ""
         if not host.isascii():
@@ -189,7 +189,7 @@ def _parse_with_both_parsers(text: str) -> tuple[SplitResult, Url]:
     return split, parsed
 
 
-def _check_authority(netloc: str) -> tuple[str, int | None]:
+def _parse_host_and_port(netloc: str) -> tuple[str, int | None]:
     if "@" in netloc:
         raise _invalid_url_error(
             "a user name or password does not belong here; use a custom header"
@@ -208,13 +208,12 @@ def _check_authority(netloc: str) -> tuple[str, int | None]:
 def _check_host(host: str, port: int, rules: EndpointRules) -> None:
     addresses = addresses_without_dns(host, rules)
     for address in addresses:
-        reason = rules.refusal(address, port)
+        reason = rules.reason_refused(address, port)
         if reason is not None:
-            detailed_message = (
-                f"{host} is {reason}{_allow_settings_hint(rules.setting_to_allow(address))}"
-            )
+            hint = _hint_on_settings_to_allow(rules.setting_to_allow_address(address))
+            detailed_message = f"{host} is {reason}{hint}"
             if rules.is_discreet:
-                raise _invalid_url_error(NOT_PUBLIC_MESSAGE.format(host=host))
+                raise _invalid_url_error(HOST_NOT_PUBLIC_MESSAGE.format(host=host))
             raise _invalid_url_error(detailed_message)
     if addresses:
         return
@@ -231,15 +230,15 @@ def _check_host(host: str, port: int, rules: EndpointRules) -> None:
         raise _invalid_url_error(f"{name} is a cloud metadata service")
 
 
-def _plain_http_message(host: str, rules: EndpointRules) -> str:
+def _http_not_allowed_message(host: str, rules: EndpointRules) -> str:
     message = "use https (plain http is not accepted)"
     if rules.is_discreet:
         return message
-    host_settings = map(rules.setting_to_allow, addresses_without_dns(host, rules)[:1])
-    return message + _allow_settings_hint("FENCEPOST_ALLOW_HTTP=1", *host_settings)
+    host_settings = map(rules.setting_to_allow_address, addresses_without_dns(host, rules)[:1])
+    return message + _hint_on_settings_to_allow("FENCEPOST_ALLOW_HTTP=1", *host_settings)
 
 
-def _allow_settings_hint(*settings: str | None) -> str:
+def _hint_on_settings_to_allow(*settings: str | None) -> str:
     needed = " ".join(filter(None, settings))
     if not needed:
         return ""

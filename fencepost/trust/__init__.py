@@ -15,7 +15,7 @@ _RSA_KEY_EXCHANGE_CIPHERS: Final = "kRSA+AESGCM:kRSA+AES"
 _EXCLUDED_CIPHERS: Final = "!aNULL:!aDSS:!AESCCM8"
 
 
-def client_context(host: str) -> ssl.SSLContext:
+def default_tls_context(host: str) -> ssl.SSLContext:
     """Create a TLS context that trusts the default CAs, for a server that the operator chose."""
     context = tls_context_without_cas(has_underscore="_" in host)
     load_default_authorities(context)
@@ -39,7 +39,7 @@ def tls_context_without_cas(*, has_underscore: bool, legacy_ciphers: bool = True
     context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
     if has_underscore:
         context.check_hostname = False
-        context.sslsocket_class = _NameCheckingSocket
+        context.sslsocket_class = _HostnameCheckingSocket
     return context
 
 
@@ -49,7 +49,7 @@ def load_default_authorities(context: ssl.SSLContext) -> None:
     context.load_verify_locations(certifi.where())
 
 
-class _NameCheckingSocket(ssl.SSLSocket):
+class _HostnameCheckingSocket(ssl.SSLSocket):
     """Checks the server's name itself, because OpenSSL lets no wildcard match an underscore."""
 
     def do_handshake(self, block: bool = False) -> None:  # noqa: FBT001, FBT002

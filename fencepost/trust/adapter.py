@@ -37,4 +37,4 @@ class SystemTrustAdapter(HTTPAdapter):
 def _tls_context_for_host(host: str, bundle: str | None) -> ssl.SSLContext:
     if bundle:  # load no CAs here: urllib3 itself loads the CA bundle into the context
         return trust.tls_context_without_cas(has_underscore="_" in host)
-    return trust.client_context(host)
+    return trust.default_tls_context(host)

@@ -25,7 +25,7 @@ from psycopg import errors
 from rich.console import Console
 from rich.table import Table
 
-from fencepost.cli.migrate import prepare
+from fencepost.cli.migrate import migrate_and_store_settings
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.publish import _producer_of_this_process
 from fencepost.settings import Settings
@@ -84,7 +84,7 @@ def fencepost(
     for name, value in chosen.items():
         monkeypatch.setenv(name, value)
     _producer_of_this_process.cache_clear()
-    prepare(Settings.load())
+    migrate_and_store_settings(Settings.load())
     with (
         psycopg.connect(server.superuser_url(), autocommit=True) as db,
         ExitStack() as stack,

@@ -51,8 +51,8 @@ def environment(database: str, tmp_path_factory: pytest.TempPathFactory) -> dict
     return {
         "FENCEPOST_DATABASE_URL": database,
         "FENCEPOST_HOME": str(home),
-        "FENCEPOST_KEYS": Keyring.generate(),
-        "FENCEPOST_ENDPOINT_KEYS": Keyring.generate(),
+        "FENCEPOST_KEYS": Keyring.generate_key_setting(),
+        "FENCEPOST_ENDPOINT_KEYS": Keyring.generate_key_setting(),
         "FENCEPOST_SECRET_KEY": "signs the cookies and cursors of tests",
         "FENCEPOST_ALLOW_HTTP": "1",
         "FENCEPOST_ALLOW_NETWORKS": "127.0.0.0/8",

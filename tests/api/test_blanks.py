@@ -17,7 +17,7 @@ from fencepost.subscriptions.spec import WRITABLE_FIELDS
 
 def read(text, tmp_path):
     file = ConfigFile(text.encode(), "file", tmp_path, str)
-    file.check()
+    file.raise_if_problems()
     return file.sections
 
 

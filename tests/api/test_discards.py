@@ -34,7 +34,7 @@ def test_a_discard_is_drafted_started_and_done(api: Api, owner: Connection[Any],
     assert api.post(f"{path}/start", role="operator", json=body)["state"] == "RUNNING"
     run = bulk.lock_running_discard(owner)
     assert run is not None
-    bulk.discard_batch(owner, run)
+    bulk.run_discard_batch(owner, run)
     done = api.get(path)
     assert (done["state"], done["discarded"], done["reason"]) == ("DONE", 3, "obsolete")
     api.post(f"{path}/cancel", role="operator", json={}, status=409)

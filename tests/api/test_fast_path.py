@@ -12,17 +12,17 @@ from werkzeug.test import EnvironBuilder, run_wsgi_app
 
 from fencepost.dashboard import create_app
 from fencepost.dashboard.server.fast_path import (
-    CACHE_KEY_HEADERS,
-    DISQUALIFYING_HEADERS,
+    CALLER_CACHE_KEY_HEADERS,
+    HEADERS_NEEDING_FLASK,
     parse_request_head,
 )
-from fencepost.dashboard.server.group_commit import Committer
+from fencepost.dashboard.server.group_commit import GroupCommitter
 from fencepost.encryption.keyring import Keyring
 from fencepost.publish import NewEvent
 from fencepost.settings import Settings
 from fencepost.store.access import accounts
 from fencepost.store.history import events
-from fencepost.store.publishing.publish import Call
+from fencepost.store.publishing.publish import PublishRequest
 from fencepost.store.sending import workers
 from support.factories import describe
 from support.waiting import eventually
@@ -253,8 +253,8 @@ def test_the_short_path_knows_every_header_that_the_view_reads(environment, role
     assert status == "202 ACCEPTED"
     headers = {name[5:].lower().replace("_", "-") for name in asked if name.startswith("HTTP_")}
     handled = {
-        *CACHE_KEY_HEADERS,
-        *DISQUALIFYING_HEADERS,
+        *CALLER_CACHE_KEY_HEADERS,
+        *HEADERS_NEEDING_FLASK,
         "connection",
         "idempotency-key",
         "traceparent",
@@ -267,24 +267,24 @@ def test_the_short_path_knows_every_header_that_the_view_reads(environment, role
 
 @pytest.fixture
 def committer(app):
-    with closing(Committer(app.extensions["fencepost"])) as found:
+    with closing(GroupCommitter(app.extensions["fencepost"])) as found:
         yield found
 
 
 @pytest.fixture
 def call(owner, committer):
-    good = Call(make_token(owner)[0].id, NewEvent(f"a.{uuid4().hex}", b"{}"))
+    good = PublishRequest(make_token(owner)[0].id, NewEvent(f"a.{uuid4().hex}", b"{}"))
     eventually(lambda: all(committer.publish([good])))
     return good
 
 
 def test_good_events_share_a_commit_without_the_bad_ones(committer, call, owner):
     bound = make_token(owner, "acme")[0].id
-    keyed = Call(bound, NewEvent("a.b", b"{}", idempotency_key="once", tenant="acme"))
+    keyed = PublishRequest(bound, NewEvent("a.b", b"{}", idempotency_key="once", tenant="acme"))
     bad = [
         call._replace(token_id=uuid4()),
         call._replace(token_id=bound),
-        Call(bound, NewEvent("a.b", b"{}", tenant="other")),
+        PublishRequest(bound, NewEvent("a.b", b"{}", tenant="other")),
         call._replace(event=NewEvent("a.b", b"{")),
         keyed,
     ]
@@ -307,9 +307,10 @@ def test_a_new_schema_applies_at_once(committer, call, owner):
 
 
 def test_the_keys_of_a_new_worker_apply_at_once(committer, call, owner):
-    checks = Keyring.parse(Keyring.generate()).checks("payloads")
+    checks = Keyring.parse(Keyring.generate_key_setting()).key_check_values("payloads")
     workers.record_heartbeat(
-        owner, workers.Beat("w", "n", "1", "curl", 1, 0, "running", 0, None, None, 0, checks)
+        owner,
+        workers.HeartbeatReport("w", "n", "1", "curl", 1, 0, "running", 0, None, None, 0, checks),
     )
     try:
         assert committer.publish([call]) == [None]

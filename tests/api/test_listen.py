@@ -152,7 +152,7 @@ def test_listening_is_audited_at_the_start_and_then_hourly(api, bound, owner, te
     publish(owner, tenant)
     assert listener.poll()
     assert entries() == 1
-    monkeypatch.setattr(polls, "AUDIT_INTERVAL_SECONDS", 0)
+    monkeypatch.setattr(polls, "AUDIT_LOG_INTERVAL_SECONDS", 0)
     assert (listener.poll(), entries()) == ([], 1)
     publish(owner, tenant)
     assert (len(listener.poll()), entries()) == (1, 2)
@@ -187,11 +187,11 @@ def test_a_poll_reads_only_new_events(records, database, tenant, is_bound):
         "SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class"
         " WHERE relname LIKE 'webhook\\_events%%'"
     )
-    position = listen.read_new_events(conn, None).after(0)
+    position = listen.read_new_events(conn, None).position_after_events(0)
     with psycopg.connect(database) as slow:
         new = [publish(slow, tenant)]
         publish(conn, tenant)
-        position = listen.read_new_events(conn, position, tenant=tenant).after(1)
+        position = listen.read_new_events(conn, position, tenant=tenant).position_after_events(1)
     new += [publish(conn, tenant)]
     with conn.transaction(force_rollback=True):
         conn.execute(insert, (tenant,))

@@ -11,9 +11,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from fencepost.ndjson import (
-    MAX_LINES,
+    MAX_LINES_PER_BATCH,
     DuplicateKeyError,
-    LineError,
+    InvalidLineError,
     TooManyLinesError,
     parse_event_lines,
     parse_object_members,
@@ -160,7 +160,7 @@ def test_base64_carries_any_bytes() -> None:
     ],
 )
 def test_a_bad_field_is_named_with_its_line(line: str, name: str, says: str) -> None:
-    with pytest.raises(LineError, match=says) as caught:
+    with pytest.raises(InvalidLineError, match=says) as caught:
         parse_event_lines(b'{"event_type":"a","payload":1}\n' + line.encode())
     assert (caught.value.line, caught.value.field, caught.value.parses) == (2, name, True)
     assert str(caught.value).startswith("Line 2: ")
@@ -194,16 +194,16 @@ def test_a_bad_field_is_named_with_its_line(line: str, name: str, says: str) -> 
     ],
 )
 def test_a_line_that_is_no_json_object_is_said_not_to_parse(line: bytes) -> None:
-    with pytest.raises(LineError) as caught:
+    with pytest.raises(InvalidLineError) as caught:
         parse_event_lines(b'{"event_type":"a","payload":1}\n' + line)
     assert (caught.value.line, caught.value.parses) == (2, False)
 
 
 def test_a_thousand_lines_are_read_and_one_more_is_refused() -> None:
     line = b'{"event_type":"a","payload":1}\n'
-    assert len(parse_event_lines(line * MAX_LINES + b"\r\n\n")) == MAX_LINES
+    assert len(parse_event_lines(line * MAX_LINES_PER_BATCH + b"\r\n\n")) == MAX_LINES_PER_BATCH
     with pytest.raises(TooManyLinesError, match="1000"):
-        parse_event_lines(line * (MAX_LINES + 1))
+        parse_event_lines(line * (MAX_LINES_PER_BATCH + 1))
 
 
 def test_nothing_is_nothing() -> None:
@@ -221,5 +221,5 @@ def test_a_batch_saved_on_windows_is_read():
     [(b"[{}]", "JSON array"), (b"\xef\xbb\xbf[\r\n{}]", "JSON array"), (b"{\n}", "on one line")],
 )
 def test_json_that_is_not_in_lines_is_named(body, named):
-    with pytest.raises(LineError, match=named):
+    with pytest.raises(InvalidLineError, match=named):
         parse_event_lines(body)

@@ -21,12 +21,12 @@ from werkzeug.exceptions import (
 
 from fencepost import errors
 from fencepost.dashboard.api.errors import (
-    LineError,
+    InvalidLineError,
     ProblemError,
     TooManyLinesError,
     install_error_handlers,
-    printable_line,
     problem_from_error,
+    to_printable_line,
 )
 from fencepost.dashboard.db.database import StatementTimeoutError
 
@@ -36,7 +36,7 @@ def wrapped(error: BaseException) -> sqlalchemy.exc.DBAPIError:
 
 
 TABLE: list[tuple[Exception, int, str]] = [
-    (LineError(3, "body", "no object.", parses=False), 400, "invalid_json"),
+    (InvalidLineError(3, "body", "no object.", parses=False), 400, "invalid_json"),
     (BadRequest(), 400, "bad_request"),
     (Unauthorized(), 401, "unauthenticated"),
     (errors.NotFoundError("gone"), 404, "not_found"),
@@ -46,7 +46,7 @@ TABLE: list[tuple[Exception, int, str]] = [
     (TooManyLinesError("body", "too many"), 413, "too_large"),
     (ProblemError(415, "no gzip"), 415, "unsupported_media_type"),
     (errors.InvalidInputError("url", "bad"), 422, "invalid"),
-    (LineError(3, "event_type", "bad"), 422, "invalid"),
+    (InvalidLineError(3, "event_type", "bad"), 422, "invalid"),
     (TooManyRequests(retry_after=7), 429, "too_many_requests"),
     (errors.DatabaseUnavailableError("away"), 503, "database_unavailable"),
     (errors.SchemaError("old"), 503, "schema_unknown"),
@@ -113,7 +113,7 @@ def _client() -> Iterator[FlaskClient]:
 RAISED: dict[str, Exception] = {
     "input": errors.InvalidInputError("na\u202eme" + "x" * 999, "<b>\x00\u202e\ud800" + "y" * 9999),
     "defect": RuntimeError("the secret"),
-    "line": LineError(7, "payload", "bad"),
+    "line": InvalidLineError(7, "payload", "bad"),
 }
 
 
@@ -181,4 +181,4 @@ def test_pages_are_left_to_the_application(client: FlaskClient) -> None:
 
 
 def test_text_that_is_tame_stays_as_it_is() -> None:
-    assert printable_line("Grüße, 日本 é", 50) == "Grüße, 日本 é"
+    assert to_printable_line("Grüße, 日本 é", 50) == "Grüße, 日本 é"

@@ -15,11 +15,11 @@ from msgspec import Meta
 from fencepost.dashboard.api import requests
 from fencepost.dashboard.api.errors import install_error_handlers
 from fencepost.dashboard.api.requests import (
-    accepts,
-    check_current_query,
+    accepts_json_body,
+    check_request_query_string,
     parse_json_object,
     read_pagination,
-    takes,
+    takes_query,
 )
 from fencepost.shapes import Window
 
@@ -45,24 +45,24 @@ class Query(Window, total=False):
 def _client() -> Iterator[FlaskClient]:
     blueprint = Blueprint("probe", __name__, url_prefix="/api/v1")
     install_error_handlers(blueprint)
-    blueprint.before_request(check_current_query)
+    blueprint.before_request(check_request_query_string)
 
     @blueprint.post("/raw")
     def _raw() -> bytes:
         return requests.read_body(LIMIT)
 
     @blueprint.post("/fields")
-    @accepts(Order)
+    @accepts_json_body(Order)
     def _fields(body: dict[str, Any]) -> Any:
         return jsonify(body)
 
     @blueprint.post("/required/<int:number>")
-    @accepts(Name)
+    @accepts_json_body(Name)
     def _required(number: int, body: dict[str, Any]) -> Any:
         return jsonify([number, body])
 
     @blueprint.get("/list")
-    @takes(Query)
+    @takes_query(Query)
     def _list() -> Any:
         window = read_pagination()
         return jsonify([window.limit, window.after, window.before])

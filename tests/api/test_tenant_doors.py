@@ -14,7 +14,7 @@ from django.utils.functional import lazystr
 from psycopg.types.json import Jsonb
 
 from fencepost.client import Fencepost
-from fencepost.publish import NewEvent, Producer, publish_sealed_many
+from fencepost.publish import NewEvent, Producer, publish_event_batch
 from fencepost.store.access import accounts
 from fencepost.worker.worker import Worker
 from support import doors, invariants
@@ -51,7 +51,7 @@ def every_door(api, site, owner, database, api_settings, commands):
     def in_batch(**address):
         with owner.transaction():
             events = [NewEvent(TYPE, b"{}", **address)]
-            return publish_sealed_many(owner, events, producer=producer)[0].id
+            return publish_event_batch(owner, events, producer=producer)[0].id
 
     def as_jsonb(tenant=None, refs=None, subscription=None):
         call = "SELECT webhook_publish_json(%s, '{}', tenant => %s, refs => %s, subscription => %s)"

@@ -36,7 +36,7 @@ def sender(make_site, origin):
         FENCEPOST_PORTAL_ORIGINS=origin,
     )
     with site.records.conn.transaction():
-        own = {"FENCEPOST_TOKEN": shop.make_token(site.records.conn, actor="test")}
+        own = {"FENCEPOST_TOKEN": shop.create_shop_api_token(site.records.conn, actor="test")}
     own |= {"FENCEPOST_URL": site.url, "SHOP_DATABASE_URL": site.environ["FENCEPOST_DATABASE_URL"]}
     example = shop.build_shop_program(site.environ | own, int(origin.rpartition(":")[2]), None)
     with (

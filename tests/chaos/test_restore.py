@@ -133,7 +133,9 @@ def test_a_dump_restored_in_another_cluster_is_finished_there(
                 eventually(lambda: _count(db, "DELIVERED") == 8)
                 eventually(lambda: _read_totals(db) == {"dead": 10, "replayed": 8, "discarded": 2})
             first = changes.read_changes(db, None)
-            assert not changes.read_changes(db, first).moved, "a page is told of nothing for ever"
+            assert not changes.read_changes(db, first).has_changes, (
+                "a page is told of nothing for ever"
+            )
     there.run("verify")
 
 

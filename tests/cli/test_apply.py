@@ -187,7 +187,7 @@ def test_a_sealed_export_opens_only_on_its_installation(
             return {(s.name, s.tenant): read_secrets(conn, keyring, s.id) for s in subs}
 
     apply(EVERYTHING)
-    key = Keyring.generate()
+    key = Keyring.generate_key_setting()
     with fresh_database() as url:
         other = Commands(environ, url)
         masked = apply(fencepost.run("export").stdout, on=other, status=2).stderr
@@ -196,7 +196,7 @@ def test_a_sealed_export_opens_only_on_its_installation(
         sealed = fencepost.run("export", "--seal-for", public).stdout
         assert not re.search("hush|whsec|whsk|PRIVATE", sealed)
         assert "--seal-for" in apply(sealed, status=2).stderr
-        rotated = f"{Keyring.generate()},{key}"
+        rotated = f"{Keyring.generate_key_setting()},{key}"
         apply(sealed, on=other, endpoint_keys=rotated)
         apply(sealed, "--exit-code", on=other, endpoint_keys=rotated)
         assert all_secrets(url, Keyring.parse(rotated)) == all_secrets(db_url, endpoint_keyring)

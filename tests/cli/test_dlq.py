@@ -127,7 +127,7 @@ def test_without_a_worker_the_replay_waits_and_says_so(
 
 
 @pytest.mark.parametrize(
-    ("action", "step"), [("replay", "awaits_worker"), ("discard", "run_discard_batch")]
+    ("action", "step"), [("replay", "is_replay_awaiting_worker"), ("discard", "run_discard_batch")]
 )
 def test_ctrl_c_says_what_continues_and_how_to_stop_it(
     fencepost, records, monkeypatch, action, step
@@ -147,7 +147,7 @@ def test_watching_reports_what_others_do_to_the_replay(fencepost, records, monke
 
     verbs = iter(["pause", "resume", "cancel"])
     records.dead(records.subscription().id, 2)
-    monkeypatch.setattr(operations.bulk, "awaits_worker", meanwhile)
+    monkeypatch.setattr(operations.bulk, "is_replay_awaiting_worker", meanwhile)
     done = fencepost.run("dlq", "replay", "--yes")
     assert done.stderr.index("was paused") < done.stderr.index("was resumed")
     assert "CANCELLED, 0 sent again, 0 skipped, 2 not sent" in done.stdout
@@ -174,7 +174,7 @@ def test_a_list_has_references_if_it_has_the_keys(fencepost, settings, db_url):
     for command in ("dlq", "delivery"):
         (row,) = fencepost.json(command, "list", "--with-references")["data"]
         assert row["references"] == ["No.4711"]
-    for keys in (None, Keyring.generate()):
+    for keys in (None, Keyring.generate_key_setting()):
         listed = fencepost.run("dlq", "list", keys=keys).stdout
         assert ("shop" in listed, "REFERENCES" in listed) == (True, False)
 

@@ -7,7 +7,7 @@ import pytest
 
 from fencepost.cli import demo
 from fencepost.demo import history
-from fencepost.demo.receivers import Receivers
+from fencepost.demo.receivers import ReceiverServer
 from fencepost.expressions.sandbox import Sandbox
 
 pytestmark = pytest.mark.slow
@@ -40,8 +40,8 @@ def idle_during(superuser_url, monkeypatch):
 def test_the_demo_generates_and_checks_first(idle_during, settings, db_url, monkeypatch):
     monkeypatch.setattr(history, "HISTORY_DURATION", timedelta(minutes=3))
     generating = idle_during(history, "seal_refs")
-    checking = idle_during(Sandbox, "run_some")
-    with Receivers(None) as receivers:
+    checking = idle_during(Sandbox, "run_within_time_budget")
+    with ReceiverServer(None) as receivers:
         demo._seed_database(receivers, settings(db_url))  # noqa: SLF001
     assert (generating, checking) == ({0}, {0})
 
@@ -49,6 +49,6 @@ def test_the_demo_generates_and_checks_first(idle_during, settings, db_url, monk
 def test_apply_checks_expressions_first(idle_during, fencepost, tmp_path):
     file = tmp_path / "webhooks.yaml"
     file.write_text("subscriptions: [{name: a, url: 'http://127.0.0.1:8999/', filter: payload.a}]")
-    checking = idle_during(Sandbox, "run_some")
+    checking = idle_during(Sandbox, "run_within_time_budget")
     fencepost.run("apply", "--file", str(file))
     assert checking == {0}

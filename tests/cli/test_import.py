@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from fencepost.cli import switching
-from fencepost.client.svix import Svix
+from fencepost.client.svix import SvixClient
 from fencepost.store.configuration import snapshot
 from fencepost.store.configuration.subscriptions import read_secrets
 from fencepost.worker.worker import Worker
@@ -24,7 +24,7 @@ URL = "https://a.example/in"
 @pytest.fixture(autouse=True)
 def _in_a_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(switching, "Svix", partial(Svix, first_wait=0))
+    monkeypatch.setattr(switching, "SvixClient", partial(SvixClient, first_wait=0))
     (tmp_path / "token").write_text(f"{TOKEN}\r\n", encoding="utf-8-sig")
 
 

@@ -15,12 +15,16 @@ from psycopg import Connection
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError
 from fencepost.store.access import idempotency
-from fencepost.store.configuration.keys import REWRAPPABLE_DATA_KINDS, count_rows_by_key, rewrap
+from fencepost.store.configuration.keys import (
+    REWRAPPABLE_DATA_KINDS,
+    count_rows_by_key,
+    rewrap_in_batches,
+)
 from support.commands import Commands
 from support.factories import refuse, report_worker, subscribe
 
-OLD, NEW = Keyring.generate(), Keyring.generate()
-OLD_ENDPOINT, NEW_ENDPOINT = Keyring.generate(), Keyring.generate()
+OLD, NEW = Keyring.generate_key_setting(), Keyring.generate_key_setting()
+OLD_ENDPOINT, NEW_ENDPOINT = Keyring.generate_key_setting(), Keyring.generate_key_setting()
 BOTH: dict[str, Any] = {"keys": f"{NEW},{OLD}", "endpoint_keys": f"{NEW_ENDPOINT},{OLD_ENDPOINT}"}
 PAYLOADS = REWRAPPABLE_DATA_KINDS[0]
 BODY = b"b" * 5000
@@ -49,7 +53,9 @@ def open_payload(conn: Connection[Any], keys: str, event_id: UUID) -> bytes:
     ).fetchone()
     assert row is not None
     ring = Keyring.parse(keys)
-    body = ring.open_payload(row[1], event_id=event_id, content_type="text/plain", event_type="a.b")
+    body = ring.unseal_payload(
+        row[1], event_id=event_id, content_type="text/plain", event_type="a.b"
+    )
     assert row[0] == ring.key_ids[0], "the column names the key that wraps"
     return body
 
@@ -91,11 +97,11 @@ def test_everything_opens_with_the_new_keys_alone(
     ).fetchone()
     assert row is not None
     url, headers, secret_id, sealed_secret, response, version = row
-    assert new.open(url, context=("endpoint", str(id_))) == b"http://127.0.0.1/x"
-    assert json.loads(new.open(headers, context=("headers", str(id_)))) == {"X-A": "b"}
+    assert new.unseal(url, context=("endpoint", str(id_))) == b"http://127.0.0.1/x"
+    assert json.loads(new.unseal(headers, context=("headers", str(id_)))) == {"X-A": "b"}
     place = ("signing-secret", str(id_), str(secret_id))
-    assert new.open(sealed_secret, context=place).decode() == secret
-    assert new.open(response, context=("response", str(delivery_id), "3")) == b"{}"
+    assert new.unseal(sealed_secret, context=place).decode() == secret
+    assert new.unseal(response, context=("response", str(delivery_id), "3")) == b"{}"
     assert version == 1, "nothing that is sent has changed"
     logged = owner.execute(
         "SELECT params FROM webhook_operator_actions WHERE action = 'keys.rotate'"
@@ -138,11 +144,11 @@ def test_the_list_says_when_an_old_key_can_go(fencepost: Commands, owner: Connec
 def test_a_rotation_that_was_killed_is_run_again(owner: Connection[Any]) -> None:
     events = [store_payload(owner) for _ in range(5)]
     ring = Keyring.parse(BOTH["keys"])
-    killed = rewrap(owner, ring, PAYLOADS, batch=2)
+    killed = rewrap_in_batches(owner, ring, PAYLOADS, batch=2)
     assert next(killed).done == 2
     del killed
     assert count_rows_by_key(owner, PAYLOADS, ring) == {ring.key_ids[0]: 2, ring.key_ids[1]: 3}
-    assert [batch.done for batch in rewrap(owner, ring, PAYLOADS, batch=2)] == [0, 2, 1]
+    assert [batch.done for batch in rewrap_in_batches(owner, ring, PAYLOADS, batch=2)] == [0, 2, 1]
     assert {open_payload(owner, NEW, event_id) for event_id in events} == {BODY}
 
 
@@ -151,16 +157,16 @@ def test_what_changes_meanwhile_is_not_overwritten(
 ) -> None:
     """Another rotation, or a new URL, comes between the reading of a batch and its writing."""
     event_id = store_payload(owner)
-    third = Keyring.generate()
+    third = Keyring.generate_key_setting()
 
     class Overtaken(Keyring):
         def rewrap_payload(self, blob: bytes, *, event_id: UUID) -> tuple[str, bytes]:
             with psycopg.connect(superuser_url, autocommit=True) as other:
                 ring = Keyring.parse(f"{third},{OLD}")
-                assert [batch.done for batch in rewrap(other, ring, PAYLOADS)] == [1]
+                assert [batch.done for batch in rewrap_in_batches(other, ring, PAYLOADS)] == [1]
             return super().rewrap_payload(blob, event_id=event_id)
 
-    batches = list(rewrap(owner, Overtaken.parse(BOTH["keys"]), PAYLOADS))
+    batches = list(rewrap_in_batches(owner, Overtaken.parse(BOTH["keys"]), PAYLOADS))
     assert [(batch.done, batch.failures) for batch in batches] == [(0, {})]
     assert open_payload(owner, third, event_id) == BODY
 
@@ -303,6 +309,6 @@ def test_a_refused_or_locked_row_stops_no_rotation_of_others(owner, superuser_ur
     owner.execute("SET lock_timeout = '50ms'")
     with psycopg.connect(superuser_url) as other:
         other.execute("SELECT FROM webhook_payloads WHERE event_id = %s FOR UPDATE", (locked,))
-        (batch,) = rewrap(owner, Keyring.parse(BOTH["keys"]), PAYLOADS)
+        (batch,) = rewrap_in_batches(owner, Keyring.parse(BOTH["keys"]), PAYLOADS)
     assert (batch.done, batch.failures.total(), batch.failures["not this one"]) == (3, 2, 1)
     assert {open_payload(owner, NEW, event_id) for event_id in others} == {BODY}

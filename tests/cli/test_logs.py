@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from fencepost.logs import LineBatch, LineFormatter
+from fencepost.logs import LineFormatter, LogLineBatch
 from support.waiting import eventually
 
 PAIR = r'(\w+)=("(?:[^"\\]|\\.)*"|[^\s="]+)'
@@ -54,7 +54,7 @@ def test_free_text_and_its_traceback_are_one_line(log_format):
 
 
 def test_a_batch_is_one_json_object_per_line_with_typed_values():
-    lines = formatted("json", LineBatch("a.b status=%s", [(204,), (None,)])).splitlines()
+    lines = formatted("json", LogLineBatch("a.b status=%s", [(204,), (None,)])).splitlines()
     assert [json.loads(line)["status"] for line in lines] == [204, None]
 
 

@@ -70,7 +70,7 @@ def test_an_evaluator_does_not_import_the_shell_of_its_library():
 
 
 def test_a_setting_gives_the_dashboard_more_processes(settings):
-    assert Server(StartupSettings.of(settings(dashboard_processes=3))).cfg.workers == 3
+    assert Server(StartupSettings.from_settings(settings(dashboard_processes=3))).cfg.workers == 3
 
 
 def test_the_supervisor_of_workers_imports_no_library():

@@ -11,7 +11,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from fencepost.store.access.accounts import create_token, read_token
+from fencepost.store.access.accounts import authenticate_token, create_token
 from support.commands import Commands
 from support.factories import HERE, log_in
 
@@ -76,7 +76,7 @@ def test_a_token_is_printed_once_and_works(fencepost: Commands, db_url: str) -> 
     as_json = fencepost.json("token", "create", "ci", "--role", "admin")
     with psycopg.connect(db_url) as conn:
         conn.execute("SET ROLE fencepost_dashboard")
-        found, admin = read_token(conn, text), read_token(conn, as_json["token"])
+        found, admin = authenticate_token(conn, text), authenticate_token(conn, as_json["token"])
     assert found is not None
     assert admin is not None
     assert (found.name, found.role, admin.role) == ("ci", "viewer", "admin")
@@ -137,7 +137,9 @@ def test_revoking_lists_what_the_token_made(fencepost: Commands, db_url: str) ->
     text = fencepost.json("token", "create", "ci", "--role", "admin")["token"]
     with psycopg.connect(db_url) as conn:
         conn.execute("SET ROLE fencepost_dashboard")
-        create_token(conn, "its child", role="viewer", actor="ci", parent=read_token(conn, text))
+        create_token(
+            conn, "its child", role="viewer", actor="ci", parent=authenticate_token(conn, text)
+        )
     assert "its child" in fencepost.run("token", "revoke", "ci").stdout
 
 

@@ -120,7 +120,7 @@ def test_what_the_dead_had_started_ends_with_them(bench: Bench) -> None:
     )
     supervisor = bench.start()
     child, _ = bench.ids("parent", 2)
-    eventually(lambda: supervisor.dead)
+    eventually(lambda: supervisor.exited_programs)
     eventually(lambda: not is_alive(child))
     supervisor.stop(5)
 
@@ -147,9 +147,9 @@ def test_a_signal_is_something_to_wait_for_and_the_second_is_urgent() -> None:
         assert not stop.wait(0)
         threading.Timer(0.01, os.kill, (os.getpid(), signal.SIGTERM)).start()
         assert stop.wait(20)
-        assert not stop.is_urgent
+        assert not stop.was_signalled_twice
         os.kill(os.getpid(), signal.SIGINT)
-        assert stop.is_urgent
+        assert stop.was_signalled_twice
     assert signal.getsignal(signal.SIGTERM) is before
 
 

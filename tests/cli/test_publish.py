@@ -26,7 +26,7 @@ def payload_of(db_url: str, keyring: Keyring, event_id: str) -> bytes:
         ).fetchone()
     assert found is not None
     sealed, content_type, event_type = found
-    return keyring.open_payload(
+    return keyring.unseal_payload(
         sealed, event_id=UUID(event_id), content_type=content_type, event_type=event_type
     )
 

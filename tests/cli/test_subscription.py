@@ -11,7 +11,7 @@ import pytest
 
 from fencepost.store.configuration.subscriptions import add_subscription, find_duplicate
 from fencepost.store.connections import connect
-from fencepost.subscriptions.spec import read_spec
+from fencepost.subscriptions.spec import parse_subscription_spec
 from support.commands import Commands
 from support.factories import describe
 from support.waiting import eventually
@@ -157,7 +157,7 @@ def test_the_same_name_and_url_are_added_once(fencepost):
 
 
 def test_concurrent_scripts_add_a_subscription_once(fencepost, db_url, settings, endpoint_keyring):
-    spec = read_spec({"name": "shop", "url": URL}, settings(db_url).endpoint_rules)
+    spec = parse_subscription_spec({"name": "shop", "url": URL}, settings(db_url).endpoint_rules)
     with ThreadPoolExecutor() as pool, connect(db_url, role="dashboard") as conn:
         with conn.transaction():
             assert find_duplicate(conn, endpoint_keyring, spec) is None

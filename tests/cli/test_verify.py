@@ -13,7 +13,7 @@ import pytest
 from psycopg import Connection
 
 from fencepost.store.history import verify as invariants
-from fencepost.store.history.verify import RULES, verify, verify_deliveries
+from fencepost.store.history.verify import RULES, verify_database, verify_deliveries
 from fencepost.store.sending.leases import FreeCapacity, claim_due_deliveries
 from support.commands import Commands
 from support.factories import fan_out, make_subscription, pass_time, publish
@@ -82,10 +82,10 @@ def test_since_a_moment_it_judges_what_has_moved(
 
 @pytest.mark.usefixtures("claimed")
 def test_of_very_many_it_judges_a_sample(owner: Connection[Any]) -> None:
-    found = verify(owner, maximum=200)
+    found = verify_database(owner, maximum=200)
     assert found.coverage == "sample"
     assert 0 < found.judged["deliveries"] <= 300
-    assert verify(owner, maximum=10_000).judged == {"deliveries": 300, "events": 300}
+    assert verify_database(owner, maximum=10_000).judged == {"deliveries": 300, "events": 300}
 
 
 @pytest.mark.usefixtures("claimed")

@@ -99,7 +99,7 @@ def test_a_changed_file_has_another_name(tmp_path: Path) -> None:
     after = Assets(tmp_path)
     assert before.names["a.js"] != after.names["a.js"]
     assert before.build != after.build
-    assert after.find(before.names["a.js"]) is None
+    assert after.content_by_hashed_name(before.names["a.js"]) is None
 
 
 def test_the_stylesheet_finds_the_font_that_pages_preload(app):

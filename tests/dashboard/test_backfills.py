@@ -11,7 +11,7 @@ import pytest
 from fencepost.models import Replay
 from fencepost.store.configuration import tenants
 from fencepost.store.history import deliveries, events, retention
-from fencepost.store.history.verify import verify
+from fencepost.store.history.verify import verify_database
 from fencepost.store.lists import read_database_time
 from fencepost.store.sending import bulk
 from support import factories, moves
@@ -87,7 +87,7 @@ def test_a_customer_sends_a_new_endpoint_exactly_what_it_missed(app, records):
     assert "had missed this event" in page(client.get(f"/portal/deliveries/{sent}"))
     again = client.post(form, data={"since": "-1h"}, follow_redirects=True)
     assert "replay-start" not in page(again)
-    assert not verify(records.conn).rows
+    assert not verify_database(records.conn).rows
 
 
 @pytest.mark.parametrize("tenant", [None, "*"])
@@ -110,7 +110,7 @@ def test_two_backfills_and_a_crash_double_nothing(records, monkeypatch, tenant, 
     with ThreadPoolExecutor() as pool:
         assert sum(pool.map(finish, both)) == len(expected)
     assert sorted(backfilled(records)) == sorted(expected)
-    assert not verify(records.conn).rows
+    assert not verify_database(records.conn).rows
 
 
 def test_an_ordered_subscription_gets_missed_and_waiting_events_in_order(records, viewer):
@@ -122,11 +122,12 @@ def test_an_ordered_subscription_gets_missed_and_waiting_events_in_order(records
     backfill = batch(records.conn, start(records, sub))
     for event in published:
         moves.deliver(
-            records.conn, [each.id for each in deliveries.list_of_event(records.conn, event)]
+            records.conn,
+            [each.id for each in deliveries.list_event_deliveries(records.conn, event)],
         )
     bulk.update_replay_counters(records.conn)
     assert bulk.get_action(records.conn, Replay, backfill.id).delivered == 5
-    (first,) = deliveries.list_of_event(records.conn, published[0])
+    (first,) = deliveries.list_event_deliveries(records.conn, published[0])
     row = deliveries.read_trail(records.conn, first.id)[0]
     assert (row.detail["backfill"], row.created_at) == (str(backfill.id), first.created_at)
     assert f"Created by backfill {backfill.id}" in viewer.get(f"/deliveries/{first.id}").text

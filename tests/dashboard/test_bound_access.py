@@ -90,9 +90,9 @@ def test_signals_are_about_the_tenants_own_rows(app, records, source, subs, monk
     viewers = [
         OpenStream(frozenset({"overview", "dlq"}), is_new=False, tenant=name) for name in subs
     ]
-    source.look(combine_stream_queries(viewers))
+    source.poll_changes(combine_stream_queries(viewers))
     foreign, _ = records.dead(subs["globex"], 2)
-    poll = source.look(combine_stream_queries(viewers))
+    poll = source.poll_changes(combine_stream_queries(viewers))
     assert [signals_for_stream(poll, one) for one in viewers] == [
         {},
         {"overview": {}, "dlq": {"delta": 2}},
@@ -100,14 +100,14 @@ def test_signals_are_about_the_tenants_own_rows(app, records, source, subs, monk
 
     (own,), joined, guest = records.dead(subs["acme"], 1), [], portal_client(app, records)
     hub = app.extensions["fencepost"].hub
-    monkeypatch.setattr(hub, "join", lambda topics, **_: joined.extend(topics))
+    monkeypatch.setattr(hub, "open_stream", lambda topics, **_: joined.extend(topics))
     guest.get(f"/portal/live?t=delivery:{own},delivery:{foreign},replay:{uuid4()}")
     assert joined == [f"delivery:{own}"]
 
 
 def test_answers_are_shared_within_a_tenant(app, records, monkeypatch):
     keys, coalescer = set(), app.extensions["fencepost"].coalescer
-    monkeypatch.setattr(coalescer, "ask", lambda key, work: keys.add(key) or work())
+    monkeypatch.setattr(coalescer, "run_or_join", lambda key, work: keys.add(key) or work())
     for tenant in ("acme", "acme", "globex", None):
         headers = {"Authorization": f"Bearer {records.token(tenant=tenant)}"}
         assert app.test_client().get("/_f/nav", headers=headers).status_code == 200
@@ -196,7 +196,7 @@ def test_workers_keep_a_tenants_bulk_actions_to_its_rows(acme, records, subs):
         records.requeue()
         with records.conn.transaction():
             while found := bulk.lock_running_discard(records.conn):
-                bulk.discard_batch(records.conn, found)
+                bulk.run_discard_batch(records.conn, found)
         moved = f"SELECT array_agg(id) FROM webhook_deliveries WHERE {column} IS NOT NULL"
         assert records.value(moved) == own
 

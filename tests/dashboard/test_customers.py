@@ -10,7 +10,7 @@ import requests
 
 from fencepost import shapes
 from fencepost.dashboard.access import customers
-from fencepost.dashboard.auth import PUBLIC_ROLE, declared_role, is_in_portal
+from fencepost.dashboard.auth import PUBLIC_ROLE, declared_role, is_view_in_portal
 from fencepost.dashboard.runtime import PORTAL_ENVIRON_KEY
 from fencepost.dashboard.ui.subscription_form import list_input_names
 from fencepost.operations.subscriptions import CUSTOMER_EDITABLE_FIELDS
@@ -30,7 +30,7 @@ def customer(app, records):
 
 
 def test_the_api_has_the_portals_actions(app):
-    portal = {name for name, view in app.view_functions.items() if is_in_portal(view)}
+    portal = {name for name, view in app.view_functions.items() if is_view_in_portal(view)}
     assert set(customers.PORTAL_ROUTE_BY_API_ROUTE.values()) <= portal
     assert customers.PORTAL_ROUTE_BY_API_ROUTE.keys() <= app.view_functions.keys()
     for rule in app.url_map.iter_rules():

@@ -75,7 +75,7 @@ def test_it_can_be_published(make_app):
 def test_fields_follow_references_and_stop_at_recursion():
     fields, is_cut = list_payload_fields(SCHEMA)
     assert not is_cut
-    assert [(each.path, each.kind, each.is_required) for each in fields] == [
+    assert [(each.path, each.json_type_text, each.is_required) for each in fields] == [
         ("lines", "array", True),
         ("lines[].parent", "object", False),
         ("note", "string or null", False),

@@ -84,7 +84,7 @@ def test_the_form_publishes_its_bytes_once(operator, post, records, keyring):
     assert (event.event_type, event.tenant) == ("a.b", "acme")
     sealed = records.value("SELECT sealed FROM webhook_payloads")
     about = {"event_id": event.id, "event_type": "a.b", "content_type": event.content_type}
-    assert keyring.open_payload(sealed, **about) == '{"é":\n 1.0}'.encode()
+    assert keyring.unseal_payload(sealed, **about) == '{"é":\n 1.0}'.encode()
     assert (
         records.value(
             "SELECT target FROM webhook_operator_actions WHERE outcome = 'done' ORDER BY id DESC"

@@ -15,7 +15,7 @@ import pytest
 from fencepost.dashboard.charts.panels import MIN_PERCENTILE_SAMPLES
 from fencepost.dashboard.ui import presentation
 from fencepost.stats.figures import TimeWindow
-from fencepost.stats.histograms import RELATIVE_ERROR, ZERO_THRESHOLD_MS
+from fencepost.stats.histograms import MAX_PERCENTILE_ERROR, ZERO_THRESHOLD_MS
 from fencepost.store.configuration.subscriptions import pause_subscription, resume_subscription
 from fencepost.store.history.deliveries import read_trail
 from support.commands import Commands
@@ -129,7 +129,7 @@ def count_retried(trail, window):
 
 
 def percent(part, whole):
-    return presentation.percent(part / whole) if whole else None
+    return presentation.format_percent(part / whole) if whole else None
 
 
 def first_try(counts):
@@ -167,7 +167,7 @@ def check_stats(stats, told):
         assert shown["count"] == len(told.durations[kind]), kind
         exact = max(ZERO_THRESHOLD_MS, told.nearest_rank(kind, 0.95))
         assert shown["p95_ms"] == pytest.approx(
-            exact, rel=RELATIVE_ERROR * 1.1, abs=ZERO_THRESHOLD_MS
+            exact, rel=MAX_PERCENTILE_ERROR * 1.1, abs=ZERO_THRESHOLD_MS
         )
 
 
@@ -194,7 +194,7 @@ def check_links(api, page, whole, each):
         longest = {id_: max(told.durations[kind], default=-2) for id_, told in each.items()}
         exact = whole.nearest_rank(kind, share)
         assert {id_ for id_, ms in longest.items() if ms >= exact} <= slow, kind
-        assert all(longest[id_] >= exact * (1 - 2 * RELATIVE_ERROR) - 1 for id_ in slow), kind
+        assert all(longest[id_] >= exact * (1 - 2 * MAX_PERCENTILE_ERROR) - 1 for id_ in slow), kind
 
 
 def check_bars(api, history, page, sub, tenant):
@@ -277,7 +277,7 @@ def test_a_successful_replay_is_no_retry(viewer, records):
     roll(records.conn)
     page = viewer.get("/overview?from=-15m").text
     assert (tiles(page)["delivered"][0], tiles(page)["replayed"][0]) == ("5", "5")
-    assert find(r"<strong>([^<]+)</strong> of attempts", page) == presentation.percent(0)
+    assert find(r"<strong>([^<]+)</strong> of attempts", page) == presentation.format_percent(0)
     assert "at first try" not in page
 
 

@@ -11,7 +11,7 @@ from uuid import uuid4
 
 import pytest
 
-from fencepost.dashboard.views.delivery import TABS
+from fencepost.dashboard.views.delivery import TAB_LABELS
 from support import factories
 from support.caller import KINDS, Caller, furnish
 from support.leaks import find
@@ -27,7 +27,7 @@ PLAIN = {
     "state": ["dlq"], "phase": ["parked"], "from": ["-7d"], "to": ["2100-01-01T00:00:00Z"],
     "code": ["404"], "err": ["http_4xx"], "min_attempts": ["1"], "max_attempts": ["9"],
     "min_ms": ["0"], "fenced": ["1"], "discarded": ["0"], "limit": ["25"], "outcome": ["done"],
-    "action": ["replay"], "group": ["none"], "tab": list(TABS), "scale": ["compressed"],
+    "action": ["replay"], "group": ["none"], "tab": list(TAB_LABELS), "scale": ["compressed"],
     "all": ["1"], "attempt": ["1"], "line": ["1"], "show": ["failed"], "short": ["1"],
 }  # fmt: skip
 """Filters that take no id, with values that also match the rows of others."""

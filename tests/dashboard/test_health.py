@@ -200,7 +200,7 @@ def test_a_real_worker_reports_what_it_could_not_send(records, db_url, settings,
         url = f"http://127.0.0.1:{proxy.getsockname()[1]}"
         subs = {
             "filter_failed": add("filtered", filter="payload.missing > 1"),
-            "key_unavailable": add("sealed", Keyring.parse(Keyring.generate())),
+            "key_unavailable": add("sealed", Keyring.parse(Keyring.generate_key_setting())),
             "local_error": add("plain"),
         }
         publish(records.conn, "invoice.paid")
@@ -225,7 +225,7 @@ def test_a_failed_test_event_counts_nowhere(
             publish_test_event(records.conn, sub, producer=Producer(keyring), actor="test")
         with WorkerThread(Worker(settings(db_url))) as running:
             eventually(lambda: records.value("SELECT dead_at FROM webhook_deliveries"))
-            assert not running.worker.in_flight.slowdowns()
+            assert not running.worker.in_flight.slowed_down_subscriptions()
     roll(records.conn)
     assert seen(records, sub) == ("healthy",)
     assert records.value("SELECT count(*) FROM webhook_incidents") == 0
@@ -247,18 +247,21 @@ def test_a_survey_reads_no_idle_subscription_and_estimates_what_it_leaves_out(re
         before = rows_read(conn, "webhook_subscriptions")
         survey = diagnoses.survey_subscription_health(conn, maximum=20)
         assert rows_read(conn, "webhook_subscriptions") - before < 300
-    assert (len(survey.found), survey.count()[Health.DEGRADED]) == (20, 100)
+    assert (len(survey.found), survey.counts_by_health_and_reason()[Health.DEGRADED]) == (20, 100)
 
 
 def test_a_survey_names_the_worst_and_counts_the_rest(records, monkeypatch):
-    monkeypatch.setattr(diagnoses, "MAX_SUBSCRIPTIONS_NAMED", 2)
+    monkeypatch.setattr(diagnoses, "MAX_LISTED_PER_HEALTH_STATUS", 2)
     subs = [records.subscription(f"hook {count}").id for count in range(7)]
     for count, sub in enumerate(subs):
         records.dead(sub, count)
     track(records.conn)
     survey = diagnoses.survey_subscription_health(records.conn)
-    assert survey.ranked() == [subs[6], subs[5], subs[1]]
-    assert survey.count() == {"failing": 5, "degraded": 1, "http_4xx": 6}
+    assert survey.ids_worst_first() == [subs[6], subs[5], subs[1]]
+    assert survey.counts_by_health_and_reason() == {"failing": 5, "degraded": 1, "http_4xx": 6}
     assert (
-        survey.count() == diagnoses.survey_subscription_health(records.conn, maximum=None).count()
+        survey.counts_by_health_and_reason()
+        == diagnoses.survey_subscription_health(
+            records.conn, maximum=None
+        ).counts_by_health_and_reason()
     )

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from fencepost.deliveries.retry import classify_reply
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
-from fencepost.models import AttemptResult, Lease, Outgoing
+from fencepost.models import AttemptResult, Lease, OutgoingRequest
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from fencepost.worker.transport.call import Call
 from support.records import Records
@@ -27,12 +27,12 @@ LINE = st.binary(max_size=60).map(lambda line: line.replace(b"\n", b"").replace(
 
 def read_as_a_worker_does(raw: bytes) -> AttemptResult:
     """Give what a transport makes of the bytes of an answer."""
-    call = Call(Outgoing(Lease(uuid4(), "w", 1), "https://a.test/", (), b""), print)
+    call = Call(OutgoingRequest(Lease(uuid4(), "w", 1), "https://a.test/", (), b""), print)
     while call.status is None:
         line, _, raw = raw.partition(b"\n")
         call.add_response_head_lines([line + b"\n"])
     call.add_response_body(raw)
-    return call.reply(None)
+    return call.build_attempt_result(None)
 
 
 def keep(records: Records, keyring: Keyring, reply: AttemptResult) -> str:

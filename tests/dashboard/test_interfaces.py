@@ -357,7 +357,7 @@ def observe(interfaces, interface, case):
     printed = getattr(interfaces, interface)(case, made)
     with records.conn.transaction():  # as a worker would; the command does it by itself
         while discard := bulk.lock_running_discard(records.conn):
-            bulk.discard_batch(records.conn, discard)
+            bulk.run_discard_batch(records.conn, discard)
     seen = {"json": printed} if printed else {}
     for name, rows in ROWS.items():
         found = records.conn.execute(f"SELECT to_jsonb(r) FROM {rows}", made).fetchall()

@@ -89,7 +89,7 @@ def test_workers_without_keys_are_no_help(viewer: FlaskClient, records: Records)
 def test_the_ids_of_keys_are_shown_and_never_the_keys(
     make_app: Callable[..., Any], records: Records, give_back: Callable[[UUID], None]
 ) -> None:
-    new, old, endpoint = (Keyring.generate() for _ in range(3))
+    new, old, endpoint = (Keyring.generate_key_setting() for _ in range(3))
     client = make_app(keys=f"{new},{old}", endpoint_keys=endpoint).test_client()
     client.set_cookie("fencepost_session", records.user("vera", "viewer"))
     (delivery,) = records.deliveries(records.subscription().id)

@@ -162,7 +162,7 @@ def test_dead_letters_that_are_looked_through_lead_to_their_list(
 ) -> None:
     records.dead(records.subscription().id, 9)
     assert "No dead letters match." in viewer.get("/dlq?type=nothing").text
-    monkeypatch.setattr(deliveries, "SCATTERED_SCAN_LIMIT", 6)
+    monkeypatch.setattr(deliveries, "SCATTERED_ROWS_SCAN_LIMIT", 6)
     groups = viewer.get("/dlq?type=nothing").text
     assert "None found yet." in groups
     assert "Searched the latest 6." in groups

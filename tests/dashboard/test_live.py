@@ -26,11 +26,11 @@ def hub(source: DatabasePoller) -> Iterator[StreamHub]:
 
 
 def told(hub: StreamHub, viewer: OpenStream) -> Mapping[str, Mapping[str, Any]]:
-    return eventually(lambda: hub.wait(viewer, seconds=1).signals)
+    return eventually(lambda: hub.wait_for_signals(viewer, seconds=1).signals)
 
 
 def join(hub: StreamHub, *topics: str) -> OpenStream:
-    viewer = hub.join(frozenset(topics))
+    viewer = hub.open_stream(frozenset(topics))
     assert viewer is not None
     assert list(told(hub, viewer)) == ["resync"]
     return viewer
@@ -38,19 +38,19 @@ def join(hub: StreamHub, *topics: str) -> OpenStream:
 
 def is_silent(hub: StreamHub, viewer: OpenStream) -> bool:
     """Tell whether ten more looks have nothing for it."""
-    return not hub.wait(viewer, seconds=0.2).signals
+    return not hub.wait_for_signals(viewer, seconds=0.2).signals
 
 
 def test_who_resumes_is_told_what_came_since(hub: StreamHub, records: Records) -> None:
     sub = records.subscription()
     viewer = join(hub, "overview", "dlq")
-    mark = hub.wait(viewer, seconds=0).mark
-    hub.leave(viewer)
-    idle = hub.join(frozenset({"overview", "dlq"}), mark=mark)
+    mark = hub.wait_for_signals(viewer, seconds=0).mark
+    hub.close_stream(viewer)
+    idle = hub.open_stream(frozenset({"overview", "dlq"}), mark=mark)
     assert idle is not None
     assert is_silent(hub, idle), "nothing happened: the page is as it should be"
     records.dead(sub.id, 1)
-    late = hub.join(frozenset({"dlq"}), mark=mark)
+    late = hub.open_stream(frozenset({"dlq"}), mark=mark)
     assert late is not None
     assert told(hub, late) == {"dlq": {"delta": 1}}
 
@@ -58,10 +58,12 @@ def test_who_resumes_is_told_what_came_since(hub: StreamHub, records: Records) -
 def test_a_login_that_ends_takes_its_streams_along(hub: StreamHub, records: Records) -> None:
     cookies = [records.user(name) for name in ("leaves", "is disabled", "idles", "stays")]
     viewers = [
-        hub.join(frozenset({"overview"}), session=logins.hash_session_token(cookie))
+        hub.open_stream(frozenset({"overview"}), session=logins.hash_session_token(cookie))
         for cookie in cookies[:3]
     ]
-    assert not any(hub.wait(viewer, seconds=0.2).is_over for viewer in viewers if viewer)
+    assert not any(
+        hub.wait_for_signals(viewer, seconds=0.2).is_over for viewer in viewers if viewer
+    )
     with records.conn.transaction():
         logins.log_out(records.conn, cookies[0])
     records.conn.execute("UPDATE webhook_users SET disabled_at = now() WHERE name = 'is disabled'")
@@ -71,12 +73,12 @@ def test_a_login_that_ends_takes_its_streams_along(hub: StreamHub, records: Reco
     )
     for viewer in viewers:
         assert viewer is not None
-        assert eventually(lambda one=viewer: hub.wait(one, seconds=1).is_over)  # type: ignore[misc]
-        hub.leave(viewer)
-    stays = hub.join(frozenset({"overview"}), session=logins.hash_session_token(cookies[3]))
+        assert eventually(lambda one=viewer: hub.wait_for_signals(one, seconds=1).is_over)  # type: ignore[misc]
+        hub.close_stream(viewer)
+    stays = hub.open_stream(frozenset({"overview"}), session=logins.hash_session_token(cookies[3]))
     assert stays is not None
     told(hub, stays)
-    assert not hub.wait(stays, seconds=0.2).is_over
+    assert not hub.wait_for_signals(stays, seconds=0.2).is_over
 
 
 @pytest.mark.slow
@@ -117,12 +119,12 @@ def test_a_thousand_changes_are_one_signal(hub: StreamHub, records: Records) -> 
 
 @pytest.mark.bad_input(92)
 def test_there_are_only_so_many_streams(hub: StreamHub) -> None:
-    viewers = [hub.join(frozenset({"overview"})) for _ in range(3)]
-    assert hub.join(frozenset({"overview"})) is None
+    viewers = [hub.open_stream(frozenset({"overview"})) for _ in range(3)]
+    assert hub.open_stream(frozenset({"overview"})) is None
     assert viewers[0] is not None
-    hub.leave(viewers[0])
-    hub.leave(viewers[0])
-    assert hub.join(frozenset({"overview"})) is not None
+    hub.close_stream(viewers[0])
+    hub.close_stream(viewers[0])
+    assert hub.open_stream(frozenset({"overview"})) is not None
 
 
 @pytest.mark.slow
@@ -143,8 +145,8 @@ def test_an_outage_ends_in_a_resync(hub: StreamHub, records: Records) -> None:
 def test_stopping_ends_a_wait(hub: StreamHub) -> None:
     viewer = join(hub, "overview")
     hub.stop()
-    assert hub.wait(viewer, seconds=60).is_over
-    assert hub.join(frozenset()) is None
+    assert hub.wait_for_signals(viewer, seconds=60).is_over
+    assert hub.open_stream(frozenset()) is None
 
 
 def events(answer: Any) -> Iterator[tuple[str, Any]]:
@@ -173,9 +175,9 @@ def test_a_stream_carries_signals_and_no_content(
     records.claim(one)
     heard = {name: data for name, data in (next(found), next(found)) if name != "hb"}
     assert heard.get("delivery", {"id": str(one)})["id"] == str(one)
-    assert app.extensions["fencepost"].hub.viewers == 1
+    assert app.extensions["fencepost"].hub.stream_count == 1
     answer.close()
-    assert app.extensions["fencepost"].hub.viewers == 0
+    assert app.extensions["fencepost"].hub.stream_count == 0
 
 
 def test_a_full_house_says_when_to_come_again(viewer: FlaskClient) -> None:

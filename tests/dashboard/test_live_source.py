@@ -16,18 +16,22 @@ from support.records import Records
 def test_a_look_finds_what_is_new_once(source: DatabasePoller, records: Records) -> None:
     sub = records.subscription()
     records.deliveries(sub.id)
-    first = source.look(PollQuery())
+    first = source.poll_changes(PollQuery())
     assert first.trail == TrailChanges(), "what was there before the first look is no news"
     records.dead(sub.id, 2)
-    assert source.look(PollQuery()).trail == TrailChanges(moved=True, died=2, queue_changed=True)
-    assert source.look(PollQuery()).trail == TrailChanges()
+    assert source.poll_changes(PollQuery()).trail == TrailChanges(
+        moved=True, died=2, queue_changed=True
+    )
+    assert source.poll_changes(PollQuery()).trail == TrailChanges()
 
 
 def test_who_gives_a_dead_letter_up_kills_nobody(source: DatabasePoller, records: Records) -> None:
     (dead,) = records.dead(records.subscription().id, 1)
-    source.look(PollQuery())
+    source.poll_changes(PollQuery())
     records.discard(dead)
-    assert source.look(PollQuery()).trail == TrailChanges(moved=True, died=0, queue_changed=True)
+    assert source.poll_changes(PollQuery()).trail == TrailChanges(
+        moved=True, died=0, queue_changed=True
+    )
 
 
 def test_a_commit_is_found_however_late_it_comes(
@@ -41,41 +45,43 @@ def test_a_commit_is_found_however_late_it_comes(
             " VALUES (%s, 3, 'LEASED', fencepost_now() - interval '1 h')",
             (one,),
         )
-        source.look(PollQuery())
+        source.poll_changes(PollQuery())
         for _ in range(3):
             records.deliveries(records.subscription(f"other {_}").id)
-            assert source.look(PollQuery()).trail.moved
-            assert not source.look(PollQuery()).trail.moved
+            assert source.poll_changes(PollQuery()).trail.moved
+            assert not source.poll_changes(PollQuery()).trail.moved
         slow.commit()
-    assert source.look(PollQuery()).trail.moved
-    assert not source.look(PollQuery()).trail.moved
+    assert source.poll_changes(PollQuery()).trail.moved
+    assert not source.poll_changes(PollQuery()).trail.moved
 
 
 def test_more_than_is_counted_is_a_change_of_everything(
     source: DatabasePoller, records: Records
 ) -> None:
     sub = records.subscription()
-    before = source.look(PollQuery())
+    before = source.poll_changes(PollQuery())
     records.deliveries(sub.id, changes.MAX_ROWS_PER_POLL // 2 + 1)
-    found = source.look(PollQuery(since=before.mark))
+    found = source.poll_changes(PollQuery(since=before.mark))
     assert (found.trail.moved, found.trail.queue_changed) == (True, True)
     assert found.resumed is None, "too far behind to be told"
-    assert source.look(PollQuery()).trail == TrailChanges()
+    assert source.poll_changes(PollQuery()).trail == TrailChanges()
 
 
 def test_another_process_goes_on_from_a_mark(
     source: DatabasePoller, app: Flask, records: Records
 ) -> None:
     sub = records.subscription()
-    mark = source.look(PollQuery()).mark
+    mark = source.poll_changes(PollQuery()).mark
     with app.app_context():
         other = DatabasePoller(db.engine)
-    assert other.look(PollQuery(since=mark)).resumed == TrailChanges()
+    assert other.poll_changes(PollQuery(since=mark)).resumed == TrailChanges()
     records.dead(sub.id, 1)
-    newer = other.look(PollQuery(since=mark))
+    newer = other.poll_changes(PollQuery(since=mark))
     assert newer.resumed == TrailChanges(moved=True, died=1, queue_changed=True)
-    assert source.look(PollQuery(since=newer.mark)).resumed == TrailChanges()
-    assert source.look(PollQuery(since=10**17)).resumed is None, "a number of another cluster"
+    assert source.poll_changes(PollQuery(since=newer.mark)).resumed == TrailChanges()
+    assert source.poll_changes(PollQuery(since=10**17)).resumed is None, (
+        "a number of another cluster"
+    )
 
 
 def test_what_became_of_a_replays_deliveries_is_news_when_it_is_counted(
@@ -88,7 +94,7 @@ def test_what_became_of_a_replays_deliveries_is_news_when_it_is_counted(
     records.requeue()
     records.send(dead, 200)
     wanted = PollQuery(replays=frozenset({replay.id}))
-    source.look(wanted)
-    assert not source.look(wanted).changed
+    source.poll_changes(wanted)
+    assert not source.poll_changes(wanted).changed
     records.count_outcomes()
-    assert source.look(wanted).changed == {replay.id}
+    assert source.poll_changes(wanted).changed == {replay.id}

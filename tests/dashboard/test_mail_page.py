@@ -16,7 +16,7 @@ def state(client, url):
 
 
 def try_to_send(records, error):
-    mail.settle(records.conn, mail.claim(records.conn), error, is_final=False)
+    mail.record_send_outcome(records.conn, mail.claim_message(records.conn), error, is_final=False)
 
 
 def test_the_page_follows_the_message(admin, post, records):

@@ -10,7 +10,7 @@ import pytest
 from flask.testing import FlaskClient
 
 from fencepost.dashboard.views.probes import SOURCE_GAUGE_HELP_TEXTS
-from fencepost.store.statistics.rollups import compact_minutes_to_hours, read_progress
+from fencepost.store.statistics.rollups import compact_minutes_to_hours, read_rollup_progress
 from fencepost.worker import metrics as worker_metrics
 from support.factories import pass_time
 from support.moves import roll
@@ -44,7 +44,7 @@ def test_totals_never_fall(viewer: FlaskClient, records: Records) -> None:
     roll(records.conn)
     before = read(viewer)
     pass_time(records.conn, 40 * 24 * 3600.0)
-    at = read_progress(records.conn).fold_before
+    at = read_rollup_progress(records.conn).fold_before
     assert at is not None
     while not compact_minutes_to_hours(records.conn, before=at, keep=timedelta(days=1)):
         pass

@@ -161,7 +161,7 @@ def _worker_discards(records, monkeypatch):
     def work_and_find(*args):
         with records.conn.transaction():
             if running := bulk.lock_running_discard(records.conn):
-                bulk.discard_batch(records.conn, running)
+                bulk.run_discard_batch(records.conn, running)
         return find(*args)
 
     monkeypatch.setattr(operations.bulk, "find_action", work_and_find)

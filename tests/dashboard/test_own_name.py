@@ -8,7 +8,7 @@ from urllib.parse import parse_qs, unquote
 import pytest
 
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.expressions.bodies import to_body
+from fencepost.expressions.bodies import encode_request_body
 from fencepost.receiver import Custom, verify
 from fencepost.store.access.accounts import create_token
 from fencepost.store.configuration.subscriptions import get_subscription, pause_subscription
@@ -217,7 +217,7 @@ def test_a_transformation_names_its_content_type(fencepost, settings, db_url):
 
 def test_a_form_has_nested_fields_in_brackets():
     value = {"to": {"city": "Ulm"}, "lines": [{"sku": 7}, {"sku": 8}]}
-    _, body = to_body(value, "application/x-www-form-urlencoded")
+    _, body = encode_request_body(value, "application/x-www-form-urlencoded")
     assert unquote(body) == "lines[0][sku]=7&lines[1][sku]=8&to[city]=Ulm"
 
 

@@ -10,7 +10,7 @@ from itertools import product
 
 import pytest
 
-from fencepost.dashboard.auth import is_in_portal
+from fencepost.dashboard.auth import is_view_in_portal
 from fencepost.dashboard.security import CONTENT_SECURITY_POLICY
 from fencepost.dashboard.ui import branding
 from fencepost.errors import SettingsError
@@ -133,7 +133,7 @@ def test_other_routes_are_missing_and_read_only_changes_nothing(app, records):
 
 def test_no_page_shows_or_links_to_anything_internal(make_app, records):
     app, places = make_app(environment=INSIDE, node_name=INSIDE), portal_tour(records)
-    endpoints = {name for name, view in app.view_functions.items() if is_in_portal(view)}
+    endpoints = {name for name, view in app.view_functions.items() if is_view_in_portal(view)}
     assert set(places) == endpoints & {rule.endpoint for rule in pages(app, in_portal=True)}
     for read_only in (False, True):
         client, seen = portal_client(app, records, read_only=read_only), set()
@@ -208,7 +208,7 @@ def test_the_portal_works_below_a_prefix_which_cannot_lead_out(make_app, records
 
 def test_customers_leave_streams_for_operators(app):
     hub = app.extensions["fencepost"].hub
-    joined = [hub.join(frozenset(), tenant=tenant) is not None for tenant in (*"abc", None)]
+    joined = [hub.open_stream(frozenset(), tenant=tenant) is not None for tenant in (*"abc", None)]
     assert joined == [True, True, False, True]
 
 
@@ -228,14 +228,14 @@ def test_the_portal_alone_has_the_companys_brand(make_app, tmp_path):
 
 
 def test_any_accent_can_be_read():
-    assert branding.contrast("#767676", "#ffffff") == pytest.approx(4.54, abs=0.01)
+    assert branding.contrast_ratio("#767676", "#ffffff") == pytest.approx(4.54, abs=0.01)
     for digits in product("037bf", repeat=3):
         css = branding.branded_static_files(
             Settings.load({"FENCEPOST_PORTAL_ACCENT": "".join(digits)})
         )
         brand, label, light, dark = re.findall(r"#\w+", css["accent.css"].decode())
         for pair in ((brand, label), (light, "#f6f7f9"), (dark, "#1b222b")):
-            assert branding.contrast(*pair) >= 4.5
+            assert branding.contrast_ratio(*pair) >= 4.5
 
 
 @pytest.mark.parametrize(

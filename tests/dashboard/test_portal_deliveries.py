@@ -141,7 +141,7 @@ def test_no_step_of_a_troubled_delivery_shows_the_inside(guest, api, records, su
     check()
     for error in ErrorClass:
         is_shown = (
-            error in customer_wording.EXPRESSION_ERRORS
+            error in customer_wording.FILTER_OR_TRANSFORM_ERRORS
         )  # it is about the customer's own expression
         message = "there is no field total" if is_shown else f"{INSIDE} port 80: refused"
         end(records, id_, error=error, message=message, detail={"ip": INSIDE})

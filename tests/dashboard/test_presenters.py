@@ -20,7 +20,7 @@ START = datetime(2026, 11, 30, 16, 53, 20, tzinfo=UTC)
     ],
 )  # fmt: skip
 def test_a_length_of_time(seconds: float, text: str) -> None:
-    assert presentation.duration(seconds) == text
+    assert presentation.format_duration_seconds(seconds) == text
 
 
 @pytest.mark.parametrize(
@@ -39,7 +39,7 @@ def test_a_moment_as_seen_from_now(ago: float, text: str) -> None:
 def test_a_moment_is_exact_to_the_millisecond_and_names_its_zone() -> None:
     elsewhere = START.astimezone() + timedelta(microseconds=123_999)
     assert presentation.format_exact_time(elsewhere) == "2026-11-30 16:53:20.123Z"
-    assert presentation.rfc3339(elsewhere) == "2026-11-30T16:53:20.123Z"
+    assert presentation.format_rfc3339(elsewhere) == "2026-11-30T16:53:20.123Z"
 
 
 @pytest.mark.parametrize(
@@ -50,4 +50,4 @@ def test_a_moment_is_exact_to_the_millisecond_and_names_its_zone() -> None:
     ],
 )  # fmt: skip
 def test_a_moment_on_an_axis_is_short(ms: int, text: str) -> None:
-    assert presentation.format_axis_offset(ms) == text
+    assert presentation.format_time_axis_label(ms) == text

@@ -147,7 +147,9 @@ def test_the_client_takes_a_url_with_a_path(proxy, records):
 def test_nginx_drops_idle_connections_before_the_dashboard_does(settings, db_url):
     example = (ROOT / "deploy/nginx/fencepost.conf").read_text()
     seconds = re.search(r"upstream [^}]*keepalive_timeout (\d+)s;", example)[1]
-    assert int(seconds) < Server(StartupSettings.of(settings(db_url))).cfg.keepalive == 75
+    assert (
+        int(seconds) < Server(StartupSettings.from_settings(settings(db_url))).cfg.keepalive == 75
+    )
 
 
 @pytest.mark.parametrize("server_gives", [{}, {"gunicorn.socket": object()}])

@@ -17,7 +17,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from fencepost.cli import doctor
-from fencepost.deliveries.reasons import REASONS, DeliveryEffect, DetectionPoint, ResponsibleParty
+from fencepost.deliveries.reasons import REASONS, DeliveryEffect, ReasonOrigin, ResponsibleParty
 from fencepost.deliveries.states import Cause, State
 from fencepost.health.alerts import AlertKind
 from fencepost.models import ErrorClass
@@ -147,7 +147,7 @@ CODES = [code for code in REASONS if code not in NO_TROUBLE]
 
 
 def ending(reason, lease):
-    if reason.source is DetectionPoint.RELEASE:
+    if reason.source is ReasonOrigin.RELEASE:
         return LeaseOutcome(lease, State.LEASED, Cause.RELEASE, 1.1 * MINUTE, reason=reason.code)
     error = None if reason.code == "failed" else ErrorClass(reason.code)  # which leaves no trace
     if reason.end is DeliveryEffect.DLQ:
@@ -172,13 +172,13 @@ def fail_once(records, settle, in_flight, subs):
         claims = claim_due_deliveries(
             records.conn, worker_id=WORKER, lease=LEASE, room=room, visits=200
         )
-    taken = in_flight.take(claims, until=math.inf)
+    taken = in_flight.register_claim_and_limits(claims, until=math.inf)
     assert len(taken) == len(reasons)
     endings = [ending(reasons[one.lease.delivery_id], one.lease) for one in taken]
     sent = [one for one, end in zip(taken, endings, strict=True) if end.state is State.ATTEMPTED]
     attempt_claimed(records.conn, *sent)
     for each in endings:
-        settle.put(each)
+        settle.queue_outcome(each)
     settle()
 
 
@@ -234,9 +234,7 @@ def watch(app, records, db_url, environ, keyring):
     }
     records.beat()
     for code in (
-        code
-        for code in subs
-        if REASONS[code].source in {DetectionPoint.QUEUE, DetectionPoint.PAUSE}
+        code for code in subs if REASONS[code].source in {ReasonOrigin.QUEUE, ReasonOrigin.PAUSE}
     ):
         with records.conn.transaction():
             WAITS[code](records, subs[code])
@@ -289,7 +287,7 @@ def codes(thing):
 def test_it_shows_in_the_health_of_the_subscription_and_its_tenant(case):
     reason, seen = case
     word = "failing" if reason.stops else "degraded"
-    word = "paused" if reason.source is DetectionPoint.PAUSE else word
+    word = "paused" if reason.source is ReasonOrigin.PAUSE else word
     for thing in (seen.api, seen.tenant):
         assert (thing["health"], codes(thing)[0]) == (word, reason.code)
     assert seen.bound["health"] == word
@@ -324,9 +322,7 @@ def test_it_opens_an_alert_when_it_lasts(case):
 
 def test_the_customer_is_told_what_is_theirs_and_nothing_of_ours(case):
     reason, seen = case
-    is_theirs = (
-        reason.whose is ResponsibleParty.RECEIVER and reason.source is DetectionPoint.FAILURE
-    )
+    is_theirs = reason.whose is ResponsibleParty.RECEIVER and reason.source is ReasonOrigin.FAILURE
     assert len(seen.notices) == (is_theirs or reason.code == "paused")
     assert codes(seen.bound)[0] == (
         "sender" if reason.whose is ResponsibleParty.SENDER else reason.code

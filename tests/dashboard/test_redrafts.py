@@ -69,7 +69,10 @@ def test_the_rest_starts_from_the_same_terms_which_can_be_changed(operator, post
     for shown in ('value="outage"', 'value="2.5"', 'value="newest_first" checked'):
         assert shown in page
     post(operator, f"{rest}/start", reason="outage", confirm=3, rate="", order="oldest_first")
-    assert stored(records, rest).terms == {"rate_per_second": None, "order": "oldest_first"}
+    assert stored(records, rest).kind_specific_options == {
+        "rate_per_second": None,
+        "order": "oldest_first",
+    }
 
 
 def test_the_rest_of_a_backfill_keeps_its_period(operator, post, records):

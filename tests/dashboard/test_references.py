@@ -87,7 +87,7 @@ def test_a_reference_finds_its_event_from_publishing_until_erasure(superuser, ke
 
 
 def test_a_missing_key_or_damage_stops_no_fan_out(superuser, keyring):
-    conn, old, new = superuser, Keyring.generate(), Keyring.generate()
+    conn, old, new = superuser, Keyring.generate_key_setting(), Keyring.generate_key_setting()
     first = send(conn, Keyring.parse(old), "a")
     index(conn, Keyring.parse(old), first)
     missed, damaged = send(conn, Keyring.parse(old), "b"), send(conn, keyring, "c")
@@ -102,10 +102,10 @@ def test_a_missing_key_or_damage_stops_no_fan_out(superuser, keyring):
 
 
 def test_fingerprints_are_counted_when_tenants_share_a_key(superuser, keyring, monkeypatch):
-    monkeypatch.setattr(keys, "_COUNTING_BATCH_SIZE", 1)
+    monkeypatch.setattr(keys, "_ROW_COUNT_BATCH_SIZE", 1)
     for tenant in (None, "!", "acme"):
         send(superuser, keyring, tenant)
-    assert keys.count_rows_by_key(superuser, keys.FINGERPRINT_DATA_KIND, keyring).total() == 3
+    assert keys.count_rows_by_key(superuser, keys.IDEMPOTENCY_MAC_DATA_KIND, keyring).total() == 3
 
 
 def test_the_api_finds_what_each_token_may_see(app, records, sent):
@@ -162,7 +162,7 @@ def test_a_bulk_action_keeps_to_its_scope(app, records, kind, bound, scope, touc
         while replay := bulk.lock_due_replay(conn):
             bulk.requeue_batch(conn, replay, 1)
         while discard := bulk.lock_running_discard(conn):
-            bulk.discard_batch(conn, discard, 1)
+            bulk.run_discard_batch(conn, discard, 1)
     assert bulk.get_action(conn, kind, id_).state == "DONE"
     assert touched == records.value(
         "SELECT array_agg(tenant ORDER BY tenant) FROM webhook_deliveries"
@@ -198,8 +198,10 @@ def test_an_interrupted_index_build_is_repeated(records, db_url, monkeypatch):
 @pytest.mark.parametrize("id_", ["\N{ROCKET}" * 128, str(UUID(int=1))], ids=["long", "uuid"])
 def test_a_cursor_is_valid_only_for_its_tenant(id_):
     scope = DeliveryFilter().fingerprint()
-    cursor = CursorCodec(b"k", "acme").write(KeysetPosition(id_), scope=scope)
-    assert CursorCodec(b"k", "acme").read(cursor, scope=scope, field="after") == KeysetPosition(id_)
+    cursor = CursorCodec(b"k", "acme").encode(KeysetPosition(id_), scope=scope)
+    assert CursorCodec(b"k", "acme").decode(cursor, scope=scope, field="after") == KeysetPosition(
+        id_
+    )
     for other in (None, "globex"):
         with pytest.raises(InvalidInputError):
-            CursorCodec(b"k", other).read(cursor, scope=scope, field="after")
+            CursorCodec(b"k", other).decode(cursor, scope=scope, field="after")

@@ -8,7 +8,7 @@ from uuid import uuid4
 import psycopg
 import pytest
 
-from fencepost.dashboard.charts.rows import TICK_LABELS_BY_SCALE, Scale
+from fencepost.dashboard.charts.rows import TICK_LABELS_BY_SCALE, RowTimeScale
 from fencepost.dashboard.ui.presentation import ERROR_CLASS_LABELS
 from fencepost.models import ErrorClass
 from fencepost.store.history.events import index_refs
@@ -119,8 +119,8 @@ def test_the_scale_fits_a_schedule_of_three_days(viewer, records):
 
 @pytest.mark.parametrize("end", TICK_LABELS_BY_SCALE)
 def test_nothing_is_drawn_outside_the_scale(end):
-    scale = Scale(end)
-    assert [scale.x(seconds) for seconds in (-5, 0, end, 9 * end)] == [0, 0, 100, 100]
+    scale = RowTimeScale(end)
+    assert [scale.x_percent(seconds) for seconds in (-5, 0, end, 9 * end)] == [0, 0, 100, 100]
 
 
 def test_every_cause_has_words():

@@ -124,7 +124,7 @@ def test_a_discard_gives_up_what_was_counted_and_shows_how_far_it_is(
     with records.conn.transaction():
         run = bulk.lock_running_discard(records.conn)
         assert run is not None
-        bulk.discard_batch(records.conn, run)
+        bulk.run_discard_batch(records.conn, run)
     assert trail(records.conn, dead[0])[-2:] == ["DISCARDED", "DLQ"]
     assert "DISCARDED" not in trail(records.conn, late[0])
     assert '<b data-testid="discard-done">3</b> of 3 discarded' in operator.get(url).text

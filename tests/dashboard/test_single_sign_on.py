@@ -305,7 +305,7 @@ def test_metadata_that_cannot_be_used_gets_a_page_that_says_why(app, provider):
 def test_passwords_work_while_the_provider_is_down(
     make_app, registered, records, post, monkeypatch, reason
 ):
-    monkeypatch.setattr(oidc, "TIMEOUT_SECONDS", 0.2)
+    monkeypatch.setattr(oidc, "PROVIDER_TIMEOUT_SECONDS", 0.2)
     with records.conn.transaction():
         hashed = hash_password(PASSWORD)
         accounts.add_user(records.conn, "root", password_hash=hashed, role="admin", actor="cli")
@@ -349,7 +349,7 @@ def test_the_doctor_checks_the_provider_and_the_fallback(
         chosen = settings(**registered | changes)
         found = [
             *doctor.check_openid_provider(chosen),
-            *doctor.check_fallback_login(records.conn, chosen),
+            *doctor.check_admin_password_login(records.conn, chosen),
         ]
         return [finding.level for finding in found]
 

@@ -33,7 +33,7 @@ def test_the_gauge_goes_on_beyond_what_is_counted(viewer, records, monkeypatch):
     assert (
         backlog.read_backlog(records.conn).held == 3
     )  # although "waiting" has stopped before them
-    monkeypatch.setattr(backlog, "MAX_EXACT_COUNT", 100)
+    monkeypatch.setattr(backlog, "MAX_EXACT_BACKLOG_SIZE", 100)
     assert scrape() == exact  # the sample is the whole table
     monkeypatch.setattr(backlog, "SAMPLED_TABLE_PAGES", 150)
     estimated = scrape()

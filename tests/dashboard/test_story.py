@@ -170,18 +170,18 @@ def test_the_middle_of_a_very_long_story_is_one_line() -> None:
 
 def test_an_axis_without_time_still_has_places() -> None:
     axis = Axis(5, 5)
-    assert (axis.x(5), axis.x(9), axis.x(0)) == (0, 100, 0)
+    assert (axis.x_percent(5), axis.x_percent(9), axis.x_percent(0)) == (0, 100, 0)
     all_cut = Axis(0, 100, [(0, 100)])
-    assert (all_cut.x(0), all_cut.x(100)) == (0, 100)
+    assert (all_cut.x_percent(0), all_cut.x_percent(100)) == (0, 100)
     assert all_cut.percent_per_second(50) == 0
 
 
 def test_an_axis_is_continuous_and_rises() -> None:
     axis = Axis(0, 10_000, [(1_000, 4_000), (6_000, 9_000)])
-    places = [axis.x(time) for time in range(0, 10_001, 100)]
+    places = [axis.x_percent(time) for time in range(0, 10_001, 100)]
     assert places == sorted(places)
     assert (places[0], places[-1]) == (0, 100)
-    assert axis.x(4_000) - axis.x(1_000) == pytest.approx(5)
+    assert axis.x_percent(4_000) - axis.x_percent(1_000) == pytest.approx(5)
     labels = [(tick.x, tick.label) for tick in axis.ticks]
     assert all(later[0] - sooner[0] >= 9 for sooner, later in pairwise(labels))
 

@@ -15,7 +15,11 @@ from fencepost.dashboard.db.database import POOL_SIZE
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.db.pools import IS_PAGE_ENVIRON_KEY
 from fencepost.dashboard.server import admission
-from fencepost.dashboard.server.tenant_quotas import Limits, QuotaExceededError, TenantQuotas
+from fencepost.dashboard.server.tenant_quotas import (
+    QuotaExceededError,
+    TenantQuotas,
+    TenantRequestLimits,
+)
 from fencepost.expressions.sandbox import Sandbox
 from support.caller import Caller, furnish
 from support.dashboard import Api, start, stop
@@ -31,7 +35,9 @@ def publishes(route):
 def state(app):
     """One request at a time for each tenant, and none that waits."""
     found = app.extensions["fencepost_admission"]
-    found.pages, found.publishing = (TenantQuotas(Limits(running=1, admitted=1)) for _ in range(2))
+    found.pages, found.publishing = (
+        TenantQuotas(TenantRequestLimits(running=1, admitted=1)) for _ in range(2)
+    )
     return found
 
 
@@ -44,23 +50,23 @@ def api_of(app, records, tenant):
 def test_every_route_counts_against_the_tenants_share(app, records, token, state, by):
     ids = furnish(app, records, "ours", "acme") | {"prefix": "ours"}
     caller, other = Caller(app, records, by, token), api_of(app, records, "globex")
-    with state.pages.turn("acme"):
+    with state.pages.hold_slot("acme"):
         for route in caller.routes:
             assert caller.ask(route, ids)[:3] == ("202" if publishes(route) else "429"), route
         other.get("/subscriptions")
-    with state.publishing.turn("acme"):
+    with state.publishing.hold_slot("acme"):
         for route in caller.routes:
             if publishes(route):
                 assert caller.ask(route, ids)[:3] == "429", route
         other.publish("a.b", b"{}")
-    assert state.pages.count("acme") == state.publishing.count("acme") == 0
+    assert state.pages.count_requests("acme") == state.publishing.count_requests("acme") == 0
 
 
 def test_a_known_credential_is_refused_without_a_query(app, records, state, monkeypatch):
     api = api_of(app, records, "acme")
     api.get("/subscriptions")
-    monkeypatch.delattr("fencepost.store.access.accounts.read_token")
-    with state.pages.turn("acme"):
+    monkeypatch.delattr("fencepost.store.access.accounts.authenticate_token")
+    with state.pages.hold_slot("acme"):
         assert api.call("GET", "/subscriptions", status=429).headers["Retry-After"] == "1"
 
 
@@ -68,9 +74,9 @@ def test_an_export_keeps_its_turn_until_it_is_read_or_dropped(app, records, stat
     headers = {"Authorization": f"Bearer {records.token(tenant='acme')}"}
     for end in ("get_data", "close"):
         export = app.test_client().get("/dlq/export.csv", headers=headers)
-        assert state.pages.count("acme") == 1
+        assert state.pages.count_requests("acme") == 1
         getattr(export, end)()
-        assert state.pages.count("acme") == 0
+        assert state.pages.count_requests("acme") == 0
 
 
 def test_publishing_and_probes_go_on_while_pages_have_all_they_may(app, records):
@@ -97,14 +103,16 @@ def test_publishing_and_probes_go_on_while_pages_have_all_they_may(app, records)
 @pytest.mark.parametrize("by", ["token", "session"])
 def test_no_route_holds_a_connection_while_an_expression_runs(app, records, token, monkeypatch, by):
     with app.app_context():
-        pool, run, seen = db.engine.pool, Sandbox.run_some, []
+        pool, run, seen = db.engine.pool, Sandbox.run_within_time_budget, []
     api = api_of(app, records, "acme")
     cursor = api.post("/listen/poll", json={})["cursor"]
     ids = furnish(app, records, "ours", "acme") | {"prefix": "ours"}
     records.conn.execute("UPDATE webhook_subscriptions SET filter = 'has(payload.a)'")
     caller, evaluating = Caller(app, records, by, token), set()
     monkeypatch.setattr(
-        Sandbox, "run_some", lambda *a, **k: seen.append(pool.checkedout()) or run(*a, **k)
+        Sandbox,
+        "run_within_time_budget",
+        lambda *a, **k: seen.append(pool.checkedout()) or run(*a, **k),
     )
     for route in caller.routes:
         if route.method in {"POST", "PATCH"} and "/subscriptions" in route.path:
@@ -150,36 +158,36 @@ def test_a_flood_of_slow_pages_is_its_tenants_problem(records, environ, db_url, 
 
 
 def test_requests_wait_in_order_and_then_are_refused():
-    shares, order = TenantQuotas(Limits(running=1, admitted=3)), []
+    shares, order = TenantQuotas(TenantRequestLimits(running=1, admitted=3)), []
 
     def ask(name):
-        with shares.turn("acme"):
+        with shares.hold_slot("acme"):
             order.append(name)
 
-    with ThreadPoolExecutor() as threads, shares.turn("acme"):
+    with ThreadPoolExecutor() as threads, shares.hold_slot("acme"):
         for n in (2, 3):
             threads.submit(ask, n)
-            eventually(lambda n=n: shares.count("acme") == n)
+            eventually(lambda n=n: shares.count_requests("acme") == n)
         with pytest.raises(QuotaExceededError):
             ask("one too many")
     assert order == [2, 3]
     shares.limits = replace(shares.limits, wait_seconds=0.01)
-    with shares.turn("acme"), pytest.raises(QuotaExceededError):
+    with shares.hold_slot("acme"), pytest.raises(QuotaExceededError):
         ask("too late")
-    assert shares.count("acme") == 0
+    assert shares.count_requests("acme") == 0
 
 
 def test_only_requests_that_overlap_are_paced():
-    shares = TenantQuotas(Limits(running=2, admitted=2, part=1e-9, wait_seconds=0.05))
+    shares = TenantQuotas(TenantRequestLimits(running=2, admitted=2, part=1e-9, wait_seconds=0.05))
     for _ in range(3):
-        with shares.turn("acme"):
+        with shares.hold_slot("acme"):
             pass
-    with shares.turn("acme"):
-        with shares.turn("acme"):
+    with shares.hold_slot("acme"):
+        with shares.hold_slot("acme"):
             pass
         began = time.monotonic()
-        with pytest.raises(QuotaExceededError), shares.turn("acme"):
+        with pytest.raises(QuotaExceededError), shares.hold_slot("acme"):
             pass
         assert time.monotonic() - began >= 0.05
-        with shares.turn("globex"):
+        with shares.hold_slot("globex"):
             pass

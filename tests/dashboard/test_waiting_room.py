@@ -14,7 +14,11 @@ import pytest
 import requests
 
 from fencepost.bench.results import pid_and_child_pids
-from fencepost.dashboard.server.admission import Admission, TenantRequestClass, credential_cache_key
+from fencepost.dashboard.server.admission import (
+    AdmissionState,
+    TenantRequestClass,
+    credential_cache_key,
+)
 from fencepost.dashboard.server.waiting_room import WaitingRoom
 from support.dashboard import start, stop
 from support.ports import free_port
@@ -87,7 +91,7 @@ class Room:
 
     def enter(self, party, *names, size=100):
         for name in names:
-            self.room.enter(name, party, size, partial(self.served.append, name))
+            self.room.admit_or_queue(name, party, size, partial(self.served.append, name))
 
 
 def test_each_party_waits_in_its_own_line():
@@ -98,13 +102,13 @@ def test_each_party_waits_in_its_own_line():
     at.enter(None, "n1", "n2")
     assert at.served == ["a1", "p1", "p2", "g1", "n1", "n2"]
     for name in ("g1", "n1", "a1", "a1"):
-        at.room.leave(name)
+        at.room.finish_and_admit_next(name)
     assert at.served[6:] == ["a2"]
-    at.room.leave("a2")
-    at.room.leave("a3")
+    at.room.finish_and_admit_next("a2")
+    at.room.finish_and_admit_next("a3")
     at.enter(ACME, "a4", "a5")
     assert at.served[6:] == ["a2", "a3", "a4"]
-    at.room.clear()
+    at.room.reject_all_waiting()
     assert sorted(at.refused) == ["a5", "p3"]
 
 
@@ -136,4 +140,4 @@ def test_a_party_is_read_from_the_head_of_a_request(head, party):
         credential_cache_key("Bearer viewer", in_portal=False): ("acme", False),
         credential_cache_key("g", in_portal=True): ("globex", False),
     }
-    assert Admission(known=known).classify_raw_request(f"{head}\r\n\r\n".encode()) == party
+    assert AdmissionState(known=known).classify_raw_request(f"{head}\r\n\r\n".encode()) == party

@@ -13,7 +13,7 @@ from fencepost.deliveries.dead_letters import DeadGroups, FailureTally
 from fencepost.deliveries.explanation import describe_trail_row
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import Cause, State
-from fencepost.health.incidents import FAILURES_TO_OPEN
+from fencepost.health.incidents import FAILURES_TO_OPEN_INCIDENT
 from fencepost.models import ErrorClass
 from fencepost.store.configuration.tenants import get_tenant, read_activity
 from fencepost.store.connections import confine_to_tenant
@@ -105,7 +105,7 @@ def test_a_customer_learns_why_a_delivery_waits(app, records):
         page = customer.get(f"/portal/{path}").text
         assert_nothing_internal(page)
         assert re.search(r"did not answer in time, so .* Backlog: 3", words(page))
-    for _ in range(FAILURES_TO_OPEN):
+    for _ in range(FAILURES_TO_OPEN_INCIDENT):
         fail(records, sub, ErrorClass.TIMEOUT)
     page = customer.get(f"/portal/subscriptions/{sub}").text
     link = html.unescape(re.search(r'href="([^"]+)">deliveries since the last', page)[1])
@@ -158,7 +158,7 @@ def test_whose_fault_it_looks_like(error, status, hosts, minutes_apart, verdict)
         for n, id_ in enumerate(origins)
     ]
     (cause,) = causes_from_tallies(tallies, [], origins)
-    assert (cause.verdict[0], cause.first_at) == (verdict, start)
+    assert (cause.blame_and_hint[0], cause.first_failure_at) == (verdict, start)
 
 
 def test_a_test_event_is_not_the_last_success(records):
@@ -176,9 +176,9 @@ def test_a_last_success_is_found_behind_many_newer_deliveries(viewer, records):
     exact = records.value("SELECT updated_at FROM webhook_deliveries")
     streaks = backlog.read_failure_streaks(records.conn, [sub, idle])
     assert (streaks[sub].last_success_at, streaks[idle].last_success_at) == (exact, None)
-    for _ in range(FAILURES_TO_OPEN):
+    for _ in range(FAILURES_TO_OPEN_INCIDENT):
         fail(records, sub, ErrorClass.TLS)
-    records.deliveries(sub, backlog.RECENT_DELIVERIES_SEARCHED)
+    records.deliveries(sub, backlog.HEALTH_SCAN_DELIVERIES)
     roll(records.conn)
     found = backlog.read_failure_streaks(records.conn, [sub])[sub].last_success_at
     assert timedelta() <= exact - found < timedelta(minutes=2)
@@ -204,7 +204,7 @@ def test_a_bound_operator_sees_only_its_own_causes(records):
         confine_to_tenant(records.conn, "acme")
         everything = DeliveryFilter(is_bound=True)
         (cause,) = backlog.read_failure_causes(records.conn, everything, DeadGroups([])).rows
-    assert (cause.subscriptions, cause.retrying) == (1, 1)
+    assert (cause.subscription_count, cause.retrying) == (1, 1)
 
 
 def test_a_refusal_before_the_request_is_no_attempt(records):

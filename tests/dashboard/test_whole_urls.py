@@ -60,7 +60,7 @@ def test_without_its_key_a_url_stays_masked(
     make_app: Callable[..., Flask], records: Records
 ) -> None:
     sub = records.subscription(url=URL)
-    client = make_app(endpoint_keys=Keyring.generate()).test_client()
+    client = make_app(endpoint_keys=Keyring.generate_key_setting()).test_client()
     headers = {"Authorization": f"Bearer {records.token('admin')}"}
     told: Any = client.get(f"/api/v1/subscriptions/{sub.id}", headers=headers).json
     assert told["url"] == MASKED

@@ -47,7 +47,7 @@ def look(keyring):
             if id_ not in seen:
                 seen.add(id_)
                 about = {"event_id": id_, "content_type": "application/json", "event_type": type_}
-                told = json.loads(keyring.open_payload(sealed, **about))
+                told = json.loads(keyring.unseal_payload(sealed, **about))
                 subject = told["endpoint"]["name"] if "endpoint" in told else told["summary"]
                 yield node.name, type_.removeprefix("fencepost."), told.get("state"), subject
 

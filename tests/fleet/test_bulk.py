@@ -86,7 +86,7 @@ def run(*nodes):
         with node.records.conn.transaction(), moves.acting_as(node.records.conn, "worker"):
             node.records.requeue()
             while discard := bulk.lock_running_discard(node.records.conn):
-                bulk.discard_batch(node.records.conn, discard)
+                bulk.run_discard_batch(node.records.conn, discard)
 
 
 def states(fleet, url):
@@ -316,7 +316,7 @@ def test_a_group_counts_the_nodes_where_it_is_too_small_to_be_listed(fleet, app,
 
 
 def test_a_draft_that_a_crash_cut_short_cannot_start(fleet, api, sub, monkeypatch):
-    with crashing(fleet.b, api, monkeypatch, "record_node_counts", at_call=2):
+    with crashing(fleet.b, api, monkeypatch, "store_counts_per_node", at_call=2):
         draft(api, sub, status=503)
     url = f"/replays/{fleet.a.value('SELECT id FROM webhook_replays ORDER BY id DESC LIMIT 1')}"
     assert logged(fleet, url) == []
@@ -329,7 +329,7 @@ def test_a_start_that_a_crash_cut_short_can_be_completed(
     fleet, api, operator, sub, monkeypatch, things, verb
 ):
     url = f"/{things}/{draft(api, sub, things=things)['id']}"
-    with crashing(fleet.b, api, monkeypatch, "start_on_this_node", at_call=1):
+    with crashing(fleet.b, api, monkeypatch, "start_portion", at_call=1):
         api.post(f"{url}/start", json={"reason": "chosen"}, status=503)
     run(*fleet)
     assert [api.get(url)[key] for key in ("state", "remaining")] == ["PAUSED", 6]
@@ -382,9 +382,9 @@ def test_bulk_actions_and_a_tenants_move_exclude_each_other(fleet, api, environ)
 
     with closing(TenantMover(fleet.a.superuser_url, in_schema="public", actor="test")) as mover:
         with pytest.raises(ConflictError, match=running[-36:]):
-            list(mover.move(tenant, "a"))
+            list(mover.move_tenant(tenant, "a"))
         api.post(f"{running}/cancel")
-        steps = mover.move(tenant, "a")
+        steps = mover.move_tenant(tenant, "a")
         state = "SELECT state FROM webhook_residents WHERE tenant = %s"
         next(step for step in steps if fleet.b.value(state, tenant) == "leaving")
 

@@ -19,7 +19,7 @@ from fencepost.dashboard.db import fleet as nodes
 from fencepost.dashboard.db import pools
 from fencepost.dashboard.db.database import POOL_SIZE, bind_request_to_tenant, connection
 from fencepost.dashboard.db.models import db
-from fencepost.errors import DatabaseUnavailableError, NodeAwayError
+from fencepost.errors import DatabaseUnavailableError, NodeUnreachableError
 from fencepost.store.fleet import membership
 from support.dashboard import Api
 from support.postgres import data_folder
@@ -32,7 +32,11 @@ def name():
 
 def answers(app):
     with app.test_request_context():
-        return nodes.run_with_failover(name), nodes.each(name), nodes.away()
+        return (
+            nodes.run_with_failover(name),
+            nodes.run_on_each_node(name),
+            nodes.list_missing_nodes(),
+        )
 
 
 @contextmanager
@@ -60,15 +64,19 @@ def test_a_request_reaches_every_node_that_answers(fleet, new_app):
     with app.test_request_context():
         bind_request_to_tenant("acme")
         role = "SELECT current_user, current_setting('fencepost.tenant')"
-        assert nodes.each(lambda: connection().execute(role).fetchone()) == [
+        assert nodes.run_on_each_node(lambda: connection().execute(role).fetchone()) == [
             ("fencepost_tenant", "acme")
         ]
     with app.test_request_context():
         name()
         fleet.a.crash()
-        assert (nodes.each(name), nodes.away(), name()) == (["b"], ["a"], "b")
-        with pytest.raises(NodeAwayError):
-            ctx.locate(lambda _: False)
+        assert (nodes.run_on_each_node(name), nodes.list_missing_nodes(), name()) == (
+            ["b"],
+            ["a"],
+            "b",
+        )
+        with pytest.raises(NodeUnreachableError):
+            ctx.find_node_where(lambda _: False)
     assert answers(app) == ("b", ["b"], ["a"])
     fleet.a.start()
     eventually(lambda: answers(app) == ("a", ["a", "b"], []))
@@ -112,13 +120,13 @@ def test_liveness_and_static_files_need_no_database(settings):
 def test_a_full_pool_is_not_a_node_that_is_away(fleet, new_app):
     app = new_app(fleet.a)
     with app.test_request_context(), ExitStack() as held:
-        b = nodes.fleet().named("b")
+        b = nodes.fleet().get_node("b")
         engine = pools.pools().engine(b)
         engine.pool._timeout = 0.01  # noqa: SLF001
         for _ in range(POOL_SIZE):
             held.enter_context(engine.connect())
         with pytest.raises(DatabaseUnavailableError, match="waiting for a database connection"):
-            nodes.each(name)
+            nodes.run_on_each_node(name)
         assert nodes.unreachable_node_names() == []
 
 
@@ -126,7 +134,7 @@ def test_the_node_in_the_settings_is_reached_their_way(fleet, new_app):
     host = conninfo_to_dict(fleet.b.url)["host"]
     fleet.b.url = fleet.b.url.replace("host=", "host=/.")  # another way there, as by a pooler
     with new_app(fleet.b).test_request_context():
-        assert nodes.each(lambda: connection().info.host)[1] == f"/.{host}"
+        assert nodes.run_on_each_node(lambda: connection().info.host)[1] == f"/.{host}"
 
 
 def test_a_dashboard_follows_the_beginning_and_the_end_of_a_fleet(servers, new_app):
@@ -147,7 +155,7 @@ def test_a_dashboard_follows_the_beginning_and_the_end_of_a_fleet(servers, new_a
     assert [node.value("SELECT count(*) FROM webhook_events") for node in servers] == [0, 1, 1]
     for left, remaining in (("c", ["a", "b"]), ("b", [])):
         servers.nodes[left].crash()
-        membership.leave(
+        membership.leave_fleet(
             left, owner_url=a.superuser_url, url=None, in_schema="public", actor="t", is_lost=True
         )
         eventually(lambda remaining=remaining: names() == remaining)

@@ -43,7 +43,7 @@ def test_the_doctor_compares_the_nodes(fleet, faults, endpoint_keyring, monkeypa
     fleet.tenant("acme", "b")
     fleet.a.records.subscription()
     assert list(faults()) == [("a", "replication")]
-    assert checks.read_replication(fleet.a.records.conn).standbys == 0
+    assert checks.read_replication_status(fleet.a.records.conn).standbys == 0
 
     fleet.a.rows("ALTER SYSTEM SET max_slot_wal_keep_size = '1GB'")
     fleet.a.rows("SELECT pg_reload_conf()")
@@ -51,12 +51,12 @@ def test_the_doctor_compares_the_nodes(fleet, faults, endpoint_keyring, monkeypa
     fleet.b.rows("ALTER TABLE webhook_subscriptions DISABLE TRIGGER webhook_fleet_flow")
     fleet.b.rows("DROP TRIGGER webhook_fleet_guard ON webhook_users")
     fleet.a.rows("INSERT INTO webhook_moves (tenant, source, target) VALUES ('acme', 'b', 'a')")
-    other = Keyring.parse(Keyring.generate())
-    fleet.b.rows("UPDATE webhook_workers SET key_checks = %s", other.checks("endpoints"))
+    other = Keyring.parse(Keyring.generate_key_setting())
+    fleet.b.rows("UPDATE webhook_workers SET key_checks = %s", other.key_check_values("endpoints"))
     found = faults()
     assert found.pop(("a", "publishing"))
     assert "differ from those of node a" in found.pop(("b", "publishing"))
-    assert f"lack key {endpoint_keyring.sealing_id}" in found.pop(("b", "keys"))
+    assert f"lack key {endpoint_keyring.sealing_key_id}" in found.pop(("b", "keys"))
     assert "fencepost tenant move acme --to a" in found.pop(("a", "tenants"))
     assert found.pop(("b", "schema")).endswith(
         ": webhook_subscriptions.webhook_fleet_flow, webhook_users.webhook_fleet_guard."

@@ -149,5 +149,5 @@ def test_kms_keys_are_created_on_the_owner_and_load_without_it(fleet, new_app, m
         pools = app.extensions["fencepost_pools"]
         owner = pools.fleet().owner
         fleet.a.crash()
-        eventually(lambda: pools.is_away(owner))
+        eventually(lambda: pools.is_unreachable(owner))
         assert try_load_encryption_keys(app)

@@ -151,9 +151,9 @@ def routes(app):
             if is_configuration_change(action) and not path.startswith("/practice/"):
                 path = re.sub(r"<(?:\w+:)?(\w+)>", r"{\1}", path)
                 view = app.view_functions[rule.endpoint]
-                if not auth.is_only_in_portal(view):
+                if not auth.is_portal_only_view(view):
                     yield "api" if path.startswith("/api/") else "page", action, method, path
-                if auth.is_in_portal(view):
+                if auth.is_view_in_portal(view):
                     yield "portal", action, method, f"/portal{path}"
 
 
@@ -325,7 +325,10 @@ def test_what_is_published_after_an_edit_obeys_it(
                 doors.api.publish(f"a.b?tenant={values['tenant']}", b"{}", status=status)
                 if edit.ends_access_of:
                     subject = values[edit.ends_access_of]
-                    assert edits.lacks_access_edit(shared.b.records.conn, subject), (door, edit)
+                    assert edits.lacks_token_or_session_edit(shared.b.records.conn, subject), (
+                        door,
+                        edit,
+                    )
             doors.api.publish(f"a.b?tenant={unedited}", b"{}")
             free = {values["tenant"] for way, values in cases if not way[1].waits} | {unedited}
             with WorkerThread(Worker(settings(shared.b.url))):

@@ -5,8 +5,8 @@ from uuid import uuid4
 
 import pytest
 
-from fencepost.client.connection import IncompleteWarning, _warn_if_incomplete
-from fencepost.dashboard.auth import is_in_portal
+from fencepost.client.connection import IncompleteWarning, _warn_if_nodes_missed
+from fencepost.dashboard.auth import is_view_in_portal
 from fencepost.shapes import NODES_AWAY
 from support import factories
 from support.dashboard import Api, assert_nothing_internal, portal_client
@@ -46,7 +46,7 @@ def paths_of(app, values, *, portal=False):
         for rule in app.url_map.iter_rules()
         if "GET" in rule.methods
         and rule.endpoint != "live.stream"
-        and (not portal or is_in_portal(app.view_functions[rule.endpoint]))
+        and (not portal or is_view_in_portal(app.view_functions[rule.endpoint]))
     }
 
 
@@ -135,4 +135,4 @@ def test_a_customer_hears_of_a_node_that_is_away_under_the_companys_name(fleet, 
     assert answer.headers["X-Acme-Not-In-Force"] == "*"
     assert "fencepost" not in str(answer.headers).lower()
     with pytest.warns(IncompleteWarning, match="not in force"):
-        _warn_if_incomplete("POST", "/subscriptions", answer)
+        _warn_if_nodes_missed("POST", "/subscriptions", answer)

@@ -16,7 +16,7 @@ from fencepost.dashboard.views.probes import NODE_GAUGE_HELP_TEXTS
 from fencepost.deliveries.states import State
 from fencepost.operations.tenants import read as read_tenant
 from fencepost.stats.figures import CELLS_PER_MEASURE, DurationKind, TimeWindow
-from fencepost.stats.histograms import bucket_of
+from fencepost.stats.histograms import bucket_of_duration
 from fencepost.store.configuration import event_types
 from fencepost.store.each_node import sequential_node_reader
 from fencepost.store.history import outages
@@ -72,7 +72,7 @@ def play(owner, places, catch_up):
 
 def add_traffic(node, sub, at, count, ms):
     cells = {
-        each * CELLS_PER_MEASURE + bucket_of(ms): count
+        each * CELLS_PER_MEASURE + bucket_of_duration(ms): count
         for each in (DurationKind.IN_FLIGHT, DurationKind.TOTAL)
     }
     counts = ("received", "attempts", "ended", "delivered", "first_delivered")
@@ -320,9 +320,11 @@ def test_history_counts_once_when_its_rollups_are_on_another_node(fleet):
         roll(node.records.conn)
     fleet.b.rows("DELETE FROM webhook_rollups")
     both = sequential_node_reader(fleet.a.records.conn, fleet.b.records.conn)
-    stats = figures.add_up_stats(both, TimeWindow(now - timedelta(hours=12), now), None, None)
+    stats = figures.sum_stats_across_nodes(
+        both, TimeWindow(now - timedelta(hours=12), now), None, None
+    )
     assert (stats.received, stats.states[State.DELIVERED]) == (3, 2)
-    assert outages.find_start(fleet.b.records.conn, sub, both) == hour
+    assert outages.find_outage_start(fleet.b.records.conn, sub, both) == hour
 
 
 def test_a_success_on_one_node_ends_only_the_failures_before_it():
@@ -332,4 +334,4 @@ def test_a_success_on_one_node_ends_only_the_failures_before_it():
     failing = backlog.FailureStreak(uuid4(), at(10), at(5), last_failure_at=at(20))
     for success, since in ((None, at(10)), (at(7), at(10)), (at(15), at(15)), (at(25), None)):
         other = replace(failing, failing_since=None, last_success_at=success, last_failure_at=None)
-        assert backlog.FailureStreak.merged([failing, other]).failing_since == since
+        assert backlog.FailureStreak.merge_from_nodes([failing, other]).failing_since == since

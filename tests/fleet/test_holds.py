@@ -8,7 +8,7 @@ import pytest
 import requests
 
 from fencepost.operations import context
-from fencepost.publish import Producer, publish_own
+from fencepost.publish import Producer, publish_internal_events
 from fencepost.shapes import NOT_IN_FORCE
 from fencepost.store import fleet as store_fleet
 from fencepost.store.configuration import subscriptions
@@ -75,7 +75,7 @@ def test_subscriptions_without_a_tenant_or_for_all_concern_every_node(shared, ap
         api.subscribe(name="archive", tenant="*")
         assert free_to_fan_out(shared.b) == []
         with connect(shared.b.url, role="worker") as conn, conn.transaction():
-            publish_own(conn, [("fencepost.alert", {})], producer=Producer(keyring))
+            publish_internal_events(conn, [("fencepost.alert", {})], producer=Producer(keyring))
         assert free_to_fan_out(shared.b) == [(None, "fencepost.alert")]
     assert len(free_to_fan_out(shared.b)) == 3
 
@@ -115,7 +115,7 @@ def test_fan_out_does_not_read_held_events_without_a_tenant(shared, api, tenant,
         shared.b.rows("VACUUM ANALYZE webhook_outbox, webhook_tenant_outbox")  # of earlier tests
         prefer_indexes(conn)
         with conn.transaction():
-            publish_own(conn, [("fencepost.alert", {})], producer=Producer(keyring))
+            publish_internal_events(conn, [("fencepost.alert", {})], producer=Producer(keyring))
         shared.b.publish(tenant=tenant)
         with conn.transaction():
             before = conn.execute(read).fetchone()[0]
@@ -229,7 +229,7 @@ def test_a_worker_learns_of_edits_that_nobody_waited_for(shared, api, tenant, mo
 def test_a_node_that_could_not_be_told_is_named_and_makes_up_for_it(
     shared, api, tenant, environ, settings, monkeypatch
 ):
-    monkeypatch.setattr(missed, "BATCH_SIZE", 2)
+    monkeypatch.setattr(missed, "EVENTS_PER_BATCH", 2)
     shared.tenant(tenant, "b")
     wish = {"name": tenant, "role": "admin", "tenant": tenant}
     theirs = {"Authorization": f"Bearer {api.post('/tokens', json=wish, status=201)['token']}"}
@@ -326,7 +326,7 @@ def test_a_fleet_that_0_3_joined_notes_edits_also_those_of_the_release_before(
         migrate(urls[name])
     with psycopg.connect(urls["a"]) as owner, psycopg.connect(urls["b"]) as copy:
         for conn in (owner, copy):
-            assert not nodes.missing_triggers(conn, store_fleet.read_fleet(conn).here)
+            assert not nodes.missing_triggers(conn, store_fleet.read_fleet(conn).this_node)
         run_as(PREVIOUS, "subscription", "add", "shop", "http://127.0.0.1/")
         noted = owner.execute("SELECT kind FROM webhook_edits ORDER BY kind").fetchall()
         assert noted == [("events",), ("subscription",)]

@@ -20,7 +20,7 @@ def test_it_moves_and_what_is_missing_is_sent_from_the_new_node(fleet, new_app):
     assert before["account"]["dead"] == 3
 
     with closing(moves.TenantMover(fleet.a.url, in_schema="public", actor="test")) as mover:
-        list(mover.move("acme", "a"))
+        list(mover.move_tenant("acme", "a"))
     for node in (fleet.a, fleet.b):
         track(node.records.conn)
     assert api.get(url) == before

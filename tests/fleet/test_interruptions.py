@@ -81,13 +81,13 @@ def test_a_signal_undoes_a_move_like_ctrl_c(shared, tenant, environ, number):
         assert b"on node a, and nothing is left unfinished" in os.read(terminal, 1000)
         os.close(terminal)
     assert states(shared, tenant) == ["here", "gone"]
-    assert not moves.list_moves(shared.a.records.conn)
+    assert not moves.list_unfinished_moves(shared.a.records.conn)
 
 
 def test_a_connection_that_a_signal_left_busy_is_replaced(shared):
     with closing(moves.TenantMover(shared.a.url, in_schema="public", actor="test")) as mover:
-        mover.owner.pgconn.send_query(b"SELECT 1")
-        assert not moves.list_moves(mover.owner, "nobody")
+        mover.owner_connection.pgconn.send_query(b"SELECT 1")
+        assert not moves.list_unfinished_moves(mover.owner_connection, "nobody")
 
 
 def test_a_killed_move_is_an_alert_until_a_worker_has_finished_it(
@@ -108,9 +108,9 @@ def test_a_killed_move_is_an_alert_until_a_worker_has_finished_it(
 
         shared.a.publish(tenant=tenant)
         with moving(shared, tenant, "b") as transfers:
-            assert any(transfer.phase is moves.Phase.BACKLOG for transfer in transfers)
+            assert any(transfer.phase is moves.MovePhase.BACKLOG for transfer in transfers)
         with WorkerThread(Worker(settings(shared.b.url))):
-            eventually(lambda: receiver.requests and not moves.list_moves(conns["a"]))
+            eventually(lambda: receiver.requests and not moves.list_unfinished_moves(conns["a"]))
     assert states(shared, tenant) == states(shared, f"other-{tenant}") == ["gone", "here"]
     assert "move_stalled" not in problems()
 
@@ -119,7 +119,7 @@ def test_a_killed_move_is_an_alert_until_a_worker_has_finished_it(
 def moving(fleet, tenant, to):
     with (
         closing(moves.TenantMover(fleet.a.url, in_schema="public", actor="test")) as mover,
-        closing(mover.move(tenant, to)) as transfers,
+        closing(mover.move_tenant(tenant, to)) as transfers,
     ):
         yield transfers
 
@@ -180,7 +180,7 @@ def test_an_interrupted_join_leaves_no_slot_behind(servers, environ, tmp_path):
 @pytest.mark.parametrize("busy", ["owner", "node"])
 def test_a_join_that_is_interrupted_within_a_statement_is_undone(servers, monkeypatch, busy):
     def interrupted(_new, owner, node, fleet, _schema):
-        slot = membership.replication_slot_name(fleet.named("b"))
+        slot = membership.replication_slot_name(fleet.get_node("b"))
         owner.execute("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", (slot,))
         conn = {"owner": owner, "node": node}[busy]
         conn.execute("BEGIN; LOCK webhook_nodes")

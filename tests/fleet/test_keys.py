@@ -21,7 +21,9 @@ def test_a_key_is_in_use_until_no_node_needs_it(fleet, environ, monkeypatch):
         return [line["wraps"] for line in lines if line["role"] == "opens"]
 
     old = environ()
-    rings = {name: f"{Keyring.generate()},{old[f'FENCEPOST_{name.upper()}']}" for name in KMS}
+    rings = {
+        name: f"{Keyring.generate_key_setting()},{old[f'FENCEPOST_{name.upper()}']}" for name in KMS
+    }
     fleet.tenant("acme", "b")
     fleet.a.records.subscription()
     fleet.catch_up()
@@ -65,7 +67,7 @@ def test_a_copy_gets_its_kms_keys_through_the_owner(fleet, environ, settings, mo
         assert not keyring().can_seal
         fleet.a.start()
 
-        first = keyring().sealing_id
+        first = keyring().sealing_key_id
         assert stored(fleet.a) == stored(fleet.b) == [(first, None)]
         on_b.run(*PUBLISH, **KMS)
         on_b.run("keys", "rotate", **KMS)
@@ -75,4 +77,4 @@ def test_a_copy_gets_its_kms_keys_through_the_owner(fleet, environ, settings, mo
         fleet.a.crash()
         on_b.run(*PUBLISH, **KMS)
         (used,) = fleet.b.rows("SELECT DISTINCT key_id FROM webhook_payloads")
-        assert used == (keyring().sealing_id,) != (first,)
+        assert used == (keyring().sealing_key_id,) != (first,)

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 from fencepost.dashboard.ui import lists
-from fencepost.dashboard.ui.names import pack_ids
-from fencepost.errors import NodeAwayError
+from fencepost.dashboard.ui.names import encode_ids_for_url
+from fencepost.errors import NodeUnreachableError
 from fencepost.publish import Producer, publish
 from fencepost.store.fleet.moves import TenantMover
 from fencepost.store.history import deliveries, events
@@ -166,7 +166,7 @@ def test_the_list_its_regions_and_its_export_are_the_same(simulation, many, one,
     monkeypatch.setattr(lists, "EXPORT_BATCH_ROWS", 7)
     last = results(one, "/deliveries?from=&before=end")
     top = re.search(r"before=([\w-]{20,})", last)[1]
-    shown = pack_ids(ids[0] for ids in simulation.ids.values())
+    shown = encode_ids_for_url(ids[0] for ids in simulation.ids.values())
     for path, text in {
         "/deliveries?from=": "60 match",
         "/deliveries?from=&before=end": "invoice-00",
@@ -328,7 +328,7 @@ def test_after_a_move_everything_is_found_on_the_new_node(fleet, pair):
     assert [len(rows) for rows in before] == [4, 2, 2, 2, 1, 1, 2]
     assert not any("fleet_node" in row for row in before[-1])
     with closing(TenantMover(fleet.a.superuser_url, in_schema="public", actor="test")) as mover:
-        list(mover.move("acme", "a"))
+        list(mover.move_tenant("acme", "a"))
     assert [[row["id"] for row in rows] for rows in read()] == [
         [row["id"] for row in rows] for rows in before
     ]
@@ -348,7 +348,7 @@ def test_without_a_node_the_rest_answers_and_says_so(fleet, pair, monkeypatch):
     monkeypatch.setattr(lists, "EXPORT_BATCH_ROWS", 1)
     download = pair.browser.get("/deliveries/export.csv", buffered=False)
     fleet.b.crash()
-    with pytest.raises(NodeAwayError):
+    with pytest.raises(NodeUnreachableError):
         download.get_data()
     assert "At least 3 match" in results(pair, "/deliveries")
     assert "At least" not in results(pair, "/deliveries?tenant=initech")

@@ -28,11 +28,11 @@ def hear(viewer, name):
 
 
 def wait_for_both(hub):
-    eventually(lambda: hub._source.followed == {"a": True, "b": True})  # noqa: SLF001
+    eventually(lambda: hub._poller.last_poll_ok_by_node == {"a": True, "b": True})  # noqa: SLF001
 
 
 def join(hub, *topics, **more):
-    viewer = hub.join(frozenset(topics), **more)
+    viewer = hub.open_stream(frozenset(topics), **more)
     wait_for_both(hub)
     hear(viewer, "resync")
     return viewer
@@ -48,7 +48,7 @@ def test_changes_on_any_node_reach_those_they_concern(fleet, hub):
     fleet.b.records.send(delivery, 404)
     assert hear(operator, "dlq") == hear(acme, "dlq") == {"delta": 1}
     eventually(lambda: hear(watcher, "delivery")["state"] == "DLQ")
-    update = hub.wait(other, seconds=0)
+    update = hub.wait_for_signals(other, seconds=0)
     assert "dlq" not in update.signals
     assert update.mark is None
 

@@ -109,7 +109,7 @@ def test_what_a_node_learns_reaches_the_owner_when_that_is_back(fleet, settings)
         with WorkerThread(Worker(settings(fleet.b.url))):
             eventually(lambda: fleet.b.value("SELECT state = 'paused' FROM webhook_subscriptions"))
             with connect(fleet.b.url, role="dashboard") as conn:
-                assert accounts.read_token(conn, token)
+                assert accounts.authenticate_token(conn, token)
             fleet.a.start()
             eventually(lambda: not fleet.b.rows("SELECT FROM webhook_reports"))
     assert "410" in fleet.a.value("SELECT paused_reason FROM webhook_subscriptions")

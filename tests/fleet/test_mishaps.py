@@ -47,7 +47,11 @@ def test_pages_that_hold_one_node_and_need_the_other_do_not_block_each_other(
     monkeypatch.setattr(database, "POOL_SIZE", 2)
     app, _, sub = dashboard(fleet, new_app)
     cookie, (delivery,) = fleet.a.records.user("dana", "admin"), fleet.b.records.deliveries(sub)
-    count, together, on_b = dead_letters.count, threading.Barrier(4), threading.Semaphore(0)
+    count, together, on_b = (
+        dead_letters.count_matching,
+        threading.Barrier(4),
+        threading.Semaphore(0),
+    )
 
     def count_together(ctx, scope):  # for the navigation, with a connection in hand
         database.connection()
@@ -60,7 +64,7 @@ def test_pages_that_hold_one_node_and_need_the_other_do_not_block_each_other(
         return log_in(app, cookie).get(path).status_code
 
     assert get("/settings") == get(f"/deliveries/{delivery}") == 200
-    monkeypatch.setattr(dead_letters, "count", count_together)
+    monkeypatch.setattr(dead_letters, "count_matching", count_together)
     with ThreadPoolExecutor(4) as threads:
         pages = [threads.submit(get, f"/deliveries/{delivery}") for _ in range(2)]
         on_b.acquire()

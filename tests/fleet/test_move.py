@@ -17,9 +17,9 @@ from fencepost.publish import Producer
 from fencepost.store.configuration import tenants
 from fencepost.store.connections import confine_to_tenant, connect
 from fencepost.store.fleet import membership, moves
-from fencepost.store.fleet.moves import Phase
+from fencepost.store.fleet.moves import MovePhase
 from fencepost.store.history import deliveries, events, timelines
-from fencepost.store.history.verify import verify
+from fencepost.store.history.verify import verify_database
 from fencepost.store.sending import bulk, fanout
 from fencepost.store.statistics import rollups
 from fencepost.worker.worker import Worker
@@ -36,7 +36,7 @@ def moving(fleet, tenant, to):
     """Yield the steps of a move. Leaving the block is like killing the command."""
     with (
         closing(moves.TenantMover(fleet.a.url, in_schema="public", actor="test")) as mover,
-        closing(mover.move(tenant, to)) as steps,
+        closing(mover.move_tenant(tenant, to)) as steps,
     ):
         yield steps
 
@@ -52,7 +52,9 @@ def give_up(fleet, name):
     lost.close()
     lost.server.stop()
     owner = fleet.a.superuser_url
-    membership.leave(name, owner_url=owner, url=None, in_schema="public", actor="t", is_lost=True)
+    membership.leave_fleet(
+        name, owner_url=owner, url=None, in_schema="public", actor="t", is_lost=True
+    )
 
 
 def until(steps, holds):
@@ -103,7 +105,7 @@ def contents(node, tenant):
             " WHERE e.tenant = %s", tenant)],
     }  # fmt: skip
     found = {}
-    for table, part in moves.EVENT_TABLE_RULES.items():
+    for table, part in moves.EVENT_TABLE_MOVE_RULES.items():
         local = ["written_in", "moved_in"] + ["id"] * (table.endswith(("outbox", "writes")))
         query = (
             f"SELECT to_jsonb(t) - %(local)s::text[] FROM {table} t WHERE {part.rows} ORDER BY 1"
@@ -117,7 +119,7 @@ def contents(node, tenant):
 def check(fleet):
     """Check that no move is unfinished, and that every invariant holds."""
     for node in fleet:
-        assert verify(node.records.conn).rows == {}
+        assert verify_database(node.records.conn).rows == {}
         assert not has_parcel(node)
         assert not node.rows("SELECT FROM webhook_receipts")
         assert not node.rows("SELECT FROM webhook_residents WHERE state IN ('leaving', 'arriving')")
@@ -128,7 +130,7 @@ def check(fleet):
             "SELECT event_id FROM webhook_tenant_idempotency_keys"
             " EXCEPT SELECT id FROM webhook_events"
         )
-    assert not moves.list_moves(fleet.a.records.conn)
+    assert not moves.list_unfinished_moves(fleet.a.records.conn)
 
 
 def counted(fleet, sub):
@@ -136,7 +138,7 @@ def counted(fleet, sub):
     sums = []
     for node in fleet:
         with node.records.conn.transaction():
-            rollups.roll_up(node.records.conn, transactions=10**6)
+            rollups.roll_up_new_trail_rows(node.records.conn, transactions=10**6)
         sums += node.rows(
             "SELECT received, attempts, delivered FROM webhook_rollups WHERE subscription_id = %s",
             sub.id,
@@ -268,7 +270,9 @@ def test_every_table_about_events_or_deliveries_moves(shared):
     )
     without_tenant = {"webhook_outbox", "webhook_idempotency_keys"}
     staying = {"webhook_replay_outcomes", "webhook_departures"}
-    assert {name for (name,) in tables} - without_tenant - staying <= set(moves.EVENT_TABLE_RULES)
+    assert {name for (name,) in tables} - without_tenant - staying <= set(
+        moves.EVENT_TABLE_MOVE_RULES
+    )
 
 
 def test_a_move_that_is_interrupted_after_any_step_can_be_finished(shared, tenant):
@@ -281,7 +285,9 @@ def test_a_move_that_is_interrupted_after_any_step_can_be_finished(shared, tenan
                 break
         assert [state(node, tenant) for node in shared].count("here") <= 1
         assert not set(ids(here, tenant)) & set(ids(there, tenant))
-        assert not any(each.is_running for each in moves.list_moves(shared.a.records.conn))
+        assert not any(
+            each.is_running for each in moves.list_unfinished_moves(shared.a.records.conn)
+        )
         move(shared, tenant, there.name)
         assert contents(there, tenant) == before, done
         check(shared)
@@ -299,7 +305,7 @@ def test_an_interrupted_move_is_shown_and_repeats_are_duplicates_meanwhile(share
         until(steps, lambda _: state(b, tenant) == "arriving")
         late = a.publish(tenant=tenant, key="late")
         fan_out(a)
-        until(steps, lambda transfer: transfer.phase is Phase.BACKLOG)
+        until(steps, lambda transfer: transfer.phase is MovePhase.BACKLOG)
         assert "is moving" in command.run("tenant", "show", tenant).stderr
         again = command.run("tenant", "move", tenant, "--to", "a", status=1, one_line=False)
         assert "another command" in again.stderr
@@ -322,7 +328,7 @@ def test_a_move_survives_the_crash_of_either_server(shared, tenant, victim):
     before = contents(a, tenant)
     for is_open in (False, True):
         with moving(shared, tenant, "b") as steps:
-            until(steps, lambda t, i=is_open: has_parcel(a) and (t.phase is Phase.HISTORY) == i)
+            until(steps, lambda t, i=is_open: has_parcel(a) and (t.phase is MovePhase.HISTORY) == i)
             shared.nodes[victim].crash()
             with pytest.raises(DatabaseUnavailableError):
                 list(steps)
@@ -341,7 +347,7 @@ def test_a_move_ends_when_one_of_its_nodes_is_given_up(servers, tenant, lost):
     servers.tenant(tenant, "b")
     fill(servers, tenant, servers.b)
     with moving(servers, tenant, "c") as steps:
-        until(steps, lambda transfer: transfer.phase is Phase.HISTORY)
+        until(steps, lambda transfer: transfer.phase is MovePhase.HISTORY)
     give_up(servers, lost)
     move(servers, tenant, "a")
     assert len(ids(servers.a, tenant)) == 2  # the backlog was on c, and the history on b
@@ -392,7 +398,7 @@ def test_the_target_sends_nothing_until_a_lease_has_ended_and_its_holder_is_fenc
     lease = a.records.claim(first)
     a.records.attempt(lease)
     with moving(shared, tenant, "b") as steps:
-        until(steps, lambda transfer: transfer.phase is Phase.WAITING)
+        until(steps, lambda transfer: transfer.phase is MovePhase.WAITING)
         assert ids(b, tenant) == [second]
         with pytest.raises(AssertionError):  # nothing is claimed
             b.records.claim(second)
@@ -456,7 +462,7 @@ def test_edits_reach_the_rows_that_were_in_a_parcel(shared, tenant, environ):
         until(steps, lambda _: has_parcel(a))
         a.rows("UPDATE webhook_subscriptions SET ordered = true WHERE id = %s", sub.id)
         shared.catch_up()
-        until(steps, lambda transfer: transfer.phase is Phase.HISTORY and has_parcel(a))
+        until(steps, lambda transfer: transfer.phase is MovePhase.HISTORY and has_parcel(a))
         unfinished = "SELECT is_ordered FROM webhook_deliveries WHERE tenant = %s"
         assert b.rows(unfinished, tenant) == [(True,)] * 4
         command.run("tenant", "remove", tenant, "--yes")
@@ -485,7 +491,7 @@ def test_a_running_replay_or_a_backlog_without_tenant_stops_the_move(shared, ten
         bulk.start_replay(a.records.conn, draft.id, actor="test", reason="fixed")
     with pytest.raises(ConflictError, match="cancel"):
         move(shared, tenant, "b")
-    assert not moves.list_moves(a.records.conn)
+    assert not moves.list_unfinished_moves(a.records.conn)
     assert state(a, tenant) == "here"
     with a.records.conn.transaction():
         bulk.pause_resume_or_cancel(a.records.conn, type(draft), draft.id, "cancel", actor="test")

@@ -126,14 +126,14 @@ def test_a_replay_is_not_awaited_on_a_node_without_a_worker(fleet, on, monkeypat
     for node in fleet:
         node.records.dead(sub.id, 1)
     fleet.a.records.beat()
-    awaits_worker = operations.bulk.awaits_worker
+    awaits_worker = operations.bulk.is_replay_awaiting_worker
 
     def after_a_is_done(db, replay):
         assert not awaits_worker(db, replay)
         fleet.a.rows("UPDATE webhook_replays SET state = 'DONE', finished_at = now() RETURNING 1")
         return awaits_worker(db, replay)
 
-    monkeypatch.setattr(operations.bulk, "awaits_worker", after_a_is_done)
+    monkeypatch.setattr(operations.bulk, "is_replay_awaiting_worker", after_a_is_done)
     assert "No worker is alive" in on(fleet.a).run("dlq", "replay", "--all-nodes", "--yes").stderr
 
 
@@ -143,14 +143,14 @@ def test_a_bulk_command_fails_if_a_node_goes_away_half_way(fleet, on, monkeypatc
     fleet.catch_up()
     fleet.b.records.dead(sub.id, 1)
     fleet.a.records.dead(sub.id, 1)
-    start = operations.bulk.start
+    start = operations.bulk.start_action
 
     def then_crash(*args, **kwargs):
         started = start(*args, **kwargs)
         fleet.b.crash()
         return started
 
-    monkeypatch.setattr(operations.bulk, "start", then_crash)
+    monkeypatch.setattr(operations.bulk, "start_action", then_crash)
     ended = on(fleet.a).run_quietly("dlq", verb, "--all-nodes", "--yes", status=1)
     assert "is not finished on node b; it continues when that is back." in ended.stderr
 

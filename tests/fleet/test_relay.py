@@ -8,7 +8,7 @@ import psycopg
 import pytest
 
 from fencepost.store.fleet.moves import TenantMover
-from fencepost.store.relay.outbox import BATCH_ROWS, Outbox
+from fencepost.store.relay.outbox import MAX_BATCH_ROWS, Outbox
 from support.relay import Application, Relaying
 from support.waiting import eventually
 
@@ -69,7 +69,7 @@ def test_a_node_that_is_away_holds_up_only_its_own_tenants(fleet, app, ours):
     held.append(app.insert(tenant="acme"))
     settle(ours, app, relay)
     assert waiting(fleet.b, "acme") == held
-    assert relay.report().problem is None
+    assert relay.current_status().problem is None
 
 
 def test_rows_that_wait_for_their_node_take_no_place_in_a_batch(fleet, app, ours):
@@ -79,7 +79,7 @@ def test_rows_that_wait_for_their_node_take_no_place_in_a_batch(fleet, app, ours
     fleet.b.crash()
     app.insert(tenant="acme")
     relay()
-    app.insert_many(2 * BATCH_ROWS, tenant="'acme'")
+    app.insert_many(2 * MAX_BATCH_ROWS, tenant="'acme'")
     other = app.insert(tenant="globex")
     relay()
     assert ours.event_ids() == [other]
@@ -94,10 +94,10 @@ def test_during_a_move_each_row_is_one_event_in_its_order(
     ids, others = [app.insert(tenant="acme")], []
     with monkeypatch.context() as patch:
         if not is_deleted:
-            patch.setattr(Outbox, "delete", lambda *_: None)
+            patch.setattr(Outbox, "delete_rows", lambda *_: None)
         eventually(lambda: ours.drain(relay) or waiting(fleet.b, "acme"))
         with closing(TenantMover(fleet.a.url, in_schema="public", actor="test")) as mover:
-            for _ in mover.move("acme", "a"):
+            for _ in mover.move_tenant("acme", "a"):
                 ids.append(app.insert(tenant="acme"))
                 others.append(app.insert(tenant="globex"))
                 ours.clock.skipped += 0.2
@@ -115,7 +115,7 @@ def test_a_row_whose_event_is_still_on_the_former_node_is_recognised(fleet, app,
     settle(ours, app, relay)
     fleet.b.rows("DELETE FROM webhook_tenant_outbox")  # as its fan-out would, so that it is history
     with closing(TenantMover(fleet.a.url, in_schema="public", actor="test")) as mover:
-        for _ in mover.move("acme", "a"):
+        for _ in mover.move_tenant("acme", "a"):
             app.insert(tenant="acme", event_id=id_)
             ours.clock.skipped += 0.2
             ours.drain(relay)

@@ -98,6 +98,6 @@ def test_nothing_is_broken_at_any_step_of_a_move(fleet, broken):
     fleet.a.records.deliveries(sub.id, 2)
     fleet.a.publish(tenant="acme")
     with closing(TenantMover(fleet.a.url, in_schema="public", actor="test")) as mover:
-        for _ in mover.move("acme", "b"):
+        for _ in mover.move_tenant("acme", "b"):
             assert broken(status=0) == {}
     assert fleet.a.value("SELECT count(*) FROM webhook_departures") == 2

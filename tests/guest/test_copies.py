@@ -47,7 +47,10 @@ def test_staging_is_held_and_then_reaches_only_its_own_receivers(
     sent = len(guest.arrived())
     staging = {"environment": "staging"}
     if has_own_keys:
-        staging |= {"keys": Keyring.generate(), "endpoint_keys": Keyring.generate()}
+        staging |= {
+            "keys": Keyring.generate_key_setting(),
+            "endpoint_keys": Keyring.generate_key_setting(),
+        }
 
     with copy_of(url) as copy, guest.worker(copy, **staging), Receiver() as tester:
         pay(copy)
@@ -99,7 +102,7 @@ def test_the_statements_hold_back_before_a_running_worker_learns_of_a_restore(ur
         for name in ("staging", "", "production"):
             claims = claim_due_deliveries(conn, environment=name, has_tenants=True, **asked)
             assert bool(claims.claimed) == (name == "production")
-            assert bool(mail.claim(conn, name)) == (name == "production")
+            assert bool(mail.claim_message(conn, name)) == (name == "production")
 
 
 def test_the_original_is_not_detached(guest, url):

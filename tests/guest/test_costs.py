@@ -27,7 +27,7 @@ CONNECTIONS = """
 def wait_until_quiet(thread):
     """Wait until its claim has also had the one turn that it takes in any quiet."""
     running = thread.worker
-    eventually(lambda: running._quiet.holds)  # noqa: SLF001
+    eventually(lambda: running._idle_detector.is_idle)  # noqa: SLF001
     claims = running._claim_loop  # noqa: SLF001
     goal = claims.turns + 3
     eventually(lambda: claims.turns >= goal)
@@ -36,12 +36,12 @@ def wait_until_quiet(thread):
 @pytest.fixture
 def _without_safety_nets(monkeypatch):
     monkeypatch.setattr(idle, "IDLE_AFTER_SECONDS", 1)
-    monkeypatch.setattr(idle, "IDLE_WORK_POLL_SECONDS", 1)
-    monkeypatch.setattr(worker, "IDLE_WORK_POLL_SECONDS", NEVER)
+    monkeypatch.setattr(idle, "POLL_WHILE_IDLE_SECONDS", 1)
+    monkeypatch.setattr(worker, "POLL_WHILE_IDLE_SECONDS", NEVER)
     monkeypatch.setattr(fan_out_step, "LONG_IDLE_POLL_SECONDS", NEVER)
     monkeypatch.setattr(fan_out_step, "FALLBACK_POLL_SECONDS", NEVER)
     monkeypatch.setattr(fan_out_step, "NOTIFY_REQUEST_TTL_SECONDS", NEVER)
-    monkeypatch.setattr(fan_out_step, "NOTIFY_SELF_TEST_SECONDS", NEVER)
+    monkeypatch.setattr(fan_out_step, "NOTIFY_TEST_INTERVAL_SECONDS", NEVER)
 
 
 def test_producers_wait_for_a_standby_together(guest, servers):

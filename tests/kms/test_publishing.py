@@ -9,10 +9,16 @@ from support.dashboard import Api
 
 
 def test_the_key_is_fetched_before_the_transaction(settings, db_url, records, monkeypatch):
-    app, make, held = create_app(settings(db_url, keys="aws-kms:alias/one")), Kms.make, []
+    app, make, held = (
+        create_app(settings(db_url, keys="aws-kms:alias/one")),
+        Kms.generate_data_key,
+        [],
+    )
     with app.app_context():
         engine = db.engine
-    monkeypatch.setattr(Kms, "make", lambda *a: held.append(engine.pool.checkedout()) or make(*a))
+    monkeypatch.setattr(
+        Kms, "generate_data_key", lambda *a: held.append(engine.pool.checkedout()) or make(*a)
+    )
     try:
         Api(app.test_client(), {"admin": records.token("admin")}).publish("a.b", b"{}")
     finally:

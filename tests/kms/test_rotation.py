@@ -11,7 +11,11 @@ import pytest
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.store.configuration.keys import REWRAPPABLE_DATA_KINDS, DatabaseKeyStore, rewrap
+from fencepost.store.configuration.keys import (
+    REWRAPPABLE_DATA_KINDS,
+    DatabaseKeyStore,
+    rewrap_in_batches,
+)
 from fencepost.store.history.deliveries import search_exact_or_prefix
 from fencepost.store.history.events import index_refs, read_refs
 from support.commands import Commands
@@ -21,7 +25,8 @@ from support.kms import AwsKms
 ONE: dict[str, Any] = {"keys": "aws-kms:alias/one", "endpoint_keys": "aws-kms:alias/one"}
 TWO = {"keys": "aws-kms:alias/two", "endpoint_keys": "aws-kms:alias/two"}
 LOCAL, OTHER_LOCAL = (
-    {"keys": Keyring.generate(), "endpoint_keys": Keyring.generate()} for _ in range(2)
+    {"keys": Keyring.generate_key_setting(), "endpoint_keys": Keyring.generate_key_setting()}
+    for _ in range(2)
 )
 BODY = b'{"a":1}'
 URL = "http://127.0.0.1/hook"
@@ -57,7 +62,7 @@ def open_payloads(db: Connection[Any], ring: Keyring) -> set[str]:
     rows = db.execute("SELECT event_id, sealed, key_id FROM webhook_payloads").fetchall()
     for event, sealed, _ in rows:
         about: dict[str, Any] = {"event_id": event, "content_type": "a/b", "event_type": "a.b"}
-        assert ring.open_payload(sealed, **about) == BODY
+        assert ring.unseal_payload(sealed, **about) == BODY
     return {row[2] for row in rows}
 
 
@@ -91,9 +96,9 @@ def test_a_rotation_that_was_killed_goes_on_with_its_key(
     store_payloads(db, ring, 5)
     (old,) = open_payloads(db, ring)
     assert ring.wrapped is not None
-    new = ring.wrapped.renew()
+    new = ring.wrapped.rotate_sealing_key()
     assert (
-        next(rewrap(db, ring, REWRAPPABLE_DATA_KINDS[0], batch=2)).done == 2
+        next(rewrap_in_batches(db, ring, REWRAPPABLE_DATA_KINDS[0], batch=2)).done == 2
     )  # and there it was killed
     assert open_payloads(db, start(ONE)[0]) == {old, new}
     assert rotate(fencepost, ONE)["payloads"] == 3
@@ -110,10 +115,10 @@ def test_one_kind_of_key_takes_the_place_of_another_and_back(
         done = rotate(fencepost, both)
         assert (done["payloads"], done["endpoint URLs"], done["signing secrets"]) == (2, 1, 1)
         keyring, endpoint_keyring = start(after)  # the old one is taken away
-        assert open_payloads(db, keyring) == {keyring.sealing_id}
+        assert open_payloads(db, keyring) == {keyring.sealing_key_id}
         row = db.execute("SELECT endpoint_sealed FROM webhook_subscriptions").fetchone()
         assert row is not None
-        assert endpoint_keyring.open(row[0], context=("endpoint", str(id_))).decode() == URL
+        assert endpoint_keyring.unseal(row[0], context=("endpoint", str(id_))).decode() == URL
 
 
 def test_the_list_tells_what_kms_does_not_give(
@@ -125,7 +130,9 @@ def test_the_list_tells_what_kms_does_not_give(
 
     def listed() -> tuple[list[tuple[str, dict[str, int]]], str]:
         told = fencepost.run_quietly("keys", "list", "--json", **ONE)
-        lines = [line for line in json.loads(told.stdout)["data"] if line["key"] == ring.sealing_id]
+        lines = [
+            line for line in json.loads(told.stdout)["data"] if line["key"] == ring.sealing_key_id
+        ]
         return [(line["role"], line["wraps"]) for line in lines], told.stderr
 
     assert listed() == ([("seals", {"payloads": 1})], "")

@@ -52,48 +52,48 @@ def test_programs_that_start_together_come_to_one_key(
     roles = ["worker", "dashboard", "worker", "dashboard"]
     programs = [program("alias/one", role=role) for role in roles]
     with ThreadPoolExecutor(len(programs)) as pool:
-        ids = set(pool.map(WrappedKeys.sealing_id, programs))
+        ids = set(pool.map(WrappedKeys.sealing_key_id, programs))
     assert len(ids) == 1
     (id_,) = ids
-    assert len({one.find(id_) for one in programs}) == 1
+    assert len({one.get_key(id_) for one in programs}) == 1
     assert db.execute("SELECT id, purpose FROM webhook_wrapped_keys").fetchall() == [
         (id_, "payloads")
     ]
     asked = kms.asked.total()
     for one in programs * 100:
-        one.sealing_id()
-        one.find(id_)
+        one.sealing_key_id()
+        one.get_key(id_)
     assert kms.asked.total() == asked, "KMS is not asked for what is here"
 
 
 def test_a_key_opens_for_its_own_purpose_alone(
     program: Callable[..., WrappedKeys], db: Connection[Any]
 ) -> None:
-    id_ = program("alias/one").sealing_id()
+    id_ = program("alias/one").sealing_key_id()
     db.execute("UPDATE webhook_wrapped_keys SET purpose = 'endpoints'")
     with pytest.raises(KeyUnavailableError, match="key in the database is invalid"):
-        program("alias/one", purpose="endpoints").find(id_)
+        program("alias/one", purpose="endpoints").get_key(id_)
 
 
 def test_what_is_here_serves_while_kms_is_away(
     program: Callable[..., WrappedKeys], kms: AwsKms, clock: Clock
 ) -> None:
     early = program("alias/one")
-    id_ = early.sealing_id()
+    id_ = early.sealing_key_id()
     kms.stop()
     clock.now += 301
     late = program("alias/one")
     with pytest.raises(KeyUnavailableError, match="AWS KMS is unavailable"):
-        late.sealing_id()
-    assert early.sealing_id() == id_
-    assert early.trouble is None, "nothing new was to be unwrapped"
+        late.sealing_key_id()
+    assert early.sealing_key_id() == id_
+    assert early.load_error is None, "nothing new was to be unwrapped"
 
     kms.start()
     with pytest.raises(KeyUnavailableError):
-        late.sealing_id()  # not every page and every batch waits for KMS
+        late.sealing_key_id()  # not every page and every batch waits for KMS
     clock.now += 11
-    assert late.sealing_id() == id_
-    assert late.trouble is None
+    assert late.sealing_key_id() == id_
+    assert late.load_error is None
 
 
 def test_a_key_that_the_database_has_lost_is_put_back(
@@ -101,55 +101,55 @@ def test_a_key_that_the_database_has_lost_is_put_back(
 ) -> None:
     """A standby that took over may lack the last moments, and this key sealed since."""
     sealing = program("alias/one")
-    id_ = sealing.sealing_id()
+    id_ = sealing.sealing_key_id()
     db.execute("DELETE FROM webhook_wrapped_keys")
-    other = program("alias/one").sealing_id()
+    other = program("alias/one").sealing_key_id()
     clock.now += 301
-    assert sealing.sealing_id() == id_
-    assert program("alias/one").find(other) == sealing.find(other)
+    assert sealing.sealing_key_id() == id_
+    assert program("alias/one").get_key(other) == sealing.get_key(other)
 
 
 def test_a_new_key_is_found_by_those_who_open_and_those_who_seal(
     program: Callable[..., WrappedKeys], clock: Clock
 ) -> None:
     rotates, opens, seals = (program("alias/one") for _ in range(3))
-    old = rotates.sealing_id()
-    assert {opens.sealing_id(), seals.sealing_id()} == {old}
-    new = rotates.renew()
-    assert new not in {old, *opens.ids}
-    assert rotates.sealing_id() == new
-    assert opens.find(new) == rotates.find(new)
-    assert opens.find(old) == rotates.find(old)
+    old = rotates.sealing_key_id()
+    assert {opens.sealing_key_id(), seals.sealing_key_id()} == {old}
+    new = rotates.rotate_sealing_key()
+    assert new not in {old, *opens.loaded_key_ids}
+    assert rotates.sealing_key_id() == new
+    assert opens.get_key(new) == rotates.get_key(new)
+    assert opens.get_key(old) == rotates.get_key(old)
     clock.now += 301
-    assert seals.sealing_id() == new
-    assert program("alias/one").find(old) == rotates.find(old)
+    assert seals.sealing_key_id() == new
+    assert program("alias/one").get_key(old) == rotates.get_key(old)
 
 
 def test_another_kms_key_makes_keys_of_its_own_and_both_open(
     program: Callable[..., WrappedKeys],
 ) -> None:
     before = program("alias/one")
-    old = before.sealing_id()
+    old = before.sealing_key_id()
     between = program("alias/one", "alias/two")
-    assert between.sealing_id() == old
+    assert between.sealing_key_id() == old
     after = program("alias/two", "alias/one")
-    new = after.sealing_id()
+    new = after.sealing_key_id()
     assert new != old
-    assert after.find(old) == before.find(old)
-    assert between.find(new) == after.find(new)
-    assert between.sealing_id() == old, "the first of its own setting seals"
+    assert after.get_key(old) == before.get_key(old)
+    assert between.get_key(new) == after.get_key(new)
+    assert between.sealing_key_id() == old, "the first of its own setting seals"
     with pytest.raises(KeyUnavailableError, match="kms:Decrypt on it"):
-        before.find(new)
+        before.get_key(new)
 
 
 def test_a_key_that_kms_refuses_to_open_is_not_replaced(
     program: Callable[..., WrappedKeys], db: Connection[Any]
 ) -> None:
     """A second one would seal, and hide that the first is lost."""
-    program("alias/one").sealing_id()
+    program("alias/one").sealing_key_id()
     db.execute("UPDATE webhook_wrapped_keys SET id = 'another'")
     with pytest.raises(KeyUnavailableError, match="InvalidCiphertextException"):
-        program("alias/one").sealing_id()
+        program("alias/one").sealing_key_id()
     assert db.execute("SELECT id FROM webhook_wrapped_keys").fetchall() == [("another",)]
 
 
@@ -165,8 +165,8 @@ def test_a_producer_reads_its_keys_on_the_callers_connection(
         conn.execute("SELECT 1")  # the transaction can go on
 
         worker = program("alias/one")
-        program("alias/one", purpose="endpoints").sealing_id()
-        key_id = worker.sealing_id()
+        program("alias/one", purpose="endpoints").sealing_key_id()
+        key_id = worker.sealing_key_id()
         kms.asked.clear()
         producer = Producer.of(chosen)
         event = publish(conn, "a.b", b"{}", producer=producer)
@@ -180,13 +180,13 @@ def test_a_producer_reads_its_keys_on_the_callers_connection(
     assert sealed[0] == key_id
     ring = chosen.keyring(DatabaseKeyStore(chosen, "worker"))
     about = {"event_id": event, "content_type": "application/json", "event_type": "a.b"}
-    assert ring.open_payload(sealed[1], **about) == b"{}"
+    assert ring.unseal_payload(sealed[1], **about) == b"{}"
 
 
 def test_an_asynchronous_producer_does_likewise(
     program: Callable[..., WrappedKeys], db_url: str, settings: Any
 ) -> None:
-    program("alias/one").sealing_id()
+    program("alias/one").sealing_key_id()
 
     async def main() -> UUID:
         producer = Producer.of(settings(db_url, keys="aws-kms:alias/one"))
@@ -199,7 +199,7 @@ def test_an_asynchronous_producer_does_likewise(
 def test_a_producer_is_given_no_key_of_endpoints(
     program: Callable[..., WrappedKeys], db_url: str
 ) -> None:
-    program("alias/one", purpose="endpoints").sealing_id()
+    program("alias/one", purpose="endpoints").sealing_key_id()
     with psycopg.connect(db_url) as conn:
         conn.execute("SET ROLE fencepost_producer")
         assert conn.execute("SELECT * FROM webhook_payload_keys()").fetchall() == []

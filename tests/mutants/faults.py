@@ -166,7 +166,7 @@ FAULTS: Final = [
         "            if call.header('location') and not hasattr(call, 'again'):\n"
         "                first, url = call.outgoing, call.header('location')\n"
         "                url = call.endpoint.origin + url if url[0] == '/' else url\n"
-        "                moved = Outgoing(first.lease, url, first.headers, first.body)\n"
+        "                moved = OutgoingRequest(first.lease, url, first.headers, first.body)\n"
         "                second = Call(moved, lambda _, last: call.done(first, last))\n"
         "                second.again = True\n"
         "                self._queued.append(second)\n"
@@ -178,7 +178,8 @@ FAULTS: Final = [
         "the body is parsed and serialised again",
         "worker/send.py",
         "        ),\n        body=prepared.body,\n",
-        "        ),\n        body=json.dumps(json.loads(prepared.body)).encode(),\n",
+        "        ),\n"
+        "        body=(j := __import__('json')).dumps(j.loads(prepared.body)).encode(),\n",
         (MODEL, _WORKER),
     ),
     Fault(
@@ -275,8 +276,8 @@ FAULTS: Final = [
     Fault(
         "a frozen worker is taken for one that crashed",
         "fencepost/deliveries/crashes.py",
-        "if _is_over(policy, crashes - FREE_CRASHES):",
-        "if _is_over(policy, expiries - FREE_CRASHES):",
+        "if _is_schedule_exhausted(policy, crashes - CRASHES_WITHOUT_BACKOFF):",
+        "if _is_schedule_exhausted(policy, expiries - CRASHES_WITHOUT_BACKOFF):",
         (_CRASH_COSTS,),
     ),
     Fault(

@@ -13,8 +13,8 @@ from fencepost.dashboard.auth import (
     PUBLIC_ROLE,
     Role,
     declared_role,
-    is_in_portal,
-    is_only_in_portal,
+    is_portal_only_view,
+    is_view_in_portal,
 )
 
 _IMPLICIT_METHODS: Final = frozenset({"HEAD", "OPTIONS"})
@@ -35,13 +35,13 @@ class Route:
         """Return whether ``role`` may use this route. None means an anonymous user."""
         if self.needs == PUBLIC_ROLE:
             return True
-        return role is not None and isinstance(self.needs, Role) and role.may(self.needs)
+        return role is not None and isinstance(self.needs, Role) and role.is_at_least(self.needs)
 
 
 def routes(app: Flask) -> list[Route]:
     """List all routes, expanding each ``any(...)`` converter into its alternatives."""
     return sorted(
-        Route(path, method, declared_role(view), is_in_portal(view), is_only_in_portal(view))
+        Route(path, method, declared_role(view), is_view_in_portal(view), is_portal_only_view(view))
         for rule in app.url_map.iter_rules()
         for view in [app.view_functions[rule.endpoint]]
         for path in _expand(rule.rule)

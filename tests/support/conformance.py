@@ -22,7 +22,7 @@ from schemathesis.openapi.checks import (
     UseAfterFree,
 )
 
-from fencepost.deliveries.filters import PARAMETERS, RELATIVE_TIME_PATTERN
+from fencepost.deliveries.filters import FILTER_PARAMETERS, RELATIVE_TIME_PATTERN
 
 RELATED: Final = frozenset(
     {
@@ -52,7 +52,7 @@ DOCUMENTS: Final = frozenset(
 )
 """Likewise in the catalogue: documents have their rules, and internal types no feature."""
 
-LISTS: Final = [name for name, each in PARAMETERS.items() if each.is_repeatable]
+LISTS: Final = [name for name, each in FILTER_PARAMETERS.items() if each.is_repeatable]
 
 ISSUED: Final = frozenset({"after", "before", "subscription"})
 

@@ -17,7 +17,7 @@ class DyingServer(Server):
 
     def __init__(self, settings: Settings, grave: Path) -> None:
         self._grave = grave
-        super().__init__(StartupSettings.of(settings))
+        super().__init__(StartupSettings.from_settings(settings))
 
     def load(self) -> Flask:
         app = super().load()

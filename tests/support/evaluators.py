@@ -11,7 +11,7 @@ from support import leftovers
 
 @pytest.fixture(scope="session")
 def sandbox():
-    with closing(Sandbox()) as shared, closing(lanes.shared):
+    with closing(Sandbox()) as shared, closing(lanes.shared_scheduler):
         yield shared
 
 
@@ -19,7 +19,7 @@ def sandbox():
 def _keep_shared_evaluators(request, sandbox):
     """These start in the first test that needs them, but end with the session."""
     yield
-    of_the_process = [lane.sandbox for lane in lanes.shared._lanes.values()]  # noqa: SLF001
+    of_the_process = [lane.sandbox for lane in lanes.shared_scheduler._lanes.values()]  # noqa: SLF001
     for each in (sandbox, *of_the_process):
-        for child in each._running:  # noqa: SLF001
+        for child in each._processes:  # noqa: SLF001
             leftovers.hand_over(child._process.pid, request.session)  # noqa: SLF001

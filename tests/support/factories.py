@@ -17,7 +17,7 @@ from fencepost.store.access import accounts as people
 from fencepost.store.access import logins
 from fencepost.store.access.logins import ClientInfo
 from fencepost.store.sending import fanout
-from fencepost.store.sending.workers import Beat, record_heartbeat
+from fencepost.store.sending.workers import HeartbeatReport, record_heartbeat
 from fencepost.subscriptions.signing import generate_secret
 
 DUE = "fencepost_now()"
@@ -27,10 +27,12 @@ def report_worker(
     conn: Connection[Any], keyring: Keyring, endpoint_keyring: Keyring | None = None
 ) -> None:
     """Record a heartbeat for a worker with these keys."""
-    checks = [*keyring.checks("payloads")]
+    checks = [*keyring.key_check_values("payloads")]
     if endpoint_keyring is not None:
-        checks += endpoint_keyring.checks("endpoints")
-    worker = Beat("w", "node", "1", "requests", 64, 0, "running", 0, None, None, 0, checks)
+        checks += endpoint_keyring.key_check_values("endpoints")
+    worker = HeartbeatReport(
+        "w", "node", "1", "requests", 64, 0, "running", 0, None, None, 0, checks
+    )
     record_heartbeat(conn, worker)
 
 

@@ -149,7 +149,7 @@ class Servers:
         owner = self.a.superuser_url
         for name in names:
             new = membership.JoiningNode(name, self.nodes[name].superuser_url, owner, owner, "a")
-            membership.join(new, in_schema="public", actor="test")
+            membership.join_fleet(new, in_schema="public", actor="test")
             self.joined.append(name)
         return self
 

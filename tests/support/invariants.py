@@ -19,7 +19,7 @@ from psycopg_pool import ConnectionPool
 from fencepost.encryption.keyring import Keyring
 from fencepost.publish import Producer, publish
 from fencepost.receiver import Inbox
-from fencepost.store.history.verify import RULES, verify
+from fencepost.store.history.verify import RULES, verify_database
 from support.factories import subscribe
 from support.receiver import Answer, Received, Receiver, Script
 
@@ -65,7 +65,7 @@ def broken(
     """
     found: dict[str, list[Any]] = {
         f"{name}: {RULES[name].says}": rows
-        for name, rows in verify(conn, grace=timedelta()).rows.items()
+        for name, rows in verify_database(conn, grace=timedelta()).rows.items()
     }
     return found if requests is None else found | broken_on_the_wire(conn, requests)
 

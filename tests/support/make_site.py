@@ -34,7 +34,11 @@ def make_site(
         with psycopg.connect(server.superuser_url("postgres"), autocommit=True) as conn:
             statement = sql.SQL("CREATE DATABASE {} TEMPLATE {} OWNER fencepost STRATEGY FILE_COPY")
             conn.execute(statement.format(sql.Identifier(database), sql.Identifier(template)))
-        keys, endpoint_keys, port = Keyring.generate(), Keyring.generate(), free_port()
+        keys, endpoint_keys, port = (
+            Keyring.generate_key_setting(),
+            Keyring.generate_key_setting(),
+            free_port(),
+        )
         environ = {
             # The import path too: the programs under test are those of this checkout.
             **{each: os.environ[each] for each in ("PATH", "PYTHONPATH") if each in os.environ},

@@ -16,7 +16,7 @@ from psycopg.rows import dict_row
 
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import Cause, State
-from fencepost.health.incidents import FAILURES_TO_OPEN
+from fencepost.health.incidents import FAILURES_TO_OPEN_INCIDENT
 from fencepost.models import ErrorClass, Lease, Replay
 from fencepost.store.health import alerts, tracking
 from fencepost.store.history import deliveries
@@ -29,8 +29,12 @@ from fencepost.store.sending.leases import (
     record_attempt_starts,
 )
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
-from fencepost.store.statistics.rollups import RollupResult, roll_up, try_lock_rollups
-from fencepost.worker.bulk import ReplayStep
+from fencepost.store.statistics.rollups import (
+    RollupResult,
+    roll_up_new_trail_rows,
+    try_lock_rollups,
+)
+from fencepost.worker.bulk import BulkReplayStep
 from fencepost.worker.claim import ReplayThrottle
 from fencepost.worker.health import TrackIncidentsStep
 from fencepost.worker.loop import StepConnection
@@ -145,10 +149,10 @@ def fenced(db: Connection[Any]) -> list[tuple[str, int, str]]:
 DANA, EVE = "user dana", "user eve"
 
 
-def make_step(link: StepConnection) -> ReplayStep:
+def make_step(link: StepConnection) -> BulkReplayStep:
     """Build a step whose clock advances a minute per reading, so it always counts outcomes."""
     minutes = itertools.count()
-    return ReplayStep(
+    return BulkReplayStep(
         link,
         worker_id="w-1",
         throttle=ReplayThrottle(lambda: 0.0),
@@ -181,7 +185,7 @@ def start(db: Connection[Any], found: Replay, **more: Any) -> Replay:
     return started
 
 
-def finish(db: Connection[Any], step: ReplayStep, found: Replay) -> Replay:
+def finish(db: Connection[Any], step: BulkReplayStep, found: Replay) -> Replay:
     now = found
     for _ in range(50):
         step()
@@ -239,8 +243,8 @@ def tracker(link: StepConnection) -> TrackIncidentsStep:
 
 def make_failing(records: Any, sub: UUID) -> UUID:
     """Open an incident by ten failures of one delivery, whose retry is far off. Return its id."""
-    (id_,) = records.deliveries(sub, max_attempts=2 * FAILURES_TO_OPEN)
-    for _ in range(FAILURES_TO_OPEN):
+    (id_,) = records.deliveries(sub, max_attempts=2 * FAILURES_TO_OPEN_INCIDENT)
+    for _ in range(FAILURES_TO_OPEN_INCIDENT):
         held = records.claim(id_)
         records.attempt(held)
         records.settle(held, 503, delay=9e6)
@@ -264,7 +268,7 @@ def roll(conn: Connection[Any], transactions: int = ALL_TRANSACTIONS) -> RollupR
     with conn.transaction():
         conn.execute("SET LOCAL ROLE fencepost_worker")
         assert try_lock_rollups(conn)
-        return roll_up(conn, transactions=transactions)
+        return roll_up_new_trail_rows(conn, transactions=transactions)
 
 
 def follow_alerts(conn: Connection[Any], seconds: float) -> None:

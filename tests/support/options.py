@@ -11,7 +11,7 @@ import trustme
 
 from fencepost.expressions.sandbox import TransformedBody
 from fencepost.models import ErrorClass
-from fencepost.store.sending.bodies import store_bodies
+from fencepost.store.sending.bodies import store_transformed_bodies
 from fencepost.store.sending.settlements import record_lease_outcomes
 from fencepost.worker import prepare
 from support.records import Records
@@ -70,7 +70,7 @@ def play(records: Records, sub: UUID) -> dict[str, UUID]:
     ]
     record_lease_outcomes(records.conn, ends, worker_id="worker-a")
     body = TransformedBody("application/json", b'{"text":"Invoice in_7 paid"}')
-    store_bodies(records.conn, records._keyring, [(transformed, body)])  # noqa: SLF001
+    store_transformed_bodies(records.conn, records._keyring, [(transformed, body)])  # noqa: SLF001
     records.attempt(transformed.lease)
     records.settle(transformed.lease, 200)
     return ids

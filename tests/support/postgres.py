@@ -170,14 +170,14 @@ def following(primary: EmbeddedServer, folder: Path) -> Iterator[Standby]:
             "synchronous_standby_names": "",  # it has no standby after promotion
         },
     )
-    cluster.prepare(cluster.binaries_major_version())
+    cluster.ensure_data_and_socket_folders(cluster.binaries_major_version())
     cluster.start()
     standby = Standby(cluster, primary)
     try:
         yield standby
     finally:
         standby.stop()
-        cluster.socket.remove()
+        cluster.socket.remove_if_temporary()
 
 
 # Dump and restore

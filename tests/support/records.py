@@ -20,7 +20,7 @@ from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.models import ErrorClass, Lease, Subscription
 from fencepost.stats.figures import CELL_BY_DLQ_REASON, CELLS_PER_MEASURE, DurationKind
-from fencepost.stats.histograms import bucket_of
+from fencepost.stats.histograms import bucket_of_duration
 from fencepost.store.access import accounts, logins
 from fencepost.store.configuration import subscriptions
 from fencepost.store.history import deliveries
@@ -29,13 +29,13 @@ from fencepost.store.sending import bulk
 from fencepost.store.sending.leases import (
     FreeCapacity,
     claim_due_deliveries,
-    reap_expired,
+    reclaim_expired_leases,
     record_attempt_starts,
 )
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.spec import read_spec
+from fencepost.subscriptions.spec import parse_subscription_spec
 from support import factories
 
 PASSWORD = "correct horse battery staple"
@@ -88,7 +88,9 @@ class Records:
 
     def subscription(self, name: str = "orders", **fields: Any) -> Subscription:
         """Add a real subscription."""
-        spec = read_spec({"name": name, "url": "https://hooks.example.test/in", **fields}, RULES)
+        spec = parse_subscription_spec(
+            {"name": name, "url": "https://hooks.example.test/in", **fields}, RULES
+        )
         with self.conn.transaction():
             return subscriptions.add_subscription(
                 self.conn, self._endpoint_keyring, spec, actor="test"
@@ -216,7 +218,7 @@ class Records:
             " WHERE id = %s",
             (delivery_id,),
         )
-        reap_expired(self.conn, worker_id=reaper)
+        reclaim_expired_leases(self.conn, worker_id=reaper)
 
     def dead(self, subscription_id: UUID, count: int) -> list[UUID]:
         """Add a batch of dead letters, each with one rejected attempt."""
@@ -328,7 +330,7 @@ def add_hour(records: Records, sub: UUID) -> None:
         for measure, middle in _TYPICAL.items():
             for _ in range(40):
                 took = middle * chance.lognormvariate(0, 0.7)
-                cells[measure * CELLS_PER_MEASURE + bucket_of(took)] += ended // 40
+                cells[measure * CELLS_PER_MEASURE + bucket_of_duration(took)] += ended // 40
         add_minute(
             records, sub, now - timedelta(minutes=minute), cells=dict(cells),
             received=ended, attempts=ended, ended=ended, retries=failed, failed=failed, dead=dead,

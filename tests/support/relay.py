@@ -17,7 +17,7 @@ from fencepost.store.connections import connect
 from fencepost.store.history import events
 from fencepost.store.relay import refusals, sources
 from fencepost.store.relay.outbox import create_table_sql
-from fencepost.worker.fanout import FanOut, IdleWait
+from fencepost.worker.fanout import FanOut, OutboxPollScheduler
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.relay.intake import RelayContext
 from fencepost.worker.relay.relay import Relay
@@ -162,7 +162,7 @@ class Relaying:
     def report(self, relay, *, lease=LEASE):
         """Renew a relay's lease, and return whether it still had it."""
         with self.db.use() as conn:
-            return sources.renew_lease(conn, relay.lease, relay.report(), lease=lease)
+            return sources.renew_lease(conn, relay.lease, relay.current_status(), lease=lease)
 
     def take_over(self, relay, **options):
         """Let a relay's lease expire, and return another worker's."""
@@ -181,7 +181,7 @@ class Relaying:
             self.drain(relay)
 
     def fan_out(self):
-        idle_wait = IdleWait(is_listening=lambda: False, clock=self.clock)
+        idle_wait = OutboxPollScheduler(is_listening=lambda: False, clock=self.clock)
         FanOut(self.db, keyring=self.keyring, worker_id="w", on_new=list, idle_wait=idle_wait)()
 
     def source(self, name="billing"):
@@ -193,7 +193,7 @@ class Relaying:
     def decide(self, act, name="billing", **choice):
         with (conn := self.conn).transaction():
             source = sources.get_source(conn, name)
-            return act(conn, source, refusals.RowSelection(**choice), actor="test")
+            return act(conn, source, refusals.RefusedRowSelection(**choice), actor="test")
 
     def event_ids(self):
         """Return the events that wait for fan-out, in its order."""

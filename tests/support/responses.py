@@ -5,7 +5,7 @@ from uuid import UUID
 
 from fencepost.models import Lease
 from fencepost.worker.transport.call import (
-    MAX_BODY_READ_BYTES,
+    MAX_RESPONSE_BODY_READ_BYTES,
     Call,
     LongResponseRequest,
     UploadProgress,
@@ -35,13 +35,13 @@ def parse(pieces):
     error = None
     excess = None  # what follows the response on a connection that can be kept
     try:
-        if not any(map(answer.add, pieces)):
-            answer.end()
-        elif call.keeps_connection():
+        if not any(map(answer.feed_bytes, pieces)):
+            answer.handle_connection_close()
+        elif call.allows_connection_reuse():
             excess = answer.unread + b"".join(pieces)
     except TransportError as raised:
         error = raised
-    reply = call.reply(error)
+    reply = call.build_attempt_result(error)
     reply.latency_ms = 0
     reply.detail.pop("first_byte_ms", None)
     return reply, excess, call.head.idle_seconds
@@ -54,6 +54,6 @@ def check(data, cuts):
     assert parse(data[start:end] for start, end in bounds) == whole
     reply = whole[0]
     assert (reply.status is None) != (reply.error is None)
-    assert len(reply.body) <= MAX_BODY_READ_BYTES
+    assert len(reply.body) <= MAX_RESPONSE_BODY_READ_BYTES
     assert all((name + value).isprintable() for name, value in reply.headers)
     assert (reply.message or "").isprintable()

@@ -8,7 +8,7 @@ from unittest.mock import patch
 import trustme
 
 from fencepost.store.configuration.subscriptions import add_subscription, update_subscription
-from fencepost.subscriptions.spec import read_change, read_spec
+from fencepost.subscriptions.spec import parse_subscription_change, parse_subscription_spec
 from fencepost.worker import transport
 from fencepost.worker.worker import Worker
 from support.transports import TRANSPORTS, server_context
@@ -37,12 +37,14 @@ class Sending:
     def subscribe(self, url, **fields):
         """Return a subscription and its secret. Its retries take at most a second."""
         quick = {"backoff_base_seconds": 1, "backoff_cap_seconds": 1}
-        spec = read_spec({"name": "orders", "url": url, **quick, **fields}, self._rules)
+        spec = parse_subscription_spec(
+            {"name": "orders", "url": url, **quick, **fields}, self._rules
+        )
         with self.db.transaction():
             return add_subscription(self.db, self._keyring, spec, actor="dana")
 
     def change(self, subscription, **fields):
-        change = read_change(fields, subscription, self._rules)
+        change = parse_subscription_change(fields, subscription, self._rules)
         with self.db.transaction():
             return update_subscription(
                 self.db, self._keyring, subscription.id, change, actor="dana"
@@ -51,13 +53,13 @@ class Sending:
     def worker(self, trust=None, **chosen):
         settings = self._settings(**chosen)
         kind = TRANSPORTS[settings.transport]
-        set_up = kind._set_up  # noqa: SLF001 - no setting names an authority
+        set_up = kind._make_client_factory  # noqa: SLF001 - no setting names an authority
 
         def trusting(self):
             self.trust = trust
             return set_up(self)
 
-        with patch.object(kind, "_set_up", trusting):
+        with patch.object(kind, "_make_client_factory", trusting):
             return WorkerThread(Worker(settings, transport=transport.make_transport(settings)))
 
     def rows(self, state, count=1):

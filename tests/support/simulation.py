@@ -24,7 +24,7 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, DatabaseUnavailableError
-from fencepost.models import AttemptResult, Discard, Outgoing, Replay
+from fencepost.models import AttemptResult, Discard, OutgoingRequest, Replay
 from fencepost.receiver import verify
 from fencepost.settings import Settings
 from fencepost.store.configuration import keys, subscriptions
@@ -45,8 +45,8 @@ FAULTS: Final[tuple[Fault, ...]] = get_args(Fault)
 after it has committed."""
 
 STATEMENTS: Final = {
-    "heartbeat": "fencepost.worker.heartbeat.renew_many",
-    "reaper": "fencepost.worker.heartbeat.reap_expired",
+    "heartbeat": "fencepost.worker.heartbeat.renew_leases",
+    "reaper": "fencepost.worker.heartbeat.reclaim_expired_leases",
     "fanout": "fencepost.worker.fanout.fanout.fan_out",
     "claim": "fencepost.worker.claim.claim_due_deliveries",
     "attempt": "fencepost.worker.start.record_attempt_starts",
@@ -92,7 +92,7 @@ class Simulation:
             "CREATE OR REPLACE FUNCTION fencepost_now() RETURNS timestamptz LANGUAGE sql STABLE"
             " AS 'SELECT at FROM world_clock'"
         )
-        self.keys = [Keyring.generate(), Keyring.generate()]
+        self.keys = [Keyring.generate_key_setting(), Keyring.generate_key_setting()]
         self.witness = Witness(self.root, lambda: self.now)
         self._links: list[StepConnection] = []
         self._stalled: SteppedWorker | None = None
@@ -259,7 +259,7 @@ class Simulation:
         worker.begin_to_drain()
         for lease in list(worker.desk.open):
             worker.desk.answer(lease, AttemptResult(200))
-        while not worker.in_flight.wait_empty(0):
+        while not worker.in_flight.wait_until_no_leases(0):
             worker.steps["settle"]()
         worker.say_goodbye()
         self.crash(worker)
@@ -333,13 +333,13 @@ def discard(simulation: Simulation, which: int) -> None:
 def replay_many(simulation: Simulation, which: int) -> None:
     states = (State.DLQ, State.RETRIED, State.DELIVERED)[: 1 + which % 3]
     draft = draft_replay(simulation.people, DeliveryFilter(state=states), reason="x", actor="dana")
-    bulk.start(simulation.people, Replay, draft.id, actor="dana")
+    bulk.start_action(simulation.people, Replay, draft.id, actor="dana")
 
 
 def discard_many(simulation: Simulation, which: int) -> None:
     states = (State.DLQ, State.RETRIED)[: 1 + which % 2]
     draft = draft_discard(simulation.people, DeliveryFilter(state=states), reason="x", actor="dana")
-    bulk.start(simulation.people, Discard, draft.id, actor="dana")
+    bulk.start_action(simulation.people, Discard, draft.id, actor="dana")
 
 
 def pause(simulation: Simulation, which: int) -> None:
@@ -377,7 +377,7 @@ def change_keys(simulation: Simulation, which: int) -> None:
     simulation.keys.reverse()
     ring = Keyring.parse(",".join(simulation.keys))
     (payloads, *_) = keys.REWRAPPABLE_DATA_KINDS
-    for _ in keys.rewrap(simulation.root, ring, payloads):
+    for _ in keys.rewrap_in_batches(simulation.root, ring, payloads):
         pass
 
 
@@ -432,7 +432,7 @@ class Witness:
         self.requests: list[Received] = []
         self.wrong: list[str] = []
 
-    def see(self, worker_id: str, request: Outgoing) -> None:
+    def see(self, worker_id: str, request: OutgoingRequest) -> None:
         """Look at a request that a worker lets leave at this moment."""
         now = self._now().timestamp()
         self.requests.append(Received(now, "POST", "/", request.headers, request.body))
@@ -441,7 +441,7 @@ class Witness:
         except Exception as error:  # noqa: BLE001 - a worker would take it for a fault of its own
             self.wrong.append(f"{error!r}: {request}")
 
-    def _judge(self, worker_id: str, request: Outgoing, now: float) -> None:
+    def _judge(self, worker_id: str, request: OutgoingRequest, now: float) -> None:
         headers, lease = dict(request.headers), request.lease
         event_id, attempt = UUID(headers["webhook-id"]), int(headers["Fencepost-Attempt"])
         found = self._conn.execute(

@@ -64,7 +64,7 @@ class Site:
 @contextmanager
 def open_site(url, settings, keyring, endpoint_keyring):
     with (
-        patch("fencepost.worker.settle.IDLE_WAIT_SECONDS", 0),
+        patch("fencepost.worker.settle.EMPTY_QUEUE_WAIT_SECONDS", 0),
         psycopg.connect(url, autocommit=True) as db,
         closing(StepConnection(url, name="test")) as link,
     ):

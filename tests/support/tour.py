@@ -8,7 +8,7 @@ from uuid import UUID, uuid4
 from flask import Flask
 from werkzeug.routing import Rule
 
-from fencepost.dashboard.auth import is_only_in_portal
+from fencepost.dashboard.auth import is_portal_only_view
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.models import Discard, Replay
@@ -284,7 +284,7 @@ def pages(app: Flask, *, in_portal: bool = False) -> list[Rule]:
         if "GET" in (rule.methods or ())
         and not rule.rule.startswith(("/_f/", "/api/"))
         and rule.endpoint not in NO_PAGES
-        and (in_portal or not is_only_in_portal(app.view_functions[rule.endpoint]))
+        and (in_portal or not is_portal_only_view(app.view_functions[rule.endpoint]))
     ]
 
 
@@ -319,7 +319,7 @@ def _discard(records: Records, sub: UUID, state: str) -> UUID:
         scope = DeliveryFilter(sub=(sub,), state=(State.DLQ,))
         found = bulk.draft_discard(records.conn, scope, reason="obsolete", actor="test")
         if state != "DRAFT":
-            bulk.start(records.conn, Discard, found.id, actor="test")
+            bulk.start_action(records.conn, Discard, found.id, actor="test")
         if state == "CANCELLED":
             bulk.pause_resume_or_cancel(records.conn, Discard, found.id, "cancel", actor="test")
     return found.id

@@ -22,7 +22,7 @@ from fencepost.deliveries.timeline import (
     Timeline,
     TrailPagePosition,
     WaitReason,
-    build,
+    build_timeline,
     split_into_spans,
 )
 from fencepost.models import Delivery, ErrorClass, FencedWrite, Subscription, TrailRow
@@ -69,7 +69,7 @@ class Trail:
         return self
 
     def build(self, now: float, *fenced: FencedWrite, is_paused: bool = False) -> Timeline:
-        return build(
+        return build_timeline(
             self.rows,
             delivery=delivery(self.rows),
             fenced=fenced,
@@ -81,7 +81,9 @@ class Trail:
         """Build from only the rows ``first`` to ``last``."""
         rows = self.rows[first - 1 : last]
         excerpt = TrailPagePosition(ORIGIN, attempts, is_last=last == len(self.rows))
-        return build(rows, delivery=delivery(self.rows), fenced=(), now=at(now), excerpt=excerpt)
+        return build_timeline(
+            rows, delivery=delivery(self.rows), fenced=(), now=at(now), excerpt=excerpt
+        )
 
 
 def delivery(

@@ -15,7 +15,7 @@ from typing import Protocol, Self
 
 import trustme
 
-from fencepost.models import AttemptResult, Lease, Outgoing
+from fencepost.models import AttemptResult, Lease, OutgoingRequest
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.worker.transport.base import Transport
 from fencepost.worker.transport.native import NativeTransport
@@ -38,12 +38,12 @@ TRANSPORTS: Mapping[str, Callable[..., Transport]] = {
 class Sent:
     """A request on its way, and its reply when it is there."""
 
-    def __init__(self, outgoing: Outgoing) -> None:
+    def __init__(self, outgoing: OutgoingRequest) -> None:
         self.outgoing = outgoing
         self._replies: list[AttemptResult] = []
         self._is_done = threading.Event()
 
-    def done(self, outgoing: Outgoing, reply: AttemptResult) -> None:
+    def done(self, outgoing: OutgoingRequest, reply: AttemptResult) -> None:
         assert outgoing is self.outgoing
         self._replies.append(reply)
         self._is_done.set()
@@ -76,7 +76,9 @@ class Client:
         lease = Lease(uuid.uuid4(), "worker", 1)
         ours = {"User-Agent": "Fencepost/test", "Content-Type": "application/json"}
         sent = Sent(
-            Outgoing(lease, url, tuple((ours | dict(headers or {})).items()), body, **options)
+            OutgoingRequest(
+                lease, url, tuple((ours | dict(headers or {})).items()), body, **options
+            )
         )
         self._sent.append(sent)
         self.transport.send(sent.outgoing, sent.done)

@@ -9,13 +9,13 @@ from datetime import timedelta
 from typing import Self
 from unittest.mock import patch
 
-from fencepost.models import AttemptResult, ErrorClass, Lease, Outgoing
+from fencepost.models import AttemptResult, ErrorClass, Lease, OutgoingRequest
 from fencepost.settings import Settings
 from fencepost.store.installation import environment
 from fencepost.store.sending.fanout import NO_LEASE_ALLOWANCE
 from fencepost.store.sending.workers import record_heartbeat
 from fencepost.worker.loop import Loop, Step, StepConnection
-from fencepost.worker.transport.call import Done
+from fencepost.worker.transport.call import ResultCallback
 from fencepost.worker.worker import Worker
 
 
@@ -68,11 +68,11 @@ class Desk:
 
     capacity = 1000
 
-    def __init__(self, on_request: Callable[[Outgoing], None]) -> None:
+    def __init__(self, on_request: Callable[[OutgoingRequest], None]) -> None:
         self._on_request = on_request
-        self.open: dict[Lease, tuple[Outgoing, Done]] = {}
+        self.open: dict[Lease, tuple[OutgoingRequest, ResultCallback]] = {}
 
-    def send(self, outgoing: Outgoing, done: Done) -> None:
+    def send(self, outgoing: OutgoingRequest, done: ResultCallback) -> None:
         self._on_request(outgoing)
         self.open[outgoing.lease] = outgoing, done
 
@@ -80,7 +80,7 @@ class Desk:
         outgoing, done = self.open.pop(lease)
         done(outgoing, reply)
 
-    def abort(self, lease: Lease) -> None:
+    def abort_request(self, lease: Lease) -> None:
         if lease in self.open:
             self.answer(lease, AttemptResult(None, ErrorClass.RESET, "lease lost"))
 
@@ -109,7 +109,7 @@ class SteppedWorker(Worker):
         name: str,
         clock: Callable[[], float],
         rng: random.Random,
-        on_request: Callable[[Outgoing], None],
+        on_request: Callable[[OutgoingRequest], None],
     ) -> None:
         self.steps: dict[str, Step] = {}
         self.desk = Desk(on_request)
@@ -124,16 +124,18 @@ class SteppedWorker(Worker):
 
     @property
     def is_waiting_for_capacity(self) -> bool:
-        return self._claim.is_waiting_for_capacity
+        return self._claim_step.is_waiting_for_capacity
 
     def close(self) -> None:
         """End the evaluators that its steps have started."""
         self._lanes.close()
-        self._checks.close()
+        self._payload_checks.close()
 
     def fan_out_without_room(self) -> None:
         """Fan out as a busy worker does, which leaves every delivery to a claim."""
-        with patch.object(self._claim, "_direct_room", lambda: NO_LEASE_ALLOWANCE.room):
+        with patch.object(
+            self._claim_step, "_capacity_for_fan_out", lambda: NO_LEASE_ALLOWANCE.room
+        ):
             self.steps["fanout"]()
 
     def stop_claiming(self) -> None:
@@ -144,17 +146,17 @@ class SteppedWorker(Worker):
     def begin_to_drain(self) -> None:
         """Claim nothing more, and give back what has not left."""
         self.stop_claiming()
-        self._claim.finish()
+        self._claim_step.drain_claimed_deliveries()
 
     def say_goodbye(self) -> None:
         """Tell the registry that it holds nothing any more."""
         self._state = "stopped"
         with self.link.use() as conn:
-            record_heartbeat(conn, self._describe())
+            record_heartbeat(conn, self._build_heartbeat())
 
-    def _loop(self, name: str, step: Step) -> Loop:
+    def _make_step_thread(self, name: str, step: Step) -> Loop:
         self.steps[name] = step
-        return super()._loop(name, step)
+        return super()._make_step_thread(name, step)
 
     def _make_step_connection(
         self, name: str, *, statement_limit: timedelta = timedelta(), **_options: object

@@ -13,7 +13,7 @@ import trustme
 
 from fencepost.deliveries import customer_wording
 from fencepost.errors import InvalidInputError
-from fencepost.models import ErrorClass, Lease, Outgoing
+from fencepost.models import ErrorClass, Lease, OutgoingRequest
 from fencepost.subscriptions.credentials import parse_client_certificate
 from fencepost.worker.transport import base, tls
 from support.sending import demanding, pem
@@ -24,7 +24,7 @@ VERSIONS = pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVe
 
 def post(client, url, certificate=None, body=b"{}", authority=None):
     lease = Lease(uuid.uuid4(), "w", 1)
-    sent = Sent(Outgoing(lease, url, (), body, certificate=certificate, authority=authority))
+    sent = Sent(OutgoingRequest(lease, url, (), body, certificate=certificate, authority=authority))
     client.transport.send(sent.outgoing, sent.done)
     return sent.reply()
 
@@ -117,13 +117,13 @@ def test_a_self_signed_certificate_and_a_port_without_tls_are_told_apart(client,
 def may_load(monkeypatch):
     """Client certificates load only once this event is set."""
     event = threading.Event()
-    load = tls.tls_context
+    load = tls.create_tls_context
 
     def slowly(*args, **options):
         event.wait(30)
         return load(*args, **options)
 
-    monkeypatch.setattr(tls, "tls_context", slowly)
+    monkeypatch.setattr(tls, "create_tls_context", slowly)
     yield event
     event.set()
 
@@ -173,7 +173,7 @@ def test_a_client_certificate_changes_nothing_about_whom_we_trust(
         for each in authorities.values()
     ]
     assert [post(client, each.url, certificate).status for each in servers] == [200, 200, 200, None]
-    parsed = tls.tls_context(
+    parsed = tls.create_tls_context(
         None, tls.ContextSettings(certificate), legacy_ciphers=False
     ).get_ca_certs()
     assert len(parsed) == 2  # the directory's is read only when it is needed

@@ -15,7 +15,7 @@ from fencepost.client import Fencepost
 from fencepost.models import ErrorClass, Lease
 from fencepost.worker.transport import tls
 from fencepost.worker.transport.call import LongResponseRequest
-from fencepost.worker.transport.forwarding import forward
+from fencepost.worker.transport.forwarding import forward_request
 from support.ports import free_port
 from support.sending import demanding, pem
 from support.transports import (
@@ -37,7 +37,7 @@ PACKED = gzip.compress(b"ok", mtime=0)
 def through(name):
     def post(url, headers=HEADERS, deadline=10, certificate=None):
         if name == "listen":
-            return forward(url, headers, b"body", deadline=deadline)
+            return forward_request(url, headers, b"body", deadline=deadline)
         transport = TRANSPORTS[name](resolving({}, LOOPBACK), LOOPBACK, deadline, deadline, 1)
         pairs = tuple(headers.items())
         sent = Sent(
@@ -62,7 +62,7 @@ def post(request):
 @pytest.fixture
 def system_trusts(trusted, monkeypatch):
     monkeypatch.setenv("SSL_CERT_FILE", str(trusted))
-    monkeypatch.setattr(tls, "_shared_context", tls.tls_context)
+    monkeypatch.setattr(tls, "_cached_tls_context", tls.create_tls_context)
 
 
 def test_the_request_has_these_lines_and_no_others(post, serve, monkeypatch):
@@ -153,7 +153,7 @@ def test_a_client_certificate_is_shown_after_the_handshake(name, serve, authorit
 def test_listen_takes_any_certificate_on_request_and_a_login_from_its_url(serve, valid):
     server = serve(answering(OK), tls=valid)
     url = server.url.replace("//", "//a%40b:c@") + "/café au lait#top"
-    assert forward(url, {}, b"", deadline=10, verify=False).status == 200
+    assert forward_request(url, {}, b"", deadline=10, verify=False).status == 200
     assert server.requests[0].startswith(b"POST /caf%C3%A9%20au%20lait HTTP")
     assert b"Authorization: Basic YUBiOmM=\r\n" in server.requests[0]
 

@@ -111,7 +111,7 @@ THOUSAND = """
     import resource, socket, threading, uuid
     from ipaddress import ip_network
     from fencepost.subscriptions.urls import EndpointRules
-    from fencepost.models import Lease, Outgoing
+    from fencepost.models import Lease, OutgoingRequest
     from fencepost.worker.transport.resolver import Resolver
     from fencepost.worker.transport.native import NativeTransport
 
@@ -134,7 +134,7 @@ THOUSAND = """
     threading.Thread(target=accept, daemon=True).start()
     url = f"http://127.0.0.1:{listener.getsockname()[1]}/"
     for number in range(1000):
-        outgoing = Outgoing(Lease(uuid.uuid4(), "w", 1), url, (), b"x" * 10_000)
+        outgoing = OutgoingRequest(Lease(uuid.uuid4(), "w", 1), url, (), b"x" * 10_000)
         transport.send(outgoing, lambda _, reply: replies.append(reply))
     assert all_there.wait(50)
     assert not replies

@@ -8,7 +8,7 @@ import uuid
 
 import pytest
 
-from fencepost.models import AttemptResult, ErrorClass, Lease, Outgoing
+from fencepost.models import AttemptResult, ErrorClass, Lease, OutgoingRequest
 from support.transports import OK, Client, MakeClient, Peer, Serve, answering, resolving, swallowing
 from support.waiting import eventually
 
@@ -163,7 +163,7 @@ def test_a_lost_lease_cuts_its_request_off_and_no_other(client: Client, serve: S
     server = serve(silent_after_the_request)
     lost, kept = client.start(server.url), client.start(server.url)
     wait_for_requests(server.requests, 2)
-    client.transport.abort(lost.outgoing.lease)
+    client.transport.abort_request(lost.outgoing.lease)
     reply = lost.reply()
     assert (reply.status, reply.error, reply.message) == (None, ErrorClass.RESET, "lease lost")
     assert type(reply.message) is str  # psycopg would store an enumeration by its name
@@ -177,8 +177,8 @@ def test_a_lost_lease_cuts_a_request_off_that_never_left(
     client = make_client(concurrency=1)
     first, queued = client.start(server.url), client.start(server.url)
     wait_for_requests(server.requests, 1)
-    client.transport.abort(queued.outgoing.lease)
-    client.transport.abort(first.outgoing.lease)
+    client.transport.abort_request(queued.outgoing.lease)
+    client.transport.abort_request(first.outgoing.lease)
     assert [sent.reply().message for sent in (first, queued)] == ["lease lost"] * 2
     assert len(server.requests) == 1
 
@@ -187,7 +187,7 @@ def test_aborting_what_has_ended_does_nothing(client: Client, serve: Serve) -> N
     server = serve(answering(OK))
     sent = client.start(server.url)
     assert sent.reply().status == 200
-    client.transport.abort(sent.outgoing.lease)
+    client.transport.abort_request(sent.outgoing.lease)
     assert client.post(server.url).status == 200
 
 
@@ -230,7 +230,7 @@ def test_done_that_raises_hurts_nobody(client: Client, serve: Serve) -> None:
     called: list[int] = []
     server = serve(answering(OK))
     for number in range(20):
-        outgoing = Outgoing(Lease(uuid.uuid4(), "worker", number), server.url, (), b"{}")
+        outgoing = OutgoingRequest(Lease(uuid.uuid4(), "worker", number), server.url, (), b"{}")
         client.transport.send(outgoing, clumsy)
     eventually(lambda: len(called) == 20)
     assert client.post(server.url).status == 200

@@ -104,7 +104,7 @@ def test_what_we_cut_short_is_no_success(client, receiver, why):
     running = client.transport._running  # noqa: SLF001
     eventually(lambda: sent.is_done or any(call.status for call in list(running)))
     if why == "lease lost":
-        client.transport.abort(sent.outgoing.lease)
+        client.transport.abort_request(sent.outgoing.lease)
     else:
         client.close()
     reply = sent.reply()

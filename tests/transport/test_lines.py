@@ -11,9 +11,9 @@ from support.waiting import eventually
 
 @pytest.fixture(autouse=True)
 def _crowded(monkeypatch):
-    monkeypatch.setattr(pool, "CROWDED_IDLE_CONNECTIONS", 0)
-    monkeypatch.setattr(connection_queues, "MAX_EXPECTED_WAIT_SECONDS", 600)
-    monkeypatch.setattr(connection_queues, "MAX_WAIT_SECONDS", 600)
+    monkeypatch.setattr(pool, "POOL_NEARLY_FULL_CONNECTIONS", 0)
+    monkeypatch.setattr(connection_queues, "MAX_EXPECTED_QUEUE_WAIT_SECONDS", 600)
+    monkeypatch.setattr(connection_queues, "MAX_CONNECTION_WAIT_SECONDS", 600)
 
 
 @pytest.fixture
@@ -55,13 +55,13 @@ def test_a_burst_shares_a_connection(client, server, go):
 
 
 def test_nothing_waits_while_few_connections_are_idle(client, server, monkeypatch):
-    monkeypatch.setattr(pool, "CROWDED_IDLE_CONNECTIONS", 2)
+    monkeypatch.setattr(pool, "POOL_NEARLY_FULL_CONNECTIONS", 2)
     first, (other,) = line_up(client, server, "/held", 1)
     assert (other.reply().status, first.is_done) == (200, False)
 
 
 def test_nothing_waits_long_for_a_request_that_hangs(client, server, monkeypatch):
-    monkeypatch.setattr(connection_queues, "MAX_WAIT_SECONDS", 0.05)
+    monkeypatch.setattr(connection_queues, "MAX_CONNECTION_WAIT_SECONDS", 0.05)
     first, others = line_up(client, server, "/held", 3)
     assert ([one.reply().status for one in others], first.is_done) == ([200] * 3, False)
 
@@ -75,7 +75,7 @@ def test_a_failure_in_front_is_not_shared(client, server, go):
 
 def test_a_lost_lease_and_a_stop_send_nothing_that_waits(client, server):
     _, (lost, stopped) = line_up(client, server, "/held", 2)
-    client.transport.abort(lost.outgoing.lease)
+    client.transport.abort_request(lost.outgoing.lease)
     assert lost.reply().message == "lease lost"
     client.close()
     assert stopped.reply().message == "the worker stopped while waiting for a connection"
@@ -97,12 +97,12 @@ def test_a_host_that_closes_every_connection_is_not_waited_for(client, serve):
 
 
 def test_a_line_is_as_long_as_the_host_is_quick(monkeypatch):
-    monkeypatch.setattr(connection_queues, "MAX_EXPECTED_WAIT_SECONDS", 0.25)
+    monkeypatch.setattr(connection_queues, "MAX_EXPECTED_QUEUE_WAIT_SECONDS", 0.25)
     waiting = connection_queues.ConnectionQueues()
     for _ in range(4):
-        waiting.start("host")
-    waiting.end("host", 0.1)
+        waiting.record_request_start("host")
+    waiting.record_request_end("host", 0.1)
     for n in range(6):
-        assert waiting.is_short("host")
-        waiting.join("host", n)
-    assert not waiting.is_short("host")
+        assert waiting.is_expected_wait_short("host")
+        waiting.enqueue_request("host", n)
+    assert not waiting.is_expected_wait_short("host")

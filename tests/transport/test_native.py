@@ -14,7 +14,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from fencepost.models import AttemptResult, ErrorClass, Lease, Outgoing
+from fencepost.models import AttemptResult, ErrorClass, Lease, OutgoingRequest
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.worker.transport import base, tls
 from fencepost.worker.transport.handshake_limit import HandshakeRateLimiter
@@ -69,7 +69,7 @@ def test_a_connection_is_closed_as_soon_as_the_other_side_does(serve: Serve) -> 
 def test_one_thread_does_it_all(serve: Serve) -> None:
     threads: set[str] = set()
 
-    def done(_: Outgoing, reply: AttemptResult) -> None:
+    def done(_: OutgoingRequest, reply: AttemptResult) -> None:
         threads.add(threading.current_thread().name)
         statuses.append(reply.status)
 
@@ -77,7 +77,7 @@ def test_one_thread_does_it_all(serve: Serve) -> None:
     server = serve(answering(OK))
     client = made(resolving({}))
     for number in range(40):
-        outgoing = Outgoing(Lease(uuid.uuid4(), "worker", number), server.url, (), b"{}")
+        outgoing = OutgoingRequest(Lease(uuid.uuid4(), "worker", number), server.url, (), b"{}")
         client.transport.send(outgoing, done)
     eventually(lambda: len(statuses) == 40)
     client.close()
@@ -90,12 +90,14 @@ def test_a_request_sent_from_done_leaves_too(serve: Serve) -> None:
     client = made(resolving({}), concurrency=1)
     statuses: list[int | None] = []
 
-    def done(outgoing: Outgoing, reply: AttemptResult) -> None:
+    def done(outgoing: OutgoingRequest, reply: AttemptResult) -> None:
         statuses.append(reply.status)
         if len(statuses) < 10:
             client.transport.send(outgoing, done)
 
-    client.transport.send(Outgoing(Lease(uuid.uuid4(), "worker", 1), server.url, (), b"{}"), done)
+    client.transport.send(
+        OutgoingRequest(Lease(uuid.uuid4(), "worker", 1), server.url, (), b"{}"), done
+    )
     eventually(lambda: len(statuses) == 10)
     client.close()
     assert set(statuses) == {200}
@@ -125,12 +127,12 @@ def test_a_connection_that_was_closed_before_the_loop_could_see_it_is_not_used(
     client = made(resolving({}), concurrency=1)
     replies: list[AttemptResult] = []
 
-    def done(_: Outgoing, reply: AttemptResult) -> None:
+    def done(_: OutgoingRequest, reply: AttemptResult) -> None:
         replies.append(reply)
         eventually(lambda: server.ended == len(replies))  # holds the loop up
 
     for number in range(4):
-        outgoing = Outgoing(Lease(uuid.uuid4(), "worker", number), server.url, (), b"{}")
+        outgoing = OutgoingRequest(Lease(uuid.uuid4(), "worker", number), server.url, (), b"{}")
         client.transport.send(outgoing, done)
     eventually(lambda: len(replies) == 4)
     client.close()
@@ -153,7 +155,7 @@ def test_a_lost_lease_ends_a_look_up_and_a_connection_too() -> None:
         ]
         began = time.monotonic()
         for one in sent:
-            client.transport.abort(one.outgoing.lease)
+            client.transport.abort_request(one.outgoing.lease)
         assert [one.reply().message for one in sent] == ["lease lost"] * 2
         assert time.monotonic() - began < 2
     hangs.set()
@@ -167,7 +169,7 @@ def test_a_defect_in_the_loop_is_no_end_to_it(
     client = made(resolving({}))
     monkeypatch.setattr(base, "_PAUSE_AFTER_ERROR_SECONDS", 0.01)
     broken = [True]
-    turn = NativeTransport._turn  # noqa: SLF001
+    turn = NativeTransport._run_loop_iteration  # noqa: SLF001
 
     def breaking(transport: NativeTransport) -> None:
         if broken:
@@ -175,7 +177,7 @@ def test_a_defect_in_the_loop_is_no_end_to_it(
             raise RuntimeError("of the test")
         turn(transport)
 
-    monkeypatch.setattr(NativeTransport, "_turn", breaking)
+    monkeypatch.setattr(NativeTransport, "_run_loop_iteration", breaking)
     assert client.post(server.url).status == 200
     client.close()
     assert "transport.turn_failed" in caplog.text
@@ -255,7 +257,9 @@ def test_a_session_does_not_outlive_its_failure(serve, authority, trusted, failu
 def test_handshakes_are_timed_for_their_pace(serve, valid, trusted, monkeypatch):
     client = made(resolving({}), trust=trusted)
     noted = []
-    monkeypatch.setattr(HandshakeRateLimiter, "note", lambda _, seconds: noted.append(seconds))
+    monkeypatch.setattr(
+        HandshakeRateLimiter, "record_handshake_time", lambda _, seconds: noted.append(seconds)
+    )
     server = serve(answering(OK), tls=valid)
     replies = [client.post(server.url) for _ in range(2)]
     client.close()

@@ -33,11 +33,11 @@ def host(serve, valid, go):
 @pytest.fixture
 def client(make_client, trusted, monkeypatch):
     """A client that has just spent ten minutes on a handshake."""
-    monkeypatch.setattr(connection_queues, "MAX_WAIT_SECONDS", 0.01)
-    monkeypatch.setattr(handshake_limit, "MAX_WAIT_SECONDS", 600)
+    monkeypatch.setattr(connection_queues, "MAX_CONNECTION_WAIT_SECONDS", 0.01)
+    monkeypatch.setattr(handshake_limit, "MAX_WAIT_FOR_HANDSHAKE_SECONDS", 600)
     client = make_client(trust=trusted)
-    client.transport.pace.note(600)
-    assert client.transport.pace.admit(time.monotonic())
+    client.transport.pace.record_handshake_time(600)
+    assert client.transport.pace.try_start_handshake(time.monotonic())
     return client
 
 
@@ -66,7 +66,7 @@ def test_a_waiting_request_connects_once_there_is_time(client, host):
 
 
 def test_no_request_waits_longer_than_the_limit(client, host, monkeypatch):
-    monkeypatch.setattr(handshake_limit, "MAX_WAIT_SECONDS", 0.05)
+    monkeypatch.setattr(handshake_limit, "MAX_WAIT_FOR_HANDSHAKE_SECONDS", 0.05)
     busy = host()
     held = hold(client, busy)
     assert (client.post(busy.url).status, held.is_done) == (200, False)
@@ -82,8 +82,9 @@ def test_plain_http_never_waits(client, host):
 def test_handshakes_get_their_share_of_the_time(cost):
     bucket = handshake_limit.HandshakeRateLimiter()
     for _ in range(200):
-        bucket.note(cost)
-    admitted = sum(bucket.admit(1 + tick / 10_000) for tick in range(100_000))
+        bucket.record_handshake_time(cost)
+    admitted = sum(bucket.try_start_handshake(1 + tick / 10_000) for tick in range(100_000))
     assert admitted * cost == pytest.approx(
-        10 * handshake_limit.MAX_THREAD_TIME_FRACTION + handshake_limit.BURST_SECONDS, rel=0.01
+        10 * handshake_limit.MAX_HANDSHAKE_TIME_FRACTION + handshake_limit.HANDSHAKE_BURST_SECONDS,
+        rel=0.01,
     )

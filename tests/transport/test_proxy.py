@@ -81,7 +81,7 @@ def test_bypassed_hosts_are_reached_directly(make_client, serve):
     )
     assert reply.status == 200
     hosts = ("test", "a.b.test.", "exact.example", "latest", "not.exact.example")
-    assert [proxy.serves(host) for host in hosts] == [False, False, False, True, True]
+    assert [proxy.is_used_for_host(host) for host in hosts] == [False, False, False, True, True]
 
 
 @pytest.mark.programs

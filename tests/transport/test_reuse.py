@@ -43,10 +43,12 @@ def test_a_connection_that_only_the_library_gave_up_costs_no_attempt(
 ) -> None:
     blind = SimpleNamespace(register=lambda *_: None, poll=lambda _: [])
     monkeypatch.setattr(call, "select", SimpleNamespace(poll=lambda: blind, POLLIN=select.POLLIN))
-    monkeypatch.setattr(call.Call, "keeps_connection", lambda _: True)
-    watch = client.transport.watch
+    monkeypatch.setattr(call.Call, "allows_connection_reuse", lambda _: True)
+    watch = client.transport.set_socket_events
     monkeypatch.setattr(
-        client.transport, "watch", lambda each, events: watch(each, events if each.call else 0)
+        client.transport,
+        "set_socket_events",
+        lambda each, events: watch(each, events if each.call else 0),
     )
 
     def play(peer: Peer) -> None:

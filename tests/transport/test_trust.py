@@ -20,7 +20,7 @@ from fencepost.client import Fencepost
 from fencepost.errors import FencepostError
 from fencepost.worker import smtp
 from fencepost.worker.transport import tls
-from fencepost.worker.transport.forwarding import forward
+from fencepost.worker.transport.forwarding import forward_request
 from fencepost.worker.transport.resolver import Resolver
 from support.transports import RULES, TRANSPORTS, Client
 from support.waiting import eventually
@@ -64,7 +64,7 @@ def accepts(serve, settings, tmp_path, monkeypatch):
     """Return whether a client talks to a host that has a home-made certificate for a name."""
     look_up = socket.getaddrinfo
     monkeypatch.setattr(socket, "getaddrinfo", lambda _, *a, **k: look_up("127.0.0.1", *a, **k))
-    monkeypatch.setattr(tls, "_shared_context", tls.tls_context)
+    monkeypatch.setattr(tls, "_cached_tls_context", tls.create_tls_context)
     monkeypatch.setenv("no_proxy", "*")
     for name in ("REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE"):
         monkeypatch.delenv(name, raising=False)
@@ -72,7 +72,7 @@ def accepts(serve, settings, tmp_path, monkeypatch):
     def connect(kind, url):
         match kind:
             case "listen":
-                forward(url, {}, b"", deadline=10)
+                forward_request(url, {}, b"", deadline=10)
             case "mail":
                 smtp.send(url.replace("https", "smtps"), EmailMessage(), domain="shop.test")
             case "api":

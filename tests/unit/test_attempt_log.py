@@ -52,9 +52,9 @@ def ended(
 
 def test_each_attempt_is_a_line_with_its_own_time_and_level(written: io.StringIO) -> None:
     log = AttemptLog()
-    log.note(*ended(7, Cause.SUCCEED))
-    log.note(*ended(8, Cause.RETRY, ErrorClass.TIMEOUT))
-    log.write()
+    log.buffer_attempt(*ended(7, Cause.SUCCEED))
+    log.buffer_attempt(*ended(8, Cause.RETRY, ErrorClass.TIMEOUT))
+    log.flush_to_log()
     first, second = written.getvalue().splitlines()
     for line in (first, second):
         at, level, event = line.split()[:3]
@@ -66,11 +66,11 @@ def test_each_attempt_is_a_line_with_its_own_time_and_level(written: io.StringIO
 
 def test_nothing_is_written_before_it_is_asked_for_nor_twice(written: io.StringIO) -> None:
     log = AttemptLog()
-    log.note(*ended(1, Cause.SUCCEED))
+    log.buffer_attempt(*ended(1, Cause.SUCCEED))
     assert not written.getvalue()
-    log.write()
+    log.flush_to_log()
     once = written.getvalue()
-    log.write()
+    log.flush_to_log()
     assert written.getvalue() == once
     assert "secret" not in once
 

@@ -10,9 +10,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from compare import cells
 
-from fencepost.bench.caller import Caller, CallError
-from fencepost.bench.responder import split_messages
-from fencepost.bench.results import LatencyPercentiles, Plan
+from fencepost.bench.caller import ApiCaller, ApiCallError
+from fencepost.bench.responder import split_http_messages
+from fencepost.bench.results import BenchmarkPlan, LatencyPercentiles
 
 ACCEPTED = b"HTTP/1.1 202 Accepted\r\nConnection: close\r\nContent-Length: 2\r\n\r\n{}"
 
@@ -26,7 +26,7 @@ def calling(respond):
     with ThreadingHTTPServer(("127.0.0.1", 0), Api) as api:
         threading.Thread(target=api.serve_forever, args=(0.01,)).start()
         try:
-            with closing(Caller(api.server_port, "token")) as caller:
+            with closing(ApiCaller(api.server_port, "token")) as caller:
                 yield caller
         finally:
             api.shutdown()
@@ -43,7 +43,9 @@ def test_paced_calls_do_not_wait_for_earlier_ones():
         return ACCEPTED
 
     with calling(deliver) as caller:
-        latencies = caller.pace("events/a", {n: Plan().body(n) for n in range(3)}, rate=1000)
+        latencies = caller.measure_webhook_latency(
+            "events/a", {n: BenchmarkPlan().event_payload(n) for n in range(3)}, rate=1000
+        )
     assert len(latencies) == 3
     assert min(latencies) > 0
 
@@ -52,13 +54,13 @@ def test_paced_calls_do_not_wait_for_earlier_ones():
     ("response", "says"), [(ACCEPTED.replace(b"202", b"503"), "503"), (b"", "without responding")]
 )
 def test_a_failed_call_ends_the_run(response, says):
-    with calling(lambda _: response) as caller, pytest.raises(CallError, match=says):
-        caller.saturate("events/a", b"{}", connections=1, seconds=0.01)
+    with calling(lambda _: response) as caller, pytest.raises(ApiCallError, match=says):
+        caller.repeat_at_full_speed("events/a", b"{}", connections=1, seconds=0.01)
 
 
 def test_an_incomplete_message_stays_in_the_buffer():
     for cut in range(len(ACCEPTED)):
-        assert split_messages(ACCEPTED + ACCEPTED[:cut]) == ([ACCEPTED], ACCEPTED[:cut])
+        assert split_http_messages(ACCEPTED + ACCEPTED[:cut]) == ([ACCEPTED], ACCEPTED[:cut])
 
 
 def test_percentiles_are_by_nearest_rank():

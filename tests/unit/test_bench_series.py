@@ -28,24 +28,24 @@ RUN = SampleSeries(
 
 
 def test_the_steady_stretch_has_neither_start_nor_end() -> None:
-    even = RUN.steady()
-    assert even.per_second == pytest.approx(800 / 2)
+    even = RUN.steady_state()
+    assert even.requests_per_second == pytest.approx(800 / 2)
     assert even.cpu_us_per_request("worker") == pytest.approx(0.4 / 800 * 1e6)
 
 
 def test_all_of_it_has_both() -> None:
-    assert RUN.per_second == pytest.approx(1000 / 9)
+    assert RUN.requests_per_second == pytest.approx(1000 / 9)
     assert RUN.cpu_us_per_request("worker") == pytest.approx(9000)
 
 
 def test_a_run_of_one_leap_counts_as_a_whole() -> None:
     leap = SampleSeries(samples((0.0, 0, 0.0), (0.5, 1000, 0.1)), 1000)
-    assert leap.steady().per_second == pytest.approx(2000)
+    assert leap.steady_state().requests_per_second == pytest.approx(2000)
 
 
 def test_a_stretch_too_short_to_time_counts_as_a_whole() -> None:
     short = SampleSeries(samples((0.0, 0, 0.0), (0.5, 200, 0.1), (0.55, 1000, 0.1)), 1000)
-    assert short.steady().cpu_us_per_request("worker") == pytest.approx(100)
+    assert short.steady_state().cpu_us_per_request("worker") == pytest.approx(100)
 
 
 def test_a_share_is_the_first_sample_that_reaches_it() -> None:
@@ -56,5 +56,5 @@ def test_a_share_is_the_first_sample_that_reaches_it() -> None:
 def test_what_nobody_measured_or_did_has_no_figure() -> None:
     assert RUN.cpu_us_per_request("store") is None
     nothing = SampleSeries(samples((0.0, 0, 0.0), (1.0, 0, 0.1)), 1000)
-    assert nothing.per_second is None
+    assert nothing.requests_per_second is None
     assert nothing.cpu_us_per_request("worker") is None

@@ -8,13 +8,13 @@ from uuid import uuid4
 import pytest
 
 from fencepost.models import Lease
-from fencepost.store.sending.leases import START_CURSOR, ClaimedDelivery, ClaimResult
+from fencepost.store.sending.leases import FIRST_CLAIM_CURSOR, ClaimedDelivery, ClaimResult
 from fencepost.store.sending.workers import SlowdownCause
 from fencepost.worker.in_flight import (
     BOOST_IDLE_EXPIRY_SECONDS,
     MAX_BOOSTED_CONCURRENCY,
+    MAX_UNBOOSTED_CONCURRENCY,
     SLOWDOWN_EXPIRY_SECONDS,
-    USUAL_CONCURRENCY,
     InFlight,
 )
 
@@ -31,25 +31,25 @@ class Backlog:
         )
 
     def claim(self, sub, due=1000, behind=()):
-        room = self.in_flight.room(due)
+        room = self.in_flight.available_capacity(due)
         count = min(room.slots, room.shares.get(sub, room.share) - room.held.get(sub, 0))
         leases = [Lease(uuid4(), "w", 1) for _ in range(count)]
         rows = tuple(
             ClaimedDelivery(one, sub, "a", sub, 0, 0, 5, None, is_suspect=False) for one in leases
         )
         claims = ClaimResult(
-            rows, datetime.now(UTC), 1, START_CURSOR, {}, None, None, behind=frozenset(behind)
+            rows, datetime.now(UTC), 1, FIRST_CLAIM_CURSOR, {}, None, None, behind=frozenset(behind)
         )
-        self.in_flight.take(claims, until=0)
+        self.in_flight.register_claim_and_limits(claims, until=0)
         return leases
 
     def rounds(self, count=20, latency=lambda _: 200, *, sub=SUB, due=1000):
         sizes = []
         for _ in range(count):
             leases = self.claim(sub, due)
-            self.in_flight.drop(leases)
+            self.in_flight.remove_leases(leases)
             for _ in leases:
-                self.in_flight.learn(sub, None, latency_ms=latency(len(leases)))
+                self.in_flight.adapt_concurrency(sub, None, latency_ms=latency(len(leases)))
             sizes.append(len(leases))
         return sizes
 
@@ -62,7 +62,7 @@ def test_a_share_grows_to_its_bound_while_latency_is_flat():
 
 
 @pytest.mark.parametrize(
-    ("ms_each", "maximum"), [(10, USUAL_CONCURRENCY), (1, 2 * USUAL_CONCURRENCY)]
+    ("ms_each", "maximum"), [(10, MAX_UNBOOSTED_CONCURRENCY), (1, 2 * MAX_UNBOOSTED_CONCURRENCY)]
 )
 def test_a_receiver_that_queues_requests_is_not_flooded(ms_each, maximum):
     assert max(Backlog().rounds(latency=lambda crowd: crowd * ms_each)) <= maximum
@@ -72,7 +72,7 @@ def test_a_boost_shrinks_when_latency_rises_and_that_is_no_slowdown():
     backlog = Backlog()
     backlog.rounds()
     assert backlog.rounds(6, lambda _: 900) == [400, 200, 100, 50, 32, 32]
-    assert backlog.in_flight.slowdowns() == {}
+    assert backlog.in_flight.slowed_down_subscriptions() == {}
 
 
 @pytest.mark.parametrize("share", [1, 32, 100])
@@ -84,7 +84,7 @@ def test_a_configured_share_is_reached_and_never_passed(share, latency):
 def test_a_share_that_is_not_used_does_not_grow():
     backlog = Backlog()
     backlog.rounds(due=20)
-    assert backlog.rounds(1) == [USUAL_CONCURRENCY]
+    assert backlog.rounds(1) == [MAX_UNBOOSTED_CONCURRENCY]
 
 
 @pytest.mark.parametrize(
@@ -93,8 +93,8 @@ def test_a_share_that_is_not_used_does_not_grow():
 def test_only_a_backlog_waits_until_half_its_share_is_free(behind, answered, claimed):
     backlog = Backlog()
     backlog.rounds()
-    backlog.in_flight.drop(backlog.claim(SUB, behind=behind)[:answered])
-    assert backlog.in_flight.has_enough_in_flight(SUB) is (claimed == 0)
+    backlog.in_flight.remove_leases(backlog.claim(SUB, behind=behind)[:answered])
+    assert backlog.in_flight.should_claims_skip(SUB) is (claimed == 0)
     assert len(backlog.claim(SUB)) == claimed
 
 
@@ -102,16 +102,16 @@ def test_a_boost_lapses_without_traffic():
     backlog = Backlog()
     backlog.rounds()
     backlog.now += BOOST_IDLE_EXPIRY_SECONDS + 1
-    assert backlog.rounds(1) == [USUAL_CONCURRENCY]
+    assert backlog.rounds(1) == [MAX_UNBOOSTED_CONCURRENCY]
 
 
 def test_a_failure_ends_a_boost_and_the_slowdown_ends_at_the_usual_share():
     backlog = Backlog()
     backlog.rounds()
-    backlog.in_flight.learn(SUB, SlowdownCause("http_4xx", 429, has_retry_after=False))
-    assert backlog.in_flight.slowdowns()[SUB].share == 16
+    backlog.in_flight.adapt_concurrency(SUB, SlowdownCause("http_4xx", 429, has_retry_after=False))
+    assert backlog.in_flight.slowed_down_subscriptions()[SUB].share == 16
     assert backlog.rounds(3) == [16, 32, 32]
-    assert backlog.in_flight.slowdowns() == {}
+    assert backlog.in_flight.slowed_down_subscriptions() == {}
     backlog.now += SLOWDOWN_EXPIRY_SECONDS
     assert backlog.rounds(2) == [32, 40]
 
@@ -122,8 +122,8 @@ def test_boosted_receivers_that_hang_one_after_another_leave_room():
         backlog.rounds(sub=sub)
         backlog.claim(sub)
         backlog.now += BOOST_IDLE_EXPIRY_SECONDS + 1
-    assert backlog.in_flight.slots_used == 500 + USUAL_CONCURRENCY
+    assert backlog.in_flight.slots_used == 500 + MAX_UNBOOSTED_CONCURRENCY
 
 
 def test_a_worker_with_few_slots_boosts_nobody():
-    assert max(Backlog(concurrency=64).rounds()) == USUAL_CONCURRENCY
+    assert max(Backlog(concurrency=64).rounds()) == MAX_UNBOOSTED_CONCURRENCY

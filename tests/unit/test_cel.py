@@ -10,10 +10,10 @@ from uuid import UUID
 import pytest
 
 from fencepost.errors import InvalidInputError
-from fencepost.expressions.functions import FUNCTIONS
-from fencepost.expressions.sandbox import Failed, InputEvent, Job, Matched
+from fencepost.expressions.functions import CEL_FUNCTIONS
+from fencepost.expressions.sandbox import EvaluationFailed, EvaluationJob, FilterMatched, InputEvent
 from fencepost.expressions.signatures import SIGNATURES
-from fencepost.subscriptions.spec import read_expression
+from fencepost.subscriptions.spec import parse_expression
 
 WEI = 10**21 + 1
 PAYLOAD = {
@@ -31,7 +31,7 @@ EVENT = InputEvent(
 def run(sandbox):
     """Save an expression, and evaluate it."""
     return lambda purpose, text, event=EVENT: sandbox.run(
-        [Job(purpose, read_expression(purpose, text), event)]
+        [EvaluationJob(purpose, parse_expression(purpose, text), event)]
     )[0]
 
 
@@ -117,14 +117,14 @@ def test_a_whole_payload_keeps_its_integers(run):
 )  # fmt: skip
 def test_what_has_no_right_value_fails_with_advice(run, text, message):
     result = run("transform", f"[{text}]")
-    assert isinstance(result, Failed)
+    assert isinstance(result, EvaluationFailed)
     assert message in result.message
     assert not any(value in result.message for value in ("SECRET", "4111", str(WEI)))
 
 
 def test_the_advice_for_null_works(run):
     text = "!(has(payload.coupon) && payload.coupon != null && payload.coupon.code == 'X')"
-    assert run("filter", text) == Matched()
+    assert run("filter", text) == FilterMatched()
 
 
 @pytest.mark.parametrize(
@@ -170,15 +170,15 @@ def test_the_advice_for_null_works(run):
 )
 def test_what_can_never_work_is_refused_on_saving(text, message):
     with pytest.raises(InvalidInputError) as refused:
-        read_expression("filter", text)
+        parse_expression("filter", text)
     assert message in str(refused.value)
 
 
 @pytest.mark.parametrize("text", ["{1: payload.a}", "[payload.a, 1.0 / 0.0]", "size(payload)"])
 def test_a_body_that_can_never_be_made_is_refused_on_saving(text):
     with pytest.raises(InvalidInputError):
-        read_expression("transform", text)
+        parse_expression("transform", text)
 
 
 def test_every_function_has_a_signature():
-    assert {name for name in FUNCTIONS if name[0] != "_"} <= SIGNATURES.keys()
+    assert {name for name in CEL_FUNCTIONS if name[0] != "_"} <= SIGNATURES.keys()

@@ -2,12 +2,12 @@
 
 import time
 
-from fencepost.client.connection import new_key
+from fencepost.client.connection import new_idempotency_key
 
 
 def test_they_differ_and_sort_by_time(monkeypatch):
     keys = []
     for millisecond in range(20):
         monkeypatch.setattr(time, "time_ns", lambda at=millisecond: at * 1_000_000)
-        keys += sorted([new_key(), new_key()])
+        keys += sorted([new_idempotency_key(), new_idempotency_key()])
     assert keys == sorted(set(keys))

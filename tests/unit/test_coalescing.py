@@ -47,9 +47,9 @@ def test_a_crowd_shares_an_answer_that_was_begun_after_all_had_asked(
 
     def ask() -> int:
         asked.append(work.begun)
-        return coalescer.ask("q", work)
+        return coalescer.run_or_join("q", work)
 
-    first = pool.submit(coalescer.ask, "q", work)
+    first = pool.submit(coalescer.run_or_join, "q", work)
     eventually(lambda: work.begun == 1)
     others = [pool.submit(ask) for _ in range(CROWD - 1)]
     work.let.set()
@@ -60,9 +60,9 @@ def test_a_crowd_shares_an_answer_that_was_begun_after_all_had_asked(
 
 def test_questions_do_not_wait_for_each_other(pool: ThreadPoolExecutor) -> None:
     coalescer, work = Coalescer[int](lambda: 0), Work()
-    slow = pool.submit(coalescer.ask, "slow", work)
+    slow = pool.submit(coalescer.run_or_join, "slow", work)
     eventually(lambda: work.begun == 1)
-    assert coalescer.ask("quick", lambda: 7) == 7
+    assert coalescer.run_or_join("quick", lambda: 7) == 7
     work.let.set()
     assert slow.result(LIMIT) == 1
 
@@ -70,5 +70,5 @@ def test_questions_do_not_wait_for_each_other(pool: ThreadPoolExecutor) -> None:
 def test_who_asks_after_a_failure_is_answered() -> None:
     coalescer = Coalescer[int](lambda: 0)
     with pytest.raises(ZeroDivisionError):
-        coalescer.ask("q", lambda: 1 // 0)
-    assert coalescer.ask("q", lambda: 1) == 1
+        coalescer.run_or_join("q", lambda: 1 // 0)
+    assert coalescer.run_or_join("q", lambda: 1) == 1

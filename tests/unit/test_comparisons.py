@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fencepost.expressions.comparisons import evaluate_simple_filter
-from fencepost.expressions.sandbox import MATCHED_RESULT, InputEvent, Job, Rejected
+from fencepost.expressions.sandbox import MATCHED_RESULT, EvaluationJob, FilterRejected, InputEvent
 
 VALUES = [
     0,
@@ -43,7 +43,7 @@ payloads = values | st.fixed_dictionaries(
 
 def job(text, payload=b"{}", *, event_type="invoice.paid", tenant="a"):
     at = datetime(2026, 1, 1, tzinfo=UTC)
-    return Job("filter", text, InputEvent(UUID(int=1), event_type, tenant, at, payload))
+    return EvaluationJob("filter", text, InputEvent(UUID(int=1), event_type, tenant, at, payload))
 
 
 def disagreements(sandbox, jobs):
@@ -72,7 +72,7 @@ def test_conditions_together_agree_with_the_evaluator(sandbox, parts, bodies):
 
 def test_the_first_false_condition_is_named_as_it_was_written():
     text = 'event.type.startsWith("invoice.") && payload.b.a  >  1 && payload.a == 1'
-    assert evaluate_simple_filter(job(text, b'{"a": 2, "b": {"a": 1}}')) == Rejected(
+    assert evaluate_simple_filter(job(text, b'{"a": 2, "b": {"a": 1}}')) == FilterRejected(
         "payload.b.a  >  1"
     )
     assert evaluate_simple_filter(job(text, b'{"a": 1, "b": {"a": 2}}')) == MATCHED_RESULT

@@ -22,33 +22,33 @@ positions = st.builds(
 @pytest.mark.slow
 @given(positions, st.text(max_size=30))
 def test_a_position_comes_back_as_it_was_written(position: KeysetPosition, scope: str) -> None:
-    text = CURSORS.write(position, scope=scope)
-    assert CURSORS.read(text, scope=scope, field="after") == position
+    text = CURSORS.encode(position, scope=scope)
+    assert CURSORS.decode(text, scope=scope, field="after") == position
 
 
 def test_no_position_is_no_text() -> None:
-    assert CURSORS.write(None, scope="s") is None
-    assert CURSORS.read(None, scope="s", field="after") is None
+    assert CURSORS.encode(None, scope="s") is None
+    assert CURSORS.decode(None, scope="s", field="after") is None
 
 
 @pytest.mark.bad_input(74)
 @given(positions, st.integers(0, 1000), st.integers(1, 255))
 def test_an_altered_cursor_is_refused(position: KeysetPosition, place: int, change: int) -> None:
-    text = CURSORS.write(position, scope="s")
+    text = CURSORS.encode(position, scope="s")
     assert text is not None
     place %= len(text)
     altered = text[:place] + chr(ord(text[place]) ^ change) + text[place + 1 :]
     with pytest.raises(InvalidInputError) as caught:
-        CURSORS.read(altered, scope="s", field="before")
+        CURSORS.decode(altered, scope="s", field="before")
     assert caught.value.field == "before"
 
 
 def test_a_cursor_of_another_filter_or_installation_is_refused() -> None:
-    text = CURSORS.write(KeysetPosition(uuid4()), scope="one")
+    text = CURSORS.encode(KeysetPosition(uuid4()), scope="one")
     with pytest.raises(InvalidInputError):
-        CURSORS.read(text, scope="other", field="after")
+        CURSORS.decode(text, scope="other", field="after")
     with pytest.raises(InvalidInputError):
-        CursorCodec(b"another secret").read(text, scope="one", field="after")
+        CursorCodec(b"another secret").decode(text, scope="one", field="after")
 
 
 @pytest.mark.parametrize(
@@ -56,11 +56,11 @@ def test_a_cursor_of_another_filter_or_installation_is_refused() -> None:
 )
 def test_garbage_is_refused(text: str) -> None:
     with pytest.raises(InvalidInputError):
-        CURSORS.read(text, scope="s", field="after")
+        CURSORS.decode(text, scope="s", field="after")
 
 
 def test_a_position_keeps_its_microseconds_in_any_zone() -> None:
     at = datetime(2026, 11, 30, 18, 55, 1, 123457, tzinfo=timezone(timedelta(hours=2)))
-    text = CURSORS.write(KeysetPosition(UUID(int=1), at), scope="s")
-    found = CURSORS.read(text, scope="s", field="after")
+    text = CURSORS.encode(KeysetPosition(UUID(int=1), at), scope="s")
+    found = CURSORS.decode(text, scope="s", field="after")
     assert found == KeysetPosition(UUID(int=1), at.astimezone(UTC))

@@ -100,7 +100,7 @@ def test_reserved_headers_are_refused_in_any_case(name: str) -> None:
 
 def test_the_chosen_signature_header_is_reserved() -> None:
     check_headers({"Stripe-Signature": "v"})
-    refused({"sTRIPE-sIGNATURE": "v"}, ours=["Stripe-Signature"])
+    refused({"sTRIPE-sIGNATURE": "v"}, reserved_names=["Stripe-Signature"])
     check_headers({"X-Other": "v"}, reserved_names=["Stripe-Signature"])
 
 

@@ -33,7 +33,7 @@ def test_the_dashboard_does_not_start_without_its_waiting_room(monkeypatch, caps
     (cap,) = (each.version for each in ALLOWED["gunicorn"] if each.operator == "<")
     monkeypatch.setattr(gunicorn, "version_info", (*Version(cap).release, 0))
     monkeypatch.setattr(dashboard.logs, "install_stderr_logging", lambda _level: None)
-    monkeypatch.setattr(dashboard.processes, "leave", lambda: None)
+    monkeypatch.setattr(dashboard.processes, "flush_or_discard_stderr", lambda: None)
     monkeypatch.setattr(dashboard, "load_startup_settings", lambda: pytest.fail("it starts"))
     assert dashboard.main() == 2
     assert f"pip install 'gunicorn<{cap}'" in capsys.readouterr().err

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fencepost.subscriptions.egress import read_address, reason_blocked
+from fencepost.subscriptions.egress import parse_ip_address, reason_blocked
 
 FORBIDDEN_RANGES = [
     "0.0.0.0/8",
@@ -167,7 +167,7 @@ def test_a_metadata_service_is_exempt_only_when_named_alone(address: str) -> Non
     everything = [ip_network("0.0.0.0/0"), ip_network("::/0")]
     assert reason_blocked(address) == "a cloud metadata service"
     assert reason_blocked(address, allow_networks=everything) == "a cloud metadata service"
-    found = read_address(address)
+    found = parse_ip_address(address)
     assert found is not None
     assert reason_blocked(address, allow_networks=[ip_network(found)]) is None
 

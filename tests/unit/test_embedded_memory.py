@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from fencepost.local.postgres import shared_buffers
+from fencepost.local.postgres import shared_buffers_setting
 
 
 @pytest.mark.parametrize(
@@ -17,10 +17,10 @@ def test_a_container_gives_an_eighth_of_its_memory(
 ) -> None:
     told = tmp_path / "memory.max"
     told.write_text(f"{limit}\n")
-    assert shared_buffers(told) == expected
+    assert shared_buffers_setting(told) == expected
 
 
 def test_without_a_limit_the_machine_decides(tmp_path: Path) -> None:
     unlimited = tmp_path / "memory.max"
     unlimited.write_text("max\n")
-    assert shared_buffers(unlimited) == shared_buffers(tmp_path / "nothing")
+    assert shared_buffers_setting(unlimited) == shared_buffers_setting(tmp_path / "nothing")

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from fencepost.errors import InvalidInputError
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.urls import Endpoint, addresses_without_dns, check_url
-from fencepost.text import mask_path, mask_url
+from fencepost.text import mask_url, mask_url_path
 
 LOOPBACK = (ip_network("127.0.0.0/8"),)
 
@@ -348,7 +348,7 @@ def test_a_name_of_this_machine_has_the_addresses_that_are_allowed() -> None:
 
 
 def test_masking_keeps_the_number_of_segments() -> None:
-    assert mask_path("//a//0123456789/") == "//a//***/"
+    assert mask_url_path("//a//0123456789/") == "//a//***/"
 
 
 @pytest.mark.parametrize(

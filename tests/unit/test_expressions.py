@@ -16,18 +16,18 @@ from fencepost.errors import InvalidInputError
 from fencepost.expressions import sandbox as sandboxes
 from fencepost.expressions.sandbox import (
     TOO_SLOW_RESULT,
-    Failed,
+    EvaluationFailed,
+    EvaluationJob,
+    EvaluationPostponed,
+    FilterMatched,
+    FilterRejected,
     InputEvent,
-    Job,
-    Matched,
-    Postponed,
-    Rejected,
     Sandbox,
     TransformedBody,
 )
 from fencepost.expressions.source import find_fields_used
 from fencepost.subscriptions import chat
-from fencepost.subscriptions.spec import read_expression
+from fencepost.subscriptions.spec import parse_expression
 from support.waiting import eventually
 
 INVOICE = {"id": "in_1", "total": 120, "card": "SECRET", "lines": [{"qty": 2}], "note": None}
@@ -42,31 +42,33 @@ def subject(payload=INVOICE, event_type="invoice.paid"):
 
 @pytest.fixture
 def run(sandbox):
-    return lambda purpose, text, *args: sandbox.run([Job(purpose, text, subject(*args))])[0]
+    return lambda purpose, text, *args: sandbox.run([EvaluationJob(purpose, text, subject(*args))])[
+        0
+    ]
 
 
 @pytest.mark.parametrize(
     ("text", "result"),
     [
-        ('payload.total > 100 && event.type.startsWith("invoice.")', Matched()),
-        ('payload.total > 99.5 && event.tenant == "acme"', Matched()),
-        ("true && payload.total > 500 // big\n && false", Rejected("payload.total > 500")),
-        ('payload.id == "a && b" && true', Rejected('payload.id == "a && b"')),
-        ("false && true || true", Matched()),
-        ("false && true ? false : true", Matched()),
-        ("(true && false) && true", Rejected("(true && false)")),
-        ("payload.gone > 1 && has(payload.gone)", Rejected("has(payload.gone)")),
-        ("payload.lines.exists(l, l.qty > 1 && l.qty < 3)", Matched()),
-        ('payload["total"] == 120 && size(payload) == 5 && payload.size() == 5', Matched()),
-        ('string(has(payload.id)) == "true"', Matched()),
-        ("has(payload.event) && payload.event.name == 'a'", Rejected("has(payload.event)")),
-        ("payload.note == null && has(payload.note)", Matched()),
-        ('event.time > timestamp("2026-01-01T00:00:00Z")', Matched()),
-        ('payload.id.upperAscii().split("_")[0] == "IN" && math.abs(-1) == 1', Matched()),
+        ('payload.total > 100 && event.type.startsWith("invoice.")', FilterMatched()),
+        ('payload.total > 99.5 && event.tenant == "acme"', FilterMatched()),
+        ("true && payload.total > 500 // big\n && false", FilterRejected("payload.total > 500")),
+        ('payload.id == "a && b" && true', FilterRejected('payload.id == "a && b"')),
+        ("false && true || true", FilterMatched()),
+        ("false && true ? false : true", FilterMatched()),
+        ("(true && false) && true", FilterRejected("(true && false)")),
+        ("payload.gone > 1 && has(payload.gone)", FilterRejected("has(payload.gone)")),
+        ("payload.lines.exists(l, l.qty > 1 && l.qty < 3)", FilterMatched()),
+        ('payload["total"] == 120 && size(payload) == 5 && payload.size() == 5', FilterMatched()),
+        ('string(has(payload.id)) == "true"', FilterMatched()),
+        ("has(payload.event) && payload.event.name == 'a'", FilterRejected("has(payload.event)")),
+        ("payload.note == null && has(payload.note)", FilterMatched()),
+        ('event.time > timestamp("2026-01-01T00:00:00Z")', FilterMatched()),
+        ('payload.id.upperAscii().split("_")[0] == "IN" && math.abs(-1) == 1', FilterMatched()),
     ],
 )
 def test_a_filter_names_the_condition_that_decided(run, text, result):
-    assert read_expression("filter", text) == text
+    assert parse_expression("filter", text) == text
     assert run("filter", text) == result
 
 
@@ -97,7 +99,7 @@ def test_only_the_fields_that_an_expression_names_are_read(text, fields):
     ],
 )
 def test_a_payload_is_json_or_else_text_or_bytes(run, payload, text):
-    assert run("filter", text, payload) == Matched()
+    assert run("filter", text, payload) == FilterMatched()
 
 
 @pytest.mark.parametrize(
@@ -140,7 +142,7 @@ def test_a_transformation_gives_json_or_text(run, text, content_type, data):
 )
 def test_a_failure_names_the_fix_and_nothing_of_the_payload(run, purpose, text, message):
     result = run(purpose, text)
-    assert isinstance(result, Failed)
+    assert isinstance(result, EvaluationFailed)
     assert message in result.message
     assert "SECRET" not in result.message
     assert "120" not in result.message
@@ -168,16 +170,16 @@ def test_a_failure_names_the_fix_and_nothing_of_the_payload(run, purpose, text, 
 )
 def test_a_wrong_expression_is_refused_when_saved(purpose, text, message):
     with pytest.raises(InvalidInputError) as caught:
-        read_expression(purpose, text)
+        parse_expression(purpose, text)
     assert caught.value.field == purpose
     assert message in str(caught.value)
 
 
 def test_saving_tidies_what_forms_and_editors_add():
-    assert read_expression("filter", " true &&\r\n\ttrue\r\n") == "true &&\n\ttrue"
-    assert read_expression("filter", " ") is None
-    assert read_expression("transform", "Slack") == "slack"
-    assert read_expression("transform", "payload") == "payload"
+    assert parse_expression("filter", " true &&\r\n\ttrue\r\n") == "true &&\n\ttrue"
+    assert parse_expression("filter", " ") is None
+    assert parse_expression("transform", "Slack") == "slack"
+    assert parse_expression("transform", "payload") == "payload"
 
 
 @pytest.mark.linux  # elsewhere, nothing limits its ten gigabytes
@@ -185,11 +187,13 @@ def test_an_expression_that_takes_too_much_fails_alone(sandbox):
     huge = "payload.s.replace('x', payload.s) == ''"  # ten gigabytes
     wide = "payload.s.replace('x', '12345678901')"
     event = subject(NUMBERS | {"s": "x" * 100_000})
-    jobs = [Job("filter", text, event) for text in ("true", SLOW, "false", huge, "true")]
-    first, slow, third, large, fifth, long = sandbox.run([*jobs, Job("transform", wide, event)])
-    assert (first, third, fifth) == (Matched(), Rejected("false"), Matched())
+    jobs = [EvaluationJob("filter", text, event) for text in ("true", SLOW, "false", huge, "true")]
+    first, slow, third, large, fifth, long = sandbox.run(
+        [*jobs, EvaluationJob("transform", wide, event)]
+    )
+    assert (first, third, fifth) == (FilterMatched(), FilterRejected("false"), FilterMatched())
     assert "longer than 100 ms" in slow.message
-    assert isinstance(large, Failed)
+    assert isinstance(large, EvaluationFailed)
     assert "larger than 1,048,576 bytes" in long.message
 
 
@@ -197,70 +201,80 @@ def test_an_expression_that_takes_too_much_fails_alone(sandbox):
     ("text", "payload"), [(SLOW, NUMBERS), ("'x' in payload", {"lines": [{"n": 0}] * 200_000})]
 )
 def test_a_short_limit_stops_an_expression_and_the_loading_of_its_payload(sandbox, text, payload):
-    jobs = [Job("filter", text, subject(payload)), Job("filter", "true", subject())]
-    assert sandbox.run_some(jobs, limit=0.002, spare=0.002) == [(TOO_SLOW_RESULT, 0.002)]
-    assert sandbox.run(jobs[1:]) == [Matched()]
+    jobs = [
+        EvaluationJob("filter", text, subject(payload)),
+        EvaluationJob("filter", "true", subject()),
+    ]
+    assert sandbox.run_within_time_budget(jobs, limit=0.002, spare=0.002) == [
+        (TOO_SLOW_RESULT, 0.002)
+    ]
+    assert sandbox.run(jobs[1:]) == [FilterMatched()]
 
 
 def test_jobs_for_one_event_each_see_their_own_fields(sandbox):
     event = subject()
     texts = ["payload.total > 1", "payload.id != ''", "size(payload) == 5", "payload.total > 1"]
-    assert sandbox.run([Job("filter", text, event) for text in texts]) == [Matched()] * 4
+    assert (
+        sandbox.run([EvaluationJob("filter", text, event) for text in texts])
+        == [FilterMatched()] * 4
+    )
 
 
 def test_a_batch_ends_when_its_time_is_spent(sandbox):
-    job = Job("filter", "payload.n.all(a, a >= 0)", subject(NUMBERS))
-    assert [result for result, _ in sandbox.run_some([job] * 50, budget=0)] == [Matched()]
-    assert sandbox.run([job._replace(text="false")]) == [Rejected("false")]
+    job = EvaluationJob("filter", "payload.n.all(a, a >= 0)", subject(NUMBERS))
+    assert [result for result, _ in sandbox.run_within_time_budget([job] * 50, budget=0)] == [
+        FilterMatched()
+    ]
+    assert sandbox.run([job._replace(text="false")]) == [FilterRejected("false")]
 
 
 def test_large_payloads_go_in_several_messages(sandbox):
     events = [subject({"n": n, "s": "x" * 1_000_000}) for n in range(10)]
-    results = sandbox.run([Job("transform", "[payload.n]", event) for event in events])
+    results = sandbox.run([EvaluationJob("transform", "[payload.n]", event) for event in events])
     assert [result.data for result in results] == [b"[%d]" % n for n in range(10)]
 
 
 @pytest.mark.slow
 def test_a_process_that_was_killed_is_replaced_and_never_had_our_keys(monkeypatch):
     monkeypatch.setenv("FENCEPOST_KEYS", "key1:SECRET")
-    job = Job("filter", "true", subject())
+    job = EvaluationJob("filter", "true", subject())
     with closing(Sandbox()) as sandbox:
-        assert sandbox.run([job]) == [Matched()]
-        (child,) = sandbox._running  # noqa: SLF001
+        assert sandbox.run([job]) == [FilterMatched()]
+        (child,) = sandbox._processes  # noqa: SLF001
         pid = child._process.pid  # noqa: SLF001
         with open(f"/proc/{pid}/environ", "rb") as environ:  # noqa: PTH123
             assert b"SECRET" not in environ.read()
         os.kill(pid, signal.SIGKILL)
         eventually(lambda: not child.is_running)
-        assert sandbox.run([job]) == [Matched()]
+        assert sandbox.run([job]) == [FilterMatched()]
 
 
 @pytest.mark.slow
 def test_a_fork_that_is_killed_from_outside_fails_no_expression():
-    job = Job("filter", SLOW, subject(NUMBERS))
+    job = EvaluationJob("filter", SLOW, subject(NUMBERS))
     with closing(Sandbox()) as sandbox, ThreadPoolExecutor() as pool:
         sandbox.run([job._replace(text="true")])
-        pid = sandbox._running[0]._process.pid  # noqa: SLF001
+        pid = sandbox._processes[0]._process.pid  # noqa: SLF001
         fork = int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
-        answer = pool.submit(sandbox.run_some, [job], limit=600)
+        answer = pool.submit(sandbox.run_within_time_budget, [job], limit=600)
         eventually(lambda: "running" in Path(f"/proc/{fork}/status").read_text())
         os.kill(fork, signal.SIGKILL)
-        assert [type(result) for result, _ in answer.result()] == [Postponed]
-        assert sandbox.run([job._replace(text="true")]) == [Matched()]
+        assert [type(result) for result, _ in answer.result()] == [EvaluationPostponed]
+        assert sandbox.run([job._replace(text="true")]) == [FilterMatched()]
 
 
 def test_without_its_process_nothing_fails_for_good(monkeypatch):
     monkeypatch.setattr(sandboxes.sys, "executable", shutil.which("false"))
     with closing(Sandbox()) as sandbox:
-        assert {type(one) for one in sandbox.run([Job("filter", "true", subject())] * 2)} == {
-            Postponed
-        }
+        assert {
+            type(one) for one in sandbox.run([EvaluationJob("filter", "true", subject())] * 2)
+        } == {EvaluationPostponed}
 
 
 @pytest.mark.parametrize("payload", [{"a": "``` <!channel> @everyone &"}, "x" * 50_000, b"\xff"])
 def test_chat_messages_keep_a_payload_as_text_within_each_service_s_limit(run, payload):
     slack, teams, discord = (
-        json.loads(run("transform", chat.transform_expression(name), payload).data)
+        json.loads(run("transform", chat.resolve_transform(name), payload).data)
         for name in chat.BODY_TEMPLATES
     )
     assert "<" not in slack["text"]

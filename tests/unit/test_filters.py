@@ -25,7 +25,7 @@ def read(**params: str | list[str]) -> DeliveryFilter:
 def test_no_parameter_means_everything() -> None:
     assert read() == DeliveryFilter()
     assert read().to_params() == {}
-    assert read().in_words() == "everything"
+    assert read().describe() == "everything"
 
 
 def test_every_parameter_is_read_and_written_back() -> None:
@@ -193,7 +193,7 @@ def test_an_offset_counts_though_its_plus_became_a_space(text: str) -> None:
 def test_relative_bounds_are_pinned_to_a_clock() -> None:
     found = read(from_="-24h", to="-90s")
     assert found.has_relative_time
-    pinned = found.pinned(NOW)
+    pinned = found.with_absolute_times(NOW)
     assert (pinned.since, pinned.until) == (
         NOW - timedelta(days=1),
         NOW - timedelta(seconds=90),
@@ -203,9 +203,9 @@ def test_relative_bounds_are_pinned_to_a_clock() -> None:
 
 
 def test_dead_letters_alone_are_listed_by_entry() -> None:
-    assert read(state="dlq").is_by_entry
-    assert not read(state=["dlq", "retried"]).is_by_entry
-    assert not read().is_by_entry
+    assert read(state="dlq").is_sorted_by_dlq_time
+    assert not read(state=["dlq", "retried"]).is_sorted_by_dlq_time
+    assert not read().is_sorted_by_dlq_time
 
 
 def test_a_bulk_action_without_states_means_the_dlq() -> None:
@@ -239,7 +239,7 @@ def test_in_json_a_value_may_stand_alone_and_a_number_be_one() -> None:
 
 
 def test_a_filter_says_itself_in_words() -> None:
-    assert read(state="dlq", err=["dns", "tls"]).in_words() == "state dlq, err dns or tls"
+    assert read(state="dlq", err=["dns", "tls"]).describe() == "state dlq, err dns or tls"
 
 
 @given(

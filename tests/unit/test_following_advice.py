@@ -35,10 +35,10 @@ def test_a_private_endpoint_is_allowed_in_one_step_and_others_stay_allowed(origi
     }
     url = f"{origin}:3000/hooks"
     rules = Settings.load(environ).endpoint_rules
-    assert "FENCEPOST" not in refusal_of(check_url, url, rules.for_customers())
-    message = refusal_of(check_url, url, rules.of(tenant))
+    assert "FENCEPOST" not in refusal_of(check_url, url, rules.with_customer_safe_errors())
+    message = refusal_of(check_url, url, rules.for_tenant(tenant))
     assert "restart" in message
-    rules = Settings.load(environ | exported(message)).endpoint_rules.of(tenant)
+    rules = Settings.load(environ | exported(message)).endpoint_rules.for_tenant(tenant)
     check_url(url, rules)
     check_url("https://192.168.0.9/", rules)
 

@@ -14,7 +14,7 @@ from fencepost.subscriptions.conventions import Conventions
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.headers import is_valid_value
 from fencepost.subscriptions.options import required_worker_revision
-from fencepost.subscriptions.spec import read_spec
+from fencepost.subscriptions.spec import parse_subscription_spec
 
 ID = UUID(int=1)
 SIGNER = templates.SigningInputs(["new", "old"], b"BODY")
@@ -26,7 +26,7 @@ def value_of(text, *, signer=SIGNER, label=None, tenant=None, refs=None):
         lines, event_id=ID, event_type="a.b", label=label, tenant=tenant, refs=refs or {},
         delivery_id=ID,
     )  # fmt: skip
-    return dict(templates.render(lines, known, timestamp=7, signer=signer)).get("X-A")
+    return dict(templates.render_headers(lines, known, timestamp=7, signer=signer)).get("X-A")
 
 
 def mac(secret, content):
@@ -35,7 +35,7 @@ def mac(secret, content):
 
 def spec_of(conventions=None, **fields):
     given = {"name": "a", "url": "https://a.example/", **fields}
-    return read_spec(given, EndpointRules(), conventions or Conventions())
+    return parse_subscription_spec(given, EndpointRules(), conventions or Conventions())
 
 
 @pytest.mark.parametrize(

@@ -10,12 +10,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fencepost.stats.histograms import (
+    MAX_PERCENTILE_ERROR,
     OVERFLOW_BUCKET,
-    RELATIVE_ERROR,
     ZERO_THRESHOLD_MS,
     Histogram,
     bucket_duration_ms,
-    bucket_of,
+    bucket_of_duration,
 )
 
 TEN_YEARS = 10 * 365 * 86_400_000.0
@@ -30,11 +30,11 @@ def nearest_rank(durations: list[float], share: float) -> float:
 @given(DURATIONS.filter(bool))
 def test_percentiles_are_within_the_stated_error(durations: list[float]) -> None:
     found = Histogram.of(durations)
-    assert found.total == len(durations)
+    assert found.total_count == len(durations)
     for share in SHARES:
         exact = nearest_rank(durations, share)
         assert found.percentile(share) == pytest.approx(
-            exact, rel=RELATIVE_ERROR * (1 + 1e-9), abs=ZERO_THRESHOLD_MS
+            exact, rel=MAX_PERCENTILE_ERROR * (1 + 1e-9), abs=ZERO_THRESHOLD_MS
         )
 
 
@@ -53,13 +53,13 @@ def test_merged_histograms_are_as_one_that_saw_everything(
 @given(st.floats(0, TEN_YEARS), st.floats(0, TEN_YEARS))
 def test_longer_is_never_an_earlier_bucket(one: float, two: float) -> None:
     shorter, longer = sorted((one, two))
-    assert 0 <= bucket_of(shorter) <= bucket_of(longer) < OVERFLOW_BUCKET
+    assert 0 <= bucket_of_duration(shorter) <= bucket_of_duration(longer) < OVERFLOW_BUCKET
 
 
 def test_a_bucket_stands_for_itself() -> None:
-    assert [bucket_of(bucket_duration_ms(bucket)) for bucket in range(OVERFLOW_BUCKET + 1)] == list(
-        range(OVERFLOW_BUCKET + 1)
-    )
+    assert [
+        bucket_of_duration(bucket_duration_ms(bucket)) for bucket in range(OVERFLOW_BUCKET + 1)
+    ] == list(range(OVERFLOW_BUCKET + 1))
     assert all(
         one < two for one, two in pairwise(map(bucket_duration_ms, range(OVERFLOW_BUCKET + 1)))
     )
@@ -67,13 +67,13 @@ def test_a_bucket_stands_for_itself() -> None:
 
 def test_nothing_has_no_percentiles() -> None:
     assert Histogram().percentile(0.5) is None
-    assert Histogram().total == 0
+    assert Histogram().total_count == 0
     assert Histogram() + Histogram() == Histogram.of([])
 
 
 def test_what_takes_no_time_is_no_time() -> None:
     assert Histogram.of([-3, 0, ZERO_THRESHOLD_MS]).percentile(1) == 0
-    assert bucket_of(ZERO_THRESHOLD_MS * 1.001) == 1
+    assert bucket_of_duration(ZERO_THRESHOLD_MS * 1.001) == 1
 
 
 @pytest.mark.parametrize("share", [0, -0.5, 1.01, 50])

@@ -5,8 +5,8 @@ import re
 
 import pytest
 
-from fencepost.catalogue.entries import check_fields
-from fencepost.catalogue.importing import read_file
+from fencepost.catalogue.entries import check_event_type_fields
+from fencepost.catalogue.importing import read_event_types
 from fencepost.catalogue.json_schemas import compile_schema
 from fencepost.errors import InvalidInputError
 
@@ -24,7 +24,7 @@ def fixes(value, field="type"):
 
 
 def read(document, **options):
-    return read_file(json.dumps(document).encode(), **options)
+    return read_event_types(json.dumps(document).encode(), **options)
 
 
 def validator(schema, **schemas):
@@ -39,7 +39,7 @@ def read_files(tmp_path):
             (tmp_path / "api" / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / "api" / name).write_text(json.dumps(document))
         path = tmp_path / "api/main.json"
-        return read_file(path.read_bytes(), path=path)
+        return read_event_types(path.read_bytes(), path=path)
 
     return write_and_read
 
@@ -172,7 +172,7 @@ def test_names_can_come_from_the_payloads():
     ],
 )
 def test_a_valid_schema_is_stored_so_that_it_compiles_and_means_the_same(schema, good, bad):
-    typed_in = compile_schema(check_fields({"schema": schema})["schema"]).is_valid
+    typed_in = compile_schema(check_event_type_fields({"schema": schema})["schema"]).is_valid
     imported = validator({"items": schema})
     for value in (*good, *bad):
         assert typed_in(value) == imported([value]) == (value in good)
@@ -185,7 +185,7 @@ def test_an_unusable_pattern_is_left_out_of_an_import_and_refused_elsewhere(patt
     assert contents.types["a"]["schema"] == {"type": "string"}
     assert repr(pattern) in contents.warnings[0]
     with pytest.raises(InvalidInputError, match="has the pattern"):
-        check_fields({"schema": schema})
+        check_event_type_fields({"schema": schema})
 
 
 CARD = {"properties": {"last4": {"type": "string"}}}

@@ -9,7 +9,7 @@ import pytest
 
 from fencepost.health.incidents import (
     GONE_PAUSE_REASON,
-    MAX_RELAPSE_STEPS,
+    MAX_RELAPSES_IN_HISTORY,
     AttemptOutcome,
     Endpoint,
     apply_attempt_outcomes,
@@ -79,7 +79,7 @@ def test_flapping_is_one_incident_with_a_bounded_history():
     outcomes = [each for n in starts for each in failures(n, n + 70) + successes(n + 100, n + 200)]
     (incident,) = incidents(outcomes, 40 * 600)
     assert (incident.relapses, incident.health) == (39, "recovering")
-    assert len(incident.steps) <= 2 * MAX_RELAPSE_STEPS + 1
+    assert len(incident.steps) <= 2 * MAX_RELAPSES_IN_HISTORY + 1
 
 
 def test_trouble_after_a_quarter_of_an_hour_is_another_incident():
@@ -89,7 +89,7 @@ def test_trouble_after_a_quarter_of_an_hour_is_another_incident():
 
 def test_only_a_failure_after_five_days_without_a_success_pauses():
     def is_due(outcomes):
-        return play(outcomes, 7 * DAY)[-1].pause_reason is not None
+        return play(outcomes, 7 * DAY)[-1].due_auto_pause_reason is not None
 
     assert is_due(failures(0, 60, 5 * DAY + 60))
     assert not is_due(failures(0, 60, 5 * DAY + 59))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from fencepost.worker.transport.head import parse_keep_alive_seconds
-from fencepost.worker.transport.pool import Pool
+from fencepost.worker.transport.pool import IdleConnectionPool
 
 
 @pytest.mark.parametrize(
@@ -27,7 +27,7 @@ def test_a_connection_waits_less_than_its_receiver_does(
 
 
 def pool_of(**since):
-    pool = Pool()
+    pool = IdleConnectionPool()
     for name, at in since.items():
         pool.add(name, "host", at, announced=None, until=1000)
     return pool
@@ -35,17 +35,20 @@ def pool_of(**since):
 
 @pytest.mark.parametrize(("pause", "taken"), [(1.4, "a"), (1.6, None), (30, None)])
 def test_an_unknown_host_is_trusted_for_less_than_any_server_waits(pause, taken):
-    assert pool_of(a=0).take("host", pause) == taken
+    assert pool_of(a=0).take_reusable_connection("host", pause) == taken
 
 
 def test_a_pause_is_safe_once_another_connection_has_outlasted_it():
     pool = pool_of(old=0, young=10)
-    assert [pool.take("other", 30), pool.take("host", 30)] == [None, "young"]
-    assert pool.take("host", 30) is None
-    assert pool.expired(56) == ["old"]
+    assert [
+        pool.take_reusable_connection("other", 30),
+        pool.take_reusable_connection("host", 30),
+    ] == [None, "young"]
+    assert pool.take_reusable_connection("host", 30) is None
+    assert pool.expired_connections(56) == ["old"]
     pool.remove("old", 56)
     pool.add("next", "host", 100, announced=None, until=1000)
-    assert pool.take("host", 150) == "next"
+    assert pool.take_reusable_connection("host", 150) == "next"
 
 
 @pytest.mark.parametrize(("closed_after", "safe"), [(5, 4), (1, 0.5)])
@@ -53,51 +56,61 @@ def test_a_close_by_the_host_sets_the_limit(closed_after, safe):
     pool = pool_of(first=0)
     pool.remove("first", closed_after, by_host=True)
     pool.add("next", "host", 100, announced=None, until=1000)
-    assert [pool.take("host", 100 + safe + gap) for gap in (0.1, -0.1)] == [None, "next"]
+    assert [pool.take_reusable_connection("host", 100 + safe + gap) for gap in (0.1, -0.1)] == [
+        None,
+        "next",
+    ]
 
 
 def test_a_connection_ends_as_announced_or_at_its_age():
-    pool = Pool()
+    pool = IdleConnectionPool()
     pool.add("told", "a", 0, announced=4, until=1000)
     pool.add("aged", "b", 0, announced=None, until=1)
-    assert [pool.take("b", 1), pool.take("a", 4), pool.take("a", 3.9)] == [None, None, "told"]
+    assert [
+        pool.take_reusable_connection("b", 1),
+        pool.take_reusable_connection("a", 4),
+        pool.take_reusable_connection("a", 3.9),
+    ] == [None, None, "told"]
 
 
 def survives(pool, pause, *, announced=None, at=100):
     pool.take_host_connections("host")
     pool.add("next", "host", at, announced=announced, until=at + 120)
-    return pool.find("host", at + pause) is not None
+    return pool.find_reusable_connection("host", at + pause) is not None
 
 
 def test_a_close_that_was_seen_overrides_what_is_announced():
-    pool = Pool()
+    pool = IdleConnectionPool()
     assert survives(pool, 3, announced=4)
     pool.remove("next", 101, by_host=True)
     assert [survives(pool, pause, announced=4) for pause in (0.4, 0.6)] == [True, False]
 
 
 def test_a_close_under_a_request_teaches_too_unless_there_was_no_pause():
-    pool = Pool()
-    pool.note_closed_by_host("host", 0.001)
+    pool = IdleConnectionPool()
+    pool.record_closed_by_host("host", 0.001)
     assert survives(pool, 3, announced=4)
-    pool.note_closed_by_host("host", 1)
+    pool.record_closed_by_host("host", 1)
     assert [survives(pool, pause, announced=4) for pause in (0.4, 0.6)] == [True, False]
 
 
 def test_no_announcement_makes_a_pause_of_over_55_seconds_safe():
-    assert [survives(Pool(), pause, announced=599) for pause in (54, 56)] == [True, False]
+    assert [survives(IdleConnectionPool(), pause, announced=599) for pause in (54, 56)] == [
+        True,
+        False,
+    ]
 
 
 def test_a_short_pause_does_not_weaken_an_announcement():
-    pool = Pool()
+    pool = IdleConnectionPool()
     pool.add("first", "host", 0, announced=50, until=1000)
-    assert pool.take("host", 3) == "first"
+    assert pool.take_reusable_connection("host", 3) == "first"
     assert survives(pool, 40, announced=50)
 
 
 def test_after_silence_an_open_connection_proves_nothing_for_an_hour():
     pool = pool_of(forgotten_by_a_firewall=0)
-    pool.note_unanswered_reuse("host", 40, now=0)
+    pool.record_timeout_after_reuse("host", 40, now=0)
     pool.remove("forgotten_by_a_firewall", 55)
     assert [survives(pool, pause) for pause in (19, 21)] == [True, False]
     assert survives(pool, 40, at=3600)

@@ -17,21 +17,21 @@ class Clock:
 def test_it_waits_longer_the_longer_a_key_is_missing() -> None:
     clock = Clock()
     waits = MissingKeyBackoff(clock)
-    looks = [waits.after("k1")]
+    looks = [waits.delay_after_failure("k1")]
     while looks[-1] < MAX_MISSING_KEY_DELAY:
         clock.now += looks[-1].total_seconds()
-        looks.append(waits.after("k1"))
+        looks.append(waits.delay_after_failure("k1"))
     assert looks[0] == MIN_MISSING_KEY_DELAY
     assert looks == sorted(looks)
-    assert waits.after("k2") == MIN_MISSING_KEY_DELAY, "another key, another wait"
+    assert waits.delay_after_failure("k2") == MIN_MISSING_KEY_DELAY, "another key, another wait"
     assert len(looks) < 20, "looks within the first hour"
 
 
 def test_a_key_that_was_back_is_looked_for_soon_again() -> None:
     clock = Clock()
     waits = MissingKeyBackoff(clock)
-    waits.after("k1")
+    waits.delay_after_failure("k1")
     clock.now += timedelta(minutes=19).total_seconds()
-    assert waits.after("k1") == timedelta(minutes=4, seconds=45)
+    assert waits.delay_after_failure("k1") == timedelta(minutes=4, seconds=45)
     clock.now += timedelta(minutes=21).total_seconds()
-    assert waits.after("k1") == MIN_MISSING_KEY_DELAY
+    assert waits.delay_after_failure("k1") == MIN_MISSING_KEY_DELAY

@@ -17,22 +17,22 @@ OTHER_KEY = base64.b64encode(bytes(range(32, 64))).decode()
 def test_the_first_key_seals_and_all_open() -> None:
     old, both = Keyring.parse(f"old:{KEY}"), Keyring.parse(f"new:{OTHER_KEY}, old:{KEY}\n")
     assert both.key_ids == ("new", "old")
-    assert both.open(old.seal(b"x", context=("a",)), context=("a",)) == b"x"
+    assert both.unseal(old.seal(b"x", context=("a",)), context=("a",)) == b"x"
     with pytest.raises(KeyUnavailableError, match="new"):
-        old.open(both.seal(b"x", context=("a",)), context=("a",))
+        old.unseal(both.seal(b"x", context=("a",)), context=("a",))
 
 
 def test_two_keys_of_one_id_open_what_either_sealed() -> None:
     one, other = Keyring.parse(f"key1:{KEY}"), Keyring.parse(f"key1:{OTHER_KEY}")
     both = Keyring.parse(f"key1:{OTHER_KEY},key1:{KEY}")
     for ring in (one, other):
-        assert both.open(ring.seal(b"x", context=("a",)), context=("a",)) == b"x"
+        assert both.unseal(ring.seal(b"x", context=("a",)), context=("a",)) == b"x"
         assert both.verify_mac(ring.mac("x"), "x")
         assert not both.verify_mac(ring.mac("x"), "y")
     anew = both.rewrap(one.seal(b"x", context=("a",)), context=("a",))
-    assert other.open(anew, context=("a",)) == b"x"
+    assert other.unseal(anew, context=("a",)) == b"x"
     with pytest.raises(KeyUnavailableError, match="another key that is also called key1"):
-        one.open(anew, context=("a",))
+        one.unseal(anew, context=("a",))
 
 
 def test_what_earlier_releases_sealed_opens_with_either_key_of_one_id(
@@ -43,13 +43,13 @@ def test_what_earlier_releases_sealed_opens_with_either_key_of_one_id(
     with monkeypatch.context() as earlier:
         earlier.setattr(sealing, "key_check_value", lambda _: bytes.fromhex("00112233"))
         sealed = one.seal(b"x", context=("a",))
-    assert one.open(sealed, context=("a",)) == b"x"
+    assert one.unseal(sealed, context=("a",)) == b"x"
     both = Keyring.parse(f"key1:{OTHER_KEY},key1:{KEY}")
-    assert both.open(sealed, context=("a",)) == b"x"
+    assert both.unseal(sealed, context=("a",)) == b"x"
 
 
 def test_a_generated_keyring_parses_and_is_another_each_time() -> None:
-    first, second = Keyring.generate(), Keyring.generate()
+    first, second = Keyring.generate_key_setting(), Keyring.generate_key_setting()
     assert first != second
     assert len(Keyring.parse(f"{first},{second}").key_ids) == 2
 
@@ -139,6 +139,6 @@ def test_the_head_alone_is_enough_to_wrap_anew(lengths: tuple[int, int]) -> None
     assert sealing.MAX_HEADER_BYTES == 98, "as in keys.sql"
     both = Keyring.parse(f"{new}:{OTHER_KEY},{old}:{KEY}")
     anew = both.rewrap(sealed[:98], context=("a",)) + sealed[98:]
-    assert Keyring.parse(f"{new}:{OTHER_KEY}").open(anew, context=("a",)) == b"x" * 100
+    assert Keyring.parse(f"{new}:{OTHER_KEY}").unseal(anew, context=("a",)) == b"x" * 100
     with pytest.raises(UndecryptableError):
         both.rewrap(sealed[:98], context=("b",))

@@ -45,7 +45,7 @@ def test_it_asks_for_the_named_key_and_purpose_alone(client: Any, answers: Stubb
     )
     answers.add_response("decrypt", made, {**asked, "CiphertextBlob": b"wrapped"})
     kms = Kms(lambda _: client)
-    found = kms.make(ALIAS, CONTEXT)
+    found = kms.generate_data_key(ALIAS, CONTEXT)
     assert (found.key, found.wrapped, found.kms_key) == (bytes(32), b"wrapped", ARN)
     assert kms.unwrap(ALIAS, b"wrapped", CONTEXT) == bytes(32)
     assert "\\x00" not in repr(found)
@@ -101,7 +101,7 @@ def test_what_is_no_fault_of_a_key_is_waited_for(
 ) -> None:
     answers.add_client_error("generate_data_key", code)
     with pytest.raises(KmsUnavailableError, match=f"is unavailable .{code}.: .*{mend}"):
-        Kms(lambda _: client).make(ALIAS, CONTEXT)
+        Kms(lambda _: client).generate_data_key(ALIAS, CONTEXT)
 
 
 @pytest.mark.parametrize("fault", [ConnectTimeoutError, ReadTimeoutError])
@@ -111,7 +111,7 @@ def test_a_timeout_is_waited_for(client: Any, fault: type[Exception]) -> None:
 
     client.meta.events.register("before-send.kms", fail)
     with pytest.raises(KmsUnavailableError, match=f"{fault.__name__}.: .*timeout on endpoint URL"):
-        Kms(lambda _: client).make(ALIAS, CONTEXT)
+        Kms(lambda _: client).generate_data_key(ALIAS, CONTEXT)
 
 
 def test_a_missing_region_is_told_as_a_setting() -> None:
@@ -121,7 +121,7 @@ def test_a_missing_region_is_told_as_a_setting() -> None:
     with pytest.raises(
         KmsUnavailableError, match="set AWS_DEFAULT_REGION, or name the key by its ARN"
     ):
-        Kms(make_client).make(ALIAS, CONTEXT)
+        Kms(make_client).generate_data_key(ALIAS, CONTEXT)
 
 
 @pytest.fixture

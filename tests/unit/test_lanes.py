@@ -8,17 +8,17 @@ from uuid import UUID
 import pytest
 
 from fencepost.expressions.lanes import (
-    INLINE_BUDGET_SECONDS,
+    QUICK_BATCH_BUDGET_SECONDS,
     QUICK_JOB_MAX_SECONDS,
-    Lanes,
+    EvaluationScheduler,
     QueuedJob,
 )
 from fencepost.expressions.sandbox import (
     MAX_CPU_SECONDS,
     TOO_SLOW_RESULT,
+    EvaluationJob,
+    FilterMatched,
     InputEvent,
-    Job,
-    Matched,
     TransformedBody,
 )
 
@@ -27,7 +27,7 @@ LIGHT, MEDIUM, HEAVY, ENDLESS = 0.00005, 0.003, 0.05, 9.0
 
 
 def job(owner, seconds, name=""):
-    return Job("filter", f"{seconds} {name}", EVENT, owner)
+    return EvaluationJob("filter", f"{seconds} {name}", EVENT, owner)
 
 
 class Meter:
@@ -39,7 +39,7 @@ class Meter:
         self.is_open.set()
         self.is_entered = threading.Event()
 
-    def run_some(self, jobs, *, budget, limit=MAX_CPU_SECONDS, spare=None):
+    def run_within_time_budget(self, jobs, *, budget, limit=MAX_CPU_SECONDS, spare=None):
         del spare
         self.is_entered.set()
         assert self.is_open.wait(60)
@@ -47,7 +47,9 @@ class Meter:
         for one in jobs:
             seconds = float(one.text.split()[0])
             self.spent += min(seconds, limit)
-            result = TransformedBody("", bytes(2**20)) if one.purpose == "transform" else Matched()
+            result = (
+                TransformedBody("", bytes(2**20)) if one.purpose == "transform" else FilterMatched()
+            )
             done.append((TOO_SLOW_RESULT, limit) if seconds > limit else (result, seconds))
             if seconds > limit or self.spent - began > budget:
                 break
@@ -61,24 +63,24 @@ def meters():
 
 @pytest.fixture
 def lanes(meters):
-    return Lanes(lambda is_gentle: meters[is_gentle])
+    return EvaluationScheduler(lambda is_gentle: meters[is_gentle])
 
 
 def drain(lanes, *, is_slow):
     while lanes.has_tasks(is_slow=is_slow):
-        lanes.step(is_slow=is_slow)
+        lanes.run_next_time_slice(is_slow=is_slow)
 
 
 @pytest.mark.parametrize("seconds", [LIGHT, MEDIUM, HEAVY, ENDLESS])
 def test_a_light_expression_waits_for_no_backlog(lanes, meters, seconds):
     lanes.submit(QueuedJob(job(f"t{n}", seconds)) for n in range(12) for _ in range(2000))
     for _ in range(30):
-        lanes.step(is_slow=False)
+        lanes.run_next_time_slice(is_slow=False)
     for _ in range(10):
         task, before = QueuedJob(job("small", LIGHT)), meters[False].spent
         lanes.submit([task])
-        lanes.step(is_slow=False)
-        assert task.result == Matched()
+        lanes.run_next_time_slice(is_slow=False)
+        assert task.result == FilterMatched()
         assert meters[False].spent - before < 2 * QUICK_JOB_MAX_SECONDS
 
 
@@ -88,7 +90,7 @@ def test_an_owner_s_new_expressions_are_stopped_in_the_quick_lane_only_once(lane
     drain(lanes, is_slow=False)
     assert meters[False].spent == QUICK_JOB_MAX_SECONDS
     drain(lanes, is_slow=True)
-    assert {task.result for task in tasks} == {Matched()}
+    assert {task.result for task in tasks} == {FilterMatched()}
 
 
 def test_an_owner_s_light_expression_stays_quick_beside_its_heavy_one(lanes):
@@ -99,7 +101,9 @@ def test_an_owner_s_light_expression_stays_quick_beside_its_heavy_one(lanes):
 
 def test_an_expression_returns_to_the_quick_lane_once_it_is_quick(lanes, meters, monkeypatch):
     lanes.run([job("a", HEAVY)])
-    monkeypatch.setattr(meters[True], "run_some", lambda *_, **__: [(Matched(), LIGHT)])
+    monkeypatch.setattr(
+        meters[True], "run_within_time_budget", lambda *_, **__: [(FilterMatched(), LIGHT)]
+    )
     lanes.run([job("a", HEAVY)] * 9)
     lanes.submit([QueuedJob(job("a", HEAVY))])
     assert not lanes.has_tasks(is_slow=True)
@@ -118,7 +122,7 @@ def test_the_slow_lane_is_shared_by_processor_time(lanes):
     drain(lanes, is_slow=False)
     used = Counter()
     while used.total() < 6:
-        for task in lanes.step(is_slow=True):
+        for task in lanes.run_next_time_slice(is_slow=True):
             used[task.job.owner] += min(MAX_CPU_SECONDS, costs[task.job.owner])
     assert [used[owner] for owner in costs] == pytest.approx([2, 2, 2], abs=2 * MAX_CPU_SECONDS)
 
@@ -133,9 +137,9 @@ def test_the_fan_out_spends_little_on_heavy_filters_and_still_gets_the_light(
         results = lanes.evaluate_quick_jobs(jobs)
         assert (
             meters[False].spent - before
-            <= 500 * LIGHT + INLINE_BUDGET_SECONDS + 2 * QUICK_JOB_MAX_SECONDS
+            <= 500 * LIGHT + QUICK_BATCH_BUDGET_SECONDS + 2 * QUICK_JOB_MAX_SECONDS
         )
-    assert results[-500:] == [Matched()] * 500
+    assert results[-500:] == [FilterMatched()] * 500
     assert TOO_SLOW_RESULT not in results
     assert meters[True].spent == 0
 
@@ -150,7 +154,7 @@ def test_a_request_of_the_dashboard_does_not_wait_for_another_s_slow_expression(
     for thread in threads:
         thread.start()
     assert meters[True].is_entered.wait(60)
-    assert lanes.run([job("b", LIGHT)]) == [Matched()]
+    assert lanes.run([job("b", LIGHT)]) == [FilterMatched()]
     assert results == []
     meters[True].is_open.set()
     for thread in threads:

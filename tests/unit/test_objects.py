@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta, timezone
 from uuid import UUID
 
 from fencepost.deliveries.states import State
-from fencepost.deliveries.timeline import build
+from fencepost.deliveries.timeline import build_timeline
 from fencepost.models import (
     Delivery,
     Event,
@@ -55,7 +55,7 @@ def test_a_subscription_shows_no_secret_but_once() -> None:
     assert set(names.split()) <= shown.keys()
     assert "secret" not in shown
     assert shown["headers"] == {"X-A": "••••"}
-    assert convert.new_secret_json(SUBSCRIPTION, "s")["secret"] == "s"
+    assert convert.subscription_with_secret_json(SUBSCRIPTION, "s")["secret"] == "s"
     json.dumps(shown)
 
 
@@ -83,7 +83,7 @@ def test_an_event_has_no_list_until_it_is_fanned_out() -> None:
 def test_a_timeline_shows_rows_segments_and_what_was_fenced() -> None:
     row = TrailRow(1, "RECEIVED", AT, "n", 0, None, None, None, {"node": "n"})
     write = FencedWrite(ID, "w-0", 41, "DELIVERED", AT, None)
-    timeline = build([row], delivery=DELIVERY, fenced=[write], now=AT)
+    timeline = build_timeline([row], delivery=DELIVERY, fenced=[write], now=AT)
     shown = convert.trail_json(timeline)
     row_names = """seq state at worker_id fencing_token http_status_code latency_ms error_message
         detail"""

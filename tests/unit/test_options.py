@@ -5,8 +5,8 @@ from typing import get_type_hints
 import pytest
 
 from fencepost import shapes
-from fencepost.deliveries.filters import PARAMETERS
-from fencepost.deliveries.retry import PRESETS
+from fencepost.deliveries.filters import FILTER_PARAMETERS
+from fencepost.deliveries.retry import RETRY_PRESETS
 from fencepost.subscriptions.options import OPTIONS
 from fencepost.subscriptions.signing import SCHEMES
 
@@ -20,14 +20,14 @@ def test_the_api_has_every_option(shape):
 
 def test_the_choices_are_those_that_workers_know():
     assert OPTIONS["signature_scheme"].kind.values == SCHEMES
-    assert OPTIONS["retry_preset"].kind.values == tuple(PRESETS)
+    assert OPTIONS["retry_preset"].kind.values == tuple(RETRY_PRESETS)
 
 
 def test_every_default_passes_its_own_check():
     for option in OPTIONS.values():
-        assert option.read(option.default) == option.default
+        assert option.validate_or_default(option.default) == option.default
 
 
 def test_the_dlq_takes_the_same_filters_as_in_the_api():
-    for_dlq = {name for name, each in PARAMETERS.items() if each.is_for_dlq}
+    for_dlq = {name for name, each in FILTER_PARAMETERS.items() if each.is_for_dlq}
     assert for_dlq == get_type_hints(shapes.DeadQuery).keys()

@@ -5,18 +5,18 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from fencepost.deliveries.retry import (
-    Outcome,
-    Verdict,
+    AttemptVerdict,
+    ClassifiedAttempt,
     bytes_to_printable_text,
     classify_reply,
     escape_and_truncate,
 )
 from fencepost.models import AttemptResult, ErrorClass
 
-DELIVERED, RETRY, REJECT = Verdict.DELIVERED, Verdict.RETRY, Verdict.REJECT
+DELIVERED, RETRY, REJECT = AttemptVerdict.DELIVERED, AttemptVerdict.RETRY, AttemptVerdict.REJECT
 
 
-def judged(status: int) -> tuple[Verdict, ErrorClass | None]:
+def judged(status: int) -> tuple[AttemptVerdict, ErrorClass | None]:
     outcome = classify_reply(AttemptResult(status))
     return outcome.verdict, outcome.error
 
@@ -24,12 +24,12 @@ def judged(status: int) -> tuple[Verdict, ErrorClass | None]:
 @pytest.mark.bad_input(93, 124)
 @pytest.mark.parametrize("status", [200, 201, 202, 204, 205, 206, 250, 299])
 def test_every_2xx_is_delivered(status: int) -> None:
-    assert classify_reply(AttemptResult(status)) == Outcome(DELIVERED, None, None, status)
+    assert classify_reply(AttemptResult(status)) == ClassifiedAttempt(DELIVERED, None, None, status)
 
 
 def test_a_2xx_is_delivered_whatever_its_body_did() -> None:
     reply = AttemptResult(200, message="the body was cut off", body=b"error")
-    assert classify_reply(reply) == Outcome(DELIVERED, None, "the body was cut off", 200)
+    assert classify_reply(reply) == ClassifiedAttempt(DELIVERED, None, "the body was cut off", 200)
 
 
 @pytest.mark.bad_input(111)
@@ -68,12 +68,16 @@ def test_what_is_no_final_status_of_http_is_a_bad_response(status: int) -> None:
     "error", [error for error in ErrorClass if not error.startswith("invalid")]
 )
 def test_failures_without_a_status_are_tried_again(error: ErrorClass) -> None:
-    assert classify_reply(AttemptResult(None, error, "why")) == Outcome(RETRY, error, "why", None)
+    assert classify_reply(AttemptResult(None, error, "why")) == ClassifiedAttempt(
+        RETRY, error, "why", None
+    )
 
 
 @pytest.mark.parametrize("error", [ErrorClass.INVALID_URL, ErrorClass.INVALID_HEADER])
 def test_what_cannot_be_sent_as_written_is_not(error: ErrorClass) -> None:
-    assert classify_reply(AttemptResult(None, error, "why")) == Outcome(REJECT, error, "why", None)
+    assert classify_reply(AttemptResult(None, error, "why")) == ClassifiedAttempt(
+        REJECT, error, "why", None
+    )
 
 
 def test_a_subscription_overrides_the_lists() -> None:

@@ -61,7 +61,7 @@ def test_few_passwords_are_hashed_at_once_and_few_more_wait(
             return True
 
     assert accounts.password_matches(PASSWORD, HASH)  # the decoy is made by now
-    monkeypatch.setattr(accounts, "_HASHER", Slow())
+    monkeypatch.setattr(accounts, "_PASSWORD_HASHER", Slow())
     refused: list[str] = []
 
     def check() -> None:

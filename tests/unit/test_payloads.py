@@ -113,7 +113,7 @@ def test_hostile_payloads_are_judged_in_no_time(payload: bytes) -> None:
     )
 )
 def test_whatever_is_encoded_passes_and_means_the_same(value: object) -> None:
-    encoded = events.encode(value, "application/json")
+    encoded = events.encode_payload(value, "application/json")
     check(encoded)
     assert json.loads(encoded) == value
 
@@ -140,19 +140,22 @@ def test_the_limit_is_exact() -> None:
 
 
 def test_values_become_compact_utf8() -> None:
-    assert events.encode({"b": 1, "a": "é/"}, "application/json") == '{"b":1,"a":"é/"}'.encode()
-    assert events.encode("text", "application/json") == b'"text"'
-    assert events.encode(None, "application/json") == b"null"
+    assert (
+        events.encode_payload({"b": 1, "a": "é/"}, "application/json")
+        == '{"b":1,"a":"é/"}'.encode()
+    )
+    assert events.encode_payload("text", "application/json") == b'"text"'
+    assert events.encode_payload(None, "application/json") == b"null"
 
 
 def test_half_a_surrogate_pair_stays_an_escape() -> None:
     value = json.loads('{"\\ud800": "\\udfff"}')
-    assert events.encode(value, "application/json") == b'{"\\ud800":"\\udfff"}'
+    assert events.encode_payload(value, "application/json") == b'{"\\ud800":"\\udfff"}'
 
 
 def test_bytes_stay_as_they_are() -> None:
     for payload in (b"\x00\xff", bytearray(b"\x00\xff"), memoryview(b"\x00\xff")):
-        assert events.encode(payload, "application/octet-stream") == b"\x00\xff"
+        assert events.encode_payload(payload, "application/octet-stream") == b"\x00\xff"
 
 
 @pytest.mark.slow
@@ -164,11 +167,11 @@ def test_what_cannot_be_written_is_refused_without_quoting_it() -> None:
         deep = [deep]
     for value in (float("nan"), float("-inf"), {"secret"}, object(), endless, deep):
         with pytest.raises(InvalidInputError) as caught:
-            events.encode(value, "application/json")
+            events.encode_payload(value, "application/json")
         assert caught.value.field == "payload"
         assert "secret" not in str(caught.value)
     with pytest.raises(InvalidInputError, match="must be bytes"):
-        events.encode("text", "text/plain")
+        events.encode_payload("text", "text/plain")
 
 
 @pytest.mark.parametrize(
@@ -251,16 +254,18 @@ def test_idempotency_keys_are_visible_ascii() -> None:
 
 
 def test_a_fingerprint_tells_events_apart() -> None:
-    text = Keyring.generate()
+    text = Keyring.generate_key_setting()
     keyring = Keyring.parse(text)
     event = {"event_type": "a.b", "content_type": "text/plain", "payload": b"c"}
-    mac = events.fingerprint(keyring, event_type="a.b", content_type="text/plain", payload=b"c")
+    mac = events.idempotency_fingerprint(
+        keyring, event_type="a.b", content_type="text/plain", payload=b"c"
+    )
     assert _matches(keyring, mac, **event)
     assert not _matches(keyring, mac, **{**event, "event_type": "a.c"})
     assert not _matches(keyring, mac, **{**event, "content_type": "text/html"})
     assert not _matches(keyring, mac, **{**event, "payload": b"d"})
     with pytest.raises(KeyUnavailableError):
-        _matches(Keyring.parse(Keyring.generate()), mac, **event)
+        _matches(Keyring.parse(Keyring.generate_key_setting()), mac, **event)
 
 
 def _matches(keyring: Keyring, mac: bytes, **event: object) -> bool:
@@ -287,4 +292,4 @@ def _matches(keyring: Keyring, mac: bytes, **event: object) -> bool:
     ],
 )
 def test_common_python_values_become_json(value, written):
-    assert events.encode([value], events.JSON_CONTENT_TYPE) == b"[%s]" % written
+    assert events.encode_payload([value], events.JSON_CONTENT_TYPE) == b"[%s]" % written

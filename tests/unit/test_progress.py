@@ -4,7 +4,7 @@ from fencepost.cli import terminal
 
 
 def test_a_total_that_was_estimated_too_low_is_left_out(capsys, monkeypatch):
-    monkeypatch.setattr(terminal, "_PROGRESS_SECONDS", 0)
+    monkeypatch.setattr(terminal, "_PROGRESS_INTERVAL_SECONDS", 0)
     with terminal.show_progress("Checking", 31) as show:
         show(20)
         show(39)

@@ -8,7 +8,7 @@ import random
 import pytest
 
 from fencepost.relay import cursor as module
-from fencepost.relay.cursor import Cursor
+from fencepost.relay.cursor import OutboxCursor
 
 LIMIT = 5
 
@@ -39,7 +39,7 @@ class Source:
 
     def relay(self, cursor, now):
         ended = [floor for xid, floor in cursor.floors.items() if xid not in self.open]
-        start = min([cursor.start, *ended])
+        start = min([cursor.read_after_id, *ended])
         ids = sorted(id_ for id_ in self.rows if id_ > start)[:LIMIT]
         assert ids == sorted(self.rows)[:LIMIT]
         listed = [xid for xid in self.open if xid < self._newest_ended]
@@ -58,7 +58,7 @@ def _without_sweeps(monkeypatch):
 
 @pytest.mark.parametrize("seed", range(40))
 def test_every_read_returns_the_oldest_committed_rows(seed):
-    rng, source, cursor, now = random.Random(seed), Source(), Cursor(), 0.0
+    rng, source, cursor, now = random.Random(seed), Source(), OutboxCursor(), 0.0
     for _ in range(600):
         drawn = rng.random()
         if drawn < 0.15 or not source.open:
@@ -73,7 +73,7 @@ def test_every_read_returns_the_oldest_committed_rows(seed):
 
 
 def test_deleted_rows_are_not_walked_again_beside_a_long_transaction():
-    source, cursor = Source(), Cursor()
+    source, cursor = Source(), OutboxCursor()
     source.insert(source.begin())
     for now in range(1000):
         source.insert(xid := source.begin())

@@ -14,8 +14,8 @@ from fencepost.errors import FencepostError
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.worker.transport.errors import (
     AddressForbiddenError,
+    DnsLookupError,
     LocalFaultError,
-    LookupFailedError,
 )
 from fencepost.worker.transport.resolver import Resolver
 from support.waiting import eventually
@@ -48,9 +48,9 @@ class Names:
 
 def resolve(resolver: Resolver, host: str, port: int, *, within: float) -> tuple[str, ...]:
     """Wait for a lookup as a transport does."""
-    lookup, now = resolver.begin(host), time.monotonic()
+    lookup, now = resolver.start_lookup(host), time.monotonic()
     lookup.is_answered.wait(min(within, (lookup.started_at or now) + resolver.budget - now))
-    return resolver.finish(lookup, port)
+    return resolver.finish_and_check_lookup(lookup, port)
 
 
 @pytest.fixture
@@ -76,12 +76,12 @@ def test_a_success_is_not_remembered(names: Names) -> None:
 def test_a_failure_is_remembered_for_a_moment(names: Names) -> None:
     resolver = Resolver(RULES, look_up=names, remember=60)
     for _ in range(3):
-        with pytest.raises(LookupFailedError, match="Name or service not known"):
+        with pytest.raises(DnsLookupError, match="Name or service not known"):
             resolve(resolver, "none.test", 443, within=1)
     assert names.asked == ["none.test"]
     forgetful = Resolver(RULES, look_up=names, remember=0)
     for _ in range(3):
-        with pytest.raises(LookupFailedError):
+        with pytest.raises(DnsLookupError):
             resolve(forgetful, "none.test", 443, within=1)
     assert len(names.asked) == 4
 
@@ -89,9 +89,9 @@ def test_a_failure_is_remembered_for_a_moment(names: Names) -> None:
 @pytest.mark.parametrize(
     ("host", "error"),
     [
-        ("none.test", LookupFailedError),
-        ("long.test", LookupFailedError),
-        ("broken.test", LookupFailedError),
+        ("none.test", DnsLookupError),
+        ("long.test", DnsLookupError),
+        ("broken.test", DnsLookupError),
         ("memory.test", LocalFaultError),
         ("127.0.0.1", AddressForbiddenError),
         ("localhost", AddressForbiddenError),
@@ -128,7 +128,7 @@ def test_who_asks_for_the_same_host_shares_one_question(names: Names) -> None:
 def test_a_hanging_question_costs_its_budget_once(names: Names) -> None:
     resolver = Resolver(RULES, look_up=names, budget=0.1)
     for _ in range(50):  # 50 times the budget would be 5 s
-        with pytest.raises(LookupFailedError, match="in time"):
+        with pytest.raises(DnsLookupError, match="in time"):
             resolve(resolver, "hang.test", 443, within=5)
     assert names.asked == ["hang.test"]
 
@@ -151,11 +151,11 @@ def test_questions_are_bounded_and_a_place_that_comes_free_is_taken(names: Names
 
 def test_one_tenants_names_leave_threads_to_other_tenants(names: Names) -> None:
     resolver = Resolver(RULES, look_up=names, max_lookups=8)
-    lookups = [resolver.begin(f"hang{number}.test", tenant="acme") for number in range(8)]
+    lookups = [resolver.start_lookup(f"hang{number}.test", tenant="acme") for number in range(8)]
     assert len(resolver.running) == 2
-    assert resolver.begin("a.test", tenant="globex").is_answered.wait(10)
-    with pytest.raises(LookupFailedError, match="too many"):
-        resolver.finish(lookups.pop(), 443)
+    assert resolver.start_lookup("a.test", tenant="globex").is_answered.wait(10)
+    with pytest.raises(DnsLookupError, match="too many"):
+        resolver.finish_and_check_lookup(lookups.pop(), 443)
     names.go_on.set()
     assert all(lookup.is_answered.wait(10) for lookup in lookups)
 
@@ -165,13 +165,13 @@ def test_names_that_hung_leave_half_of_the_threads_to_others(names: Names) -> No
     resolver = Resolver(RULES, look_up=names, max_lookups=4, budget=0.05, keep=0)
     hosts = [f"hang{number}.test" for number in range(4)]
     for host in hosts:
-        with pytest.raises(LookupFailedError):
+        with pytest.raises(DnsLookupError):
             resolve(resolver, host, 443, within=1)
     names.go_on.set()
     eventually(lambda: not resolver.running)
     names.go_on.clear()
     for host in hosts:  # known to hang: only two of them may try
-        with pytest.raises((LookupFailedError, LocalFaultError)):
+        with pytest.raises((DnsLookupError, LocalFaultError)):
             resolve(resolver, host, 443, within=0.05)
     assert len(resolver.running) == 2
     assert resolve(resolver, "a.test", 443, within=1) == tuple(PUBLIC)
@@ -179,26 +179,26 @@ def test_names_that_hung_leave_half_of_the_threads_to_others(names: Names) -> No
 
 def test_asking_without_waiting_tells_when_the_answer_is_there(names: Names) -> None:
     resolver, told = Resolver(RULES, look_up=names), threading.Event()
-    lookup = resolver.begin("a.test", told.set)
+    lookup = resolver.start_lookup("a.test", told.set)
     assert told.wait(10)
-    assert resolver.finish(lookup, 443) == tuple(PUBLIC)
-    known = resolver.begin("1.1.1.1", told.set)
+    assert resolver.finish_and_check_lookup(lookup, 443) == tuple(PUBLIC)
+    known = resolver.start_lookup("1.1.1.1", told.set)
     assert known.is_answered.is_set()
-    assert resolver.finish(known, 443) == ("1.1.1.1",)
+    assert resolver.finish_and_check_lookup(known, 443) == ("1.1.1.1",)
 
 
 def test_who_leaves_before_the_question_was_asked_takes_it_along(names: Names) -> None:
     resolver = Resolver(RULES, look_up=names, max_lookups=1)
-    hanging = resolver.begin("hang.test")
+    hanging = resolver.start_lookup("hang.test")
     eventually(lambda: names.asked == ["hang.test"])
-    left = resolver.begin("left.test")
-    stayed = resolver.begin("stayed.test")
-    resolver.leave(left)
-    with pytest.raises(LookupFailedError, match="in time"):
-        resolver.finish(hanging, 443)
+    left = resolver.start_lookup("left.test")
+    stayed = resolver.start_lookup("stayed.test")
+    resolver.abandon_lookup(left)
+    with pytest.raises(DnsLookupError, match="in time"):
+        resolver.finish_and_check_lookup(hanging, 443)
     names.go_on.set()
     assert stayed.is_answered.wait(10)
-    assert resolver.finish(stayed, 443) == tuple(PUBLIC)
+    assert resolver.finish_and_check_lookup(stayed, 443) == tuple(PUBLIC)
     assert names.asked == ["hang.test", "stayed.test"]
 
 
@@ -206,9 +206,9 @@ def test_a_question_that_waits_hears_that_no_thread_is_to_be_had(
     names: Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     resolver, told = Resolver(RULES, look_up=names, max_lookups=1), threading.Event()
-    resolver.begin("hang.test")
+    resolver.start_lookup("hang.test")
     eventually(lambda: names.asked == ["hang.test"])
-    waiting = resolver.begin("late.test", told.set)
+    waiting = resolver.start_lookup("late.test", told.set)
 
     def start(_: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
@@ -217,4 +217,4 @@ def test_a_question_that_waits_hears_that_no_thread_is_to_be_had(
     names.go_on.set()
     assert told.wait(10)
     with pytest.raises(LocalFaultError, match="no thread"):
-        resolver.finish(waiting, 443)
+        resolver.finish_and_check_lookup(waiting, 443)

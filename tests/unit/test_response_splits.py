@@ -5,13 +5,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fencepost.bench import responder
-from fencepost.worker.transport.call import MAX_BODY_READ_BYTES
+from fencepost.worker.transport.call import MAX_RESPONSE_BODY_READ_BYTES
 from fencepost.worker.transport.head import (
     MAX_HEAD_BYTES,
+    MAX_HEAD_LINE_BYTES,
     MAX_HEADER_NAME_LENGTH,
     MAX_HEADER_VALUE_LENGTH,
     MAX_HEADERS,
-    MAX_LINE_BYTES,
     ResponseHead,
 )
 from support.responses import SAMPLES, check, parse
@@ -54,12 +54,12 @@ def test_any_split_gives_the_same_result(data, cuts):
 @pytest.mark.parametrize(
     ("before", "limit", "after"),
     [
-        (STATUS + b"\r\n", MAX_BODY_READ_BYTES, b""),
-        (STATUS + b"Content-Length: 65537\r\n\r\n", MAX_BODY_READ_BYTES, b""),
-        (CHUNKED + b"10000\r\n", MAX_BODY_READ_BYTES, b"\r\n0\r\n\r\n"),
+        (STATUS + b"\r\n", MAX_RESPONSE_BODY_READ_BYTES, b""),
+        (STATUS + b"Content-Length: 65537\r\n\r\n", MAX_RESPONSE_BODY_READ_BYTES, b""),
+        (CHUNKED + b"10000\r\n", MAX_RESPONSE_BODY_READ_BYTES, b"\r\n0\r\n\r\n"),
         (CHUNKED + b"0;", MAX_HEAD_BYTES, b"\r\n\r\n"),
-        (STATUS + b"A:", MAX_LINE_BYTES, b"\r\n\r\n"),
-        (b"", MAX_LINE_BYTES, b"\n"),
+        (STATUS + b"A:", MAX_HEAD_LINE_BYTES, b"\r\n\r\n"),
+        (b"", MAX_HEAD_LINE_BYTES, b"\n"),
     ],
 )
 def test_a_split_at_a_limit_does_too(before, limit, after):

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from fencepost.deliveries.retry import PRESETS, RetryPolicy, parse_retry_after
+from fencepost.deliveries.retry import RETRY_PRESETS, RetryPolicy, parse_retry_after
 
 NOW = datetime(2026, 11, 30, 12, 0, 0, tzinfo=UTC)
 HOUR = timedelta(hours=1)
@@ -23,13 +23,13 @@ def seconds(number: float) -> timedelta:
     [(1, 15), (2, 30), (3, 60), (8, 1920), (9, 3600), (10, 3600), (1000, 3600), (10**9, 3600)],
 )
 def test_the_default_doubles_from_15_seconds_to_an_hour(attempt: int, step: int) -> None:
-    assert RetryPolicy().step(attempt) == seconds(step)
+    assert RetryPolicy().delay_before_jitter(attempt) == seconds(step)
 
 
 def test_a_cap_at_or_below_the_base_is_the_step() -> None:
-    assert RetryPolicy(base=HOUR, cap=HOUR).step(1) == HOUR
-    assert RetryPolicy(base=HOUR, cap=HOUR).step(2) == HOUR
-    assert RetryPolicy(base=2 * HOUR, cap=HOUR).step(1) == HOUR
+    assert RetryPolicy(base=HOUR, cap=HOUR).delay_before_jitter(1) == HOUR
+    assert RetryPolicy(base=HOUR, cap=HOUR).delay_before_jitter(2) == HOUR
+    assert RetryPolicy(base=2 * HOUR, cap=HOUR).delay_before_jitter(1) == HOUR
 
 
 @given(st.integers(1, 10_000), durations, durations, st.integers())
@@ -37,7 +37,7 @@ def test_jitter_takes_between_nothing_and_half(
     attempt: int, base: timedelta, cap: timedelta, seed: int
 ) -> None:
     policy = RetryPolicy(base=base, cap=cap)
-    step = policy.step(attempt)
+    step = policy.delay_before_jitter(attempt)
     assert min(base, cap) <= step <= cap
     assert step / 2 - seconds(1e-6) <= policy.delay(attempt, Random(seed)) <= step
 
@@ -45,7 +45,7 @@ def test_jitter_takes_between_nothing_and_half(
 @given(st.integers(1, 10_000), durations, durations)
 def test_steps_never_shrink(attempt: int, base: timedelta, cap: timedelta) -> None:
     policy = RetryPolicy(base=base, cap=cap)
-    assert policy.step(attempt) <= policy.step(attempt + 1)
+    assert policy.delay_before_jitter(attempt) <= policy.delay_before_jitter(attempt + 1)
 
 
 def test_jitter_spreads_what_failed_together() -> None:
@@ -61,10 +61,13 @@ def test_jitter_spreads_what_failed_together() -> None:
 
 def test_the_standard_webhooks_preset_is_the_specification_s_schedule() -> None:
     policy = RetryPolicy(max_attempts=10, preset="standard-webhooks")
-    hours = [policy.step(attempt) / HOUR for attempt in range(3, 10)]
-    assert [policy.step(1), policy.step(2)] == [seconds(5), timedelta(minutes=5)]
+    hours = [policy.delay_before_jitter(attempt) / HOUR for attempt in range(3, 10)]
+    assert [policy.delay_before_jitter(1), policy.delay_before_jitter(2)] == [
+        seconds(5),
+        timedelta(minutes=5),
+    ]
     assert hours == [0.5, 2, 5, 10, 14, 20, 24]
-    assert PRESETS["standard-webhooks"].max_attempts == 10
+    assert RETRY_PRESETS["standard-webhooks"].max_attempts == 10
 
 
 @given(st.integers())
@@ -76,7 +79,9 @@ def test_the_standard_webhooks_preset_lasts_its_whole_75_hours(seed: int) -> Non
 
 def test_the_three_days_preset_doubles_to_twelve_hours() -> None:
     policy = RetryPolicy(max_attempts=24, preset="three-days")
-    assert [policy.step(attempt).total_seconds() for attempt in (1, 2, 12, 13, 14, 99)] == [
+    assert [
+        policy.delay_before_jitter(attempt).total_seconds() for attempt in (1, 2, 12, 13, 14, 99)
+    ] == [
         15,
         30,
         30720,
@@ -88,7 +93,7 @@ def test_the_three_days_preset_doubles_to_twelve_hours() -> None:
 
 def test_attempts_are_counted_from_one() -> None:
     with pytest.raises(ValueError, match="from 1"):
-        RetryPolicy().step(0)
+        RetryPolicy().delay_before_jitter(0)
 
 
 def test_a_budget_of_five_has_four_waits() -> None:
@@ -118,7 +123,7 @@ def test_three_days_end_when_the_next_attempt_would_be_too_late() -> None:
 
 @given(st.integers())
 def test_three_days_are_never_cut_short_by_the_number_of_attempts(seed: int) -> None:
-    preset = PRESETS["three-days"]
+    preset = RETRY_PRESETS["three-days"]
     policy, random = (
         RetryPolicy(max_attempts=preset.max_attempts, preset="three-days"),
         Random(seed),

@@ -8,13 +8,13 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from fencepost.deliveries.crashes import EXPIRIES_UNTIL_ISOLATED
+from fencepost.deliveries.crashes import EXPIRIES_UNTIL_CLAIMED_ALONE
 from fencepost.models import Lease
-from fencepost.store.sending.leases import START_CURSOR, ClaimedDelivery, ClaimResult
+from fencepost.store.sending.leases import FIRST_CLAIM_CURSOR, ClaimedDelivery, ClaimResult
 from fencepost.worker.in_flight import (
-    BUSY_OPEN_REQUESTS,
-    CRASH_SUSPECT_GAP_SECONDS,
-    RECENTLY_LIMITED_SECONDS,
+    MIN_REQUESTS_TO_BATCH_FAILURES,
+    REMEMBER_LIMIT_HIT_SECONDS,
+    SUSPECT_CLAIM_INTERVAL_SECONDS,
     InFlight,
 )
 
@@ -28,7 +28,7 @@ def make(subscription: UUID | None = None, *, is_suspect: bool = False) -> Claim
 
 def claims(*claimed: ClaimedDelivery, now: datetime = NOW) -> ClaimResult:
     return ClaimResult(
-        claimed, now, visited=1, cursor=START_CURSOR, kept_back={}, ready_in=None, due_in=None
+        claimed, now, visited=1, cursor=FIRST_CLAIM_CURSOR, kept_back={}, ready_in=None, due_in=None
     )
 
 
@@ -37,28 +37,28 @@ def roster(now: float = 0.0) -> InFlight:
 
 
 def test_a_new_roster_has_all_its_slots() -> None:
-    room = roster().room(200)
+    room = roster().available_capacity(200)
     assert (room.slots, room.share, room.may_take_suspect) == (4, 2, True)
 
 
 def test_no_more_is_offered_than_is_asked_for() -> None:
-    assert roster().room(3).slots == 3
+    assert roster().available_capacity(3).slots == 3
 
 
 def test_what_is_taken_fills_slots_and_shares_and_says_since_when() -> None:
     board, sub = roster(), uuid4()
-    board.take(claims(make(sub), make(sub), make()), until=9)
-    room = board.room(200)
+    board.register_claim_and_limits(claims(make(sub), make(sub), make()), until=9)
+    room = board.available_capacity(200)
     assert (room.slots, room.held[sub], room.slots_full_at) == (1, 2, None)
     assert room.waited == {sub: ("slot", NOW)}
-    board.take(claims(make()), until=9)
-    assert board.room(200).slots_full_at == NOW
+    board.register_claim_and_limits(claims(make()), until=9)
+    assert board.available_capacity(200).slots_full_at == NOW
 
 
 def test_a_lease_that_is_given_out_again_is_not_sent_twice_at_once() -> None:
     board, one, other = roster(), make(), make()
-    assert board.take(claims(one), until=9) == [one]
-    assert board.take(claims(one, other), until=9) == [other]
+    assert board.register_claim_and_limits(claims(one), until=9) == [one]
+    assert board.register_claim_and_limits(claims(one, other), until=9) == [other]
     assert board.slots_used == 2
     for held in (one, other):
         board.free_slot(held.lease)
@@ -67,75 +67,79 @@ def test_a_lease_that_is_given_out_again_is_not_sent_twice_at_once() -> None:
 
 def test_a_slot_comes_free_when_the_answer_is_there_and_the_row_when_it_is_written() -> None:
     board, one = roster(), make()
-    board.take(claims(one), until=9)
+    board.register_claim_and_limits(claims(one), until=9)
     assert board.free_slot(one.lease) is False
-    assert board.room(200).slots == 4
+    assert board.available_capacity(200).slots == 4
     assert board.leases_to_renew() == [one.lease]
-    assert not board.wait_empty(0)
-    board.drop([one.lease])
-    assert board.wait_empty(0)
+    assert not board.wait_until_no_leases(0)
+    board.remove_leases([one.lease])
+    assert board.wait_until_no_leases(0)
 
 
 def test_results_that_pile_up_stop_the_claims() -> None:
     board = roster()
     some = [make() for _ in range(4)]
-    board.take(claims(*some), until=9)
+    board.register_claim_and_limits(claims(*some), until=9)
     for one in some:
         board.free_slot(one.lease)
-    assert board.room(200).slots == 0
-    board.drop([some[0].lease])
-    assert board.room(200).slots == 4
+    assert board.available_capacity(200).slots == 0
+    board.remove_leases([some[0].lease])
+    assert board.available_capacity(200).slots == 4
 
 
 def test_one_suspect_at_a_time_until_it_is_settled() -> None:
     board, one = roster(), make(is_suspect=True)
-    board.take(claims(one), until=9)
+    board.register_claim_and_limits(claims(one), until=9)
     board.free_slot(one.lease)
-    assert not board.room(200).may_take_suspect
-    board.drop([one.lease])
-    assert board.room(200).may_take_suspect
+    assert not board.available_capacity(200).may_take_suspect
+    board.remove_leases([one.lease])
+    assert board.available_capacity(200).may_take_suspect
 
 
 def test_only_a_suspect_that_has_to_be_alone_keeps_others_out_while_it_hangs():
     now = [0.0]
     board = InFlight(concurrency=4, share=2, backlog=3, clock=lambda: now[0])
-    for expiries in (EXPIRIES_UNTIL_ISOLATED - 1, EXPIRIES_UNTIL_ISOLATED):
-        board.take(claims(replace(make(is_suspect=True), expiries=expiries)), until=9)
-        now[0] += CRASH_SUSPECT_GAP_SECONDS
-        assert board.room(200).may_take_suspect == (expiries < EXPIRIES_UNTIL_ISOLATED)
+    for expiries in (EXPIRIES_UNTIL_CLAIMED_ALONE - 1, EXPIRIES_UNTIL_CLAIMED_ALONE):
+        board.register_claim_and_limits(
+            claims(replace(make(is_suspect=True), expiries=expiries)), until=9
+        )
+        now[0] += SUSPECT_CLAIM_INTERVAL_SECONDS
+        assert board.available_capacity(200).may_take_suspect == (
+            expiries < EXPIRIES_UNTIL_CLAIMED_ALONE
+        )
 
 
 def test_a_lost_lease_is_named_once_and_not_renewed() -> None:
     board, one, other = roster(), make(), make()
-    board.take(claims(one, other), until=9)
-    assert board.lose([one.lease]) == [one.lease]
-    assert board.lose([one.lease]) == []
+    board.register_claim_and_limits(claims(one, other), until=9)
+    assert board.mark_leases_lost([one.lease]) == [one.lease]
+    assert board.mark_leases_lost([one.lease]) == []
     assert board.leases_to_renew() == [other.lease]
     assert board.free_slot(one.lease) is True
 
 
 def test_nothing_is_renewed_past_its_own_deadline() -> None:
     board, one = roster(now=9.5), make()
-    board.take(claims(one), until=9)
+    board.register_claim_and_limits(claims(one), until=9)
     assert board.leases_to_renew() == []
 
 
 def test_a_request_is_renewed_until_its_own_deadline_not_the_claims() -> None:
     board, one = roster(now=9.5), make()
-    board.take(claims(one), until=9)
-    board.extend(one.lease, until=20)
+    board.register_claim_and_limits(claims(one), until=9)
+    board.extend_lease_renewal(one.lease, until=20)
     assert board.leases_to_renew() == [one.lease]
 
 
 def test_it_forgets_who_was_full_long_ago() -> None:
     board, sub = roster(), uuid4()
     some = [make(sub), make(sub)]
-    board.take(claims(*some), until=9)
-    board.drop(one.lease for one in some)
-    board.take(claims(make(), now=NOW + timedelta(minutes=9)), until=9)
-    assert board.room(200).waited == {sub: ("slot", NOW)}
-    board.take(claims(make(), now=NOW + timedelta(minutes=11)), until=9)
-    assert board.room(200).waited == {}
+    board.register_claim_and_limits(claims(*some), until=9)
+    board.remove_leases(one.lease for one in some)
+    board.register_claim_and_limits(claims(make(), now=NOW + timedelta(minutes=9)), until=9)
+    assert board.available_capacity(200).waited == {sub: ("slot", NOW)}
+    board.register_claim_and_limits(claims(make(), now=NOW + timedelta(minutes=11)), until=9)
+    assert board.available_capacity(200).waited == {}
 
 
 @pytest.mark.parametrize(
@@ -145,29 +149,29 @@ def test_no_subscription_may_hold_all_slots(concurrency: int, share: int, at_mos
     board = InFlight(concurrency=concurrency, share=share, backlog=9, clock=lambda: 0.0)
     sub = uuid4()
     for _ in range(100):
-        board.learn(sub, None)
-    room = board.room(200)
+        board.adapt_concurrency(sub, None)
+    room = board.available_capacity(200)
     assert room.shares.get(sub, room.share) == at_most
 
 
 def busy_roster(now: list[float]) -> tuple[InFlight, list[ClaimedDelivery]]:
     board = InFlight(concurrency=100, share=100, backlog=100, clock=lambda: now[0])
-    held = [make() for _ in range(BUSY_OPEN_REQUESTS)]
-    board.take(claims(*held), until=9)
+    held = [make() for _ in range(MIN_REQUESTS_TO_BATCH_FAILURES)]
+    board.register_claim_and_limits(claims(*held), until=9)
     return board, held
 
 
 def test_an_outcome_can_wait_for_others_while_much_is_in_flight() -> None:
     board, held = busy_roster([0.0])
-    assert board.can_wait(held[0].lease)
+    assert board.may_batch_outcome(held[0].lease)
     board.free_slot(held[1].lease)
-    assert not board.can_wait(held[0].lease)
-    assert board.slots_used == BUSY_OPEN_REQUESTS - 1
+    assert not board.may_batch_outcome(held[0].lease)
+    assert board.slots_used == MIN_REQUESTS_TO_BATCH_FAILURES - 1
 
 
 def test_an_outcome_that_is_unknown_here_keeps_nothing_waiting() -> None:
     board, _ = busy_roster([0.0])
-    assert not board.can_wait(make().lease)
+    assert not board.may_batch_outcome(make().lease)
 
 
 @pytest.mark.parametrize(
@@ -179,20 +183,20 @@ def test_an_outcome_cannot_wait_where_a_limit_or_an_order_waits_for_it(
     now = [0.0]
     board, held = busy_roster(now)
     kept_back = {held[0].subscription_id: reason}
-    board.take(replace(claims(), kept_back=kept_back), until=9)
-    assert board.can_wait(held[0].lease) is can_wait
-    assert board.can_wait(held[1].lease)
-    now[0] = RECENTLY_LIMITED_SECONDS
-    board.take(claims(), until=9)
-    assert board.can_wait(held[0].lease)
+    board.register_claim_and_limits(replace(claims(), kept_back=kept_back), until=9)
+    assert board.may_batch_outcome(held[0].lease) is can_wait
+    assert board.may_batch_outcome(held[1].lease)
+    now[0] = REMEMBER_LIMIT_HIT_SECONDS
+    board.register_claim_and_limits(claims(), until=9)
+    assert board.may_batch_outcome(held[0].lease)
 
 
 def test_a_lone_success_can_wait_unless_an_order_or_the_next_claim_waits_for_it() -> None:
     board, free, ordered = roster(), make(), make()
     kept_back = {ordered.subscription_id: "order"}
-    board.take(replace(claims(free, ordered), kept_back=kept_back), until=9)
+    board.register_claim_and_limits(replace(claims(free, ordered), kept_back=kept_back), until=9)
     board.free_slot(free.lease)
-    assert board.can_wait(free.lease, is_delivered=True)
-    assert not board.can_wait(ordered.lease, is_delivered=True)
+    assert board.may_batch_outcome(free.lease, is_delivered=True)
+    assert not board.may_batch_outcome(ordered.lease, is_delivered=True)
     board.free_slot(ordered.lease)
-    assert not board.can_wait(free.lease, is_delivered=True)
+    assert not board.may_batch_outcome(free.lease, is_delivered=True)

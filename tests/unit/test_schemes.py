@@ -14,7 +14,7 @@ from fencepost.receiver import Custom, NoMatchError, RefusedError, TooOldError, 
 from fencepost.settings import Settings
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.spec import read_spec
+from fencepost.subscriptions.spec import parse_subscription_spec
 from support.signatures import CUSTOM, custom_fields
 
 NOW, BODY = 1_700_000_000, b"Hello, World!"
@@ -28,7 +28,7 @@ HOUSE = {
 def signed(fields, *secrets, now=NOW):
     how = signing.check_signature(fields)
     headers = how.sign(secrets, message_id="m", timestamp=now, body=BODY)
-    assert [name for name, _ in headers] == how.names
+    assert [name for name, _ in headers] == how.header_names
     return {"webhook-id": "m", "webhook-timestamp": str(now), **dict(headers)}
 
 
@@ -38,7 +38,7 @@ def conventions(**settings):
 
 def terms(house, **fields):
     given = {"name": "a", "url": "https://a.example", **fields}
-    return read_spec(given, EndpointRules(), conventions(**house)).terms
+    return parse_subscription_spec(given, EndpointRules(), conventions(**house)).terms
 
 
 def test_github_s_published_example():
@@ -74,7 +74,7 @@ def test_verify_accepts_a_request_and_no_forged_one(scheme):
     for body, key in ((BODY + b" ", secret), (BODY, other)):
         with pytest.raises(NoMatchError):
             verify(body, headers, key, scheme=scheme, now=NOW)
-    name = signing.read_signature(fields).header
+    name = signing.signature_from_fields(fields).header
     for forged in (headers | {name: ""}, {k: v for k, v in headers.items() if k != name}):
         with pytest.raises(RefusedError):
             verify(BODY, forged, secret, scheme=scheme, now=NOW)
@@ -88,7 +88,7 @@ def test_verify_accepts_a_request_and_no_forged_one(scheme):
 def test_the_command_to_copy_signs_as_a_worker_does(how, secret):
     fields = custom_fields(how) | {"standard_signature": True}
     command = manual_send_commands(
-        url="u", signature=signing.read_signature(fields), message_id="m", headers=[],
+        url="u", signature=signing.signature_from_fields(fields), message_id="m", headers=[],
         body=BODY.decode(), file_name="f",
     )  # fmt: skip
     stubs = f"curl() {{ printf '%s\\n' \"$@\"; }}; date() {{ echo {NOW}; }}\n"
@@ -132,14 +132,14 @@ def test_parts_that_do_not_fit_are_refused(fields, message):
 
 def test_a_new_subscription_inherits_unless_it_describes_its_own():
     house = HOUSE | {"STANDARD_SIGNATURE": "1", "RETRY_PRESET": "standard-webhooks"}
-    usual = signing.Signature("custom", "X-Acme-Signature", prefix="v1 ", with_standard=True)
+    usual = signing.SignatureFormat("custom", "X-Acme-Signature", prefix="v1 ", with_standard=True)
     assert terms(house).signature == terms(house, signature_scheme="custom").signature == usual
     assert terms(house).retry_preset == "standard-webhooks"
     assert not terms(house, standard_signature=False).signature.with_standard
-    assert terms(house, **custom_fields(Custom("X-B"))).signature == signing.Signature(
+    assert terms(house, **custom_fields(Custom("X-B"))).signature == signing.SignatureFormat(
         "custom", "X-B", with_standard=True
     )
-    assert terms(house, signature_scheme="standard").signature == signing.read_signature({})
+    assert terms(house, signature_scheme="standard").signature == signing.signature_from_fields({})
     stripe = terms({"HEADER_PREFIX": "X-Acme-"}, signature_scheme="stripe")
     assert stripe.signature_header == "X-Acme-Signature"
 

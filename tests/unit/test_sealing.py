@@ -18,7 +18,7 @@ from fencepost.errors import KeyUnavailableError, UndecryptableError
 
 EVENT = UUID("0190b2f0-0000-7000-8000-000000000001")
 OTHER_EVENT = UUID("0190b2f0-0000-7000-8000-000000000002")
-OLD, NEW = Keyring.generate(), Keyring.generate()
+OLD, NEW = Keyring.generate_key_setting(), Keyring.generate_key_setting()
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ def open_(
     content_type: str = "application/json",
     event_type: str = "invoice.paid",
 ) -> bytes:
-    return keyring.open_payload(
+    return keyring.unseal_payload(
         blob, event_id=event_id, content_type=content_type, event_type=event_type
     )
 
@@ -89,7 +89,7 @@ def test_a_payload_opens_for_its_own_event_alone(keyring: Keyring) -> None:
 def test_the_border_between_content_type_and_event_type_cannot_move(keyring: Keyring) -> None:
     _, blob = keyring.seal_payload(b"x", event_id=EVENT, content_type="a/bc", event_type="d")
     with pytest.raises(UndecryptableError):
-        keyring.open_payload(blob, event_id=EVENT, content_type="a/b", event_type="cd")
+        keyring.unseal_payload(blob, event_id=EVENT, content_type="a/b", event_type="cd")
 
 
 def test_a_wrapped_key_opens_for_its_own_event_alone(keyring: Keyring) -> None:
@@ -133,10 +133,10 @@ def test_rewrapping_leaves_nonce_and_data_as_they_are() -> None:
 
 def test_a_secret_opens_in_its_own_context_alone(keyring: Keyring) -> None:
     blob = keyring.seal(b"https://example.com/t0ken", context=("endpoint", "1"))
-    assert keyring.open(blob, context=("endpoint", "1")) == b"https://example.com/t0ken"
+    assert keyring.unseal(blob, context=("endpoint", "1")) == b"https://example.com/t0ken"
     for context in (("endpoint", "2"), ("headers", "1"), ("endpoint1",), ("endpoint", "1", "")):
         with pytest.raises(UndecryptableError):
-            keyring.open(blob, context=context)
+            keyring.unseal(blob, context=context)
 
 
 def test_a_secret_is_no_payload(keyring: Keyring) -> None:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from fencepost.deliveries.states import WAITING, State
 from fencepost.deliveries.timeline import (
     SEGMENT_RULES,
-    IntervalPart,
+    RowIntervalPart,
     SegmentKind,
     SegmentRule,
     WaitReason,
@@ -32,9 +32,9 @@ def test_every_state_has_its_rules() -> None:
     for state in State:
         parts = [rule.part for rule in SEGMENT_RULES if rule.state is state]
         assert parts == (
-            [IntervalPart.UNTIL_DUE, IntervalPart.SINCE_DUE]
+            [RowIntervalPart.UNTIL_DUE, RowIntervalPart.SINCE_DUE]
             if state in WAITING
-            else [IntervalPart.WHOLE]
+            else [RowIntervalPart.WHOLE]
         )
 
 
@@ -88,4 +88,4 @@ def test_a_clock_that_went_backwards_leaves_one_stretch() -> None:
     end = BEGIN - timedelta(seconds=1)
     found = split_into_spans(State.LEASED, begin=BEGIN, end=end, due=None, waited_for=None)
     assert found == ((SegmentKind.PREPARING, BEGIN, end),)
-    assert SegmentRule(State.LEASED, IntervalPart.WHOLE, SegmentKind.PREPARING) in SEGMENT_RULES
+    assert SegmentRule(State.LEASED, RowIntervalPart.WHOLE, SegmentKind.PREPARING) in SEGMENT_RULES

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from fencepost.worker.loop import Loop
-from fencepost.worker.worker import ServiceNotifier, Watchdog
+from fencepost.worker.worker import ServiceNotifier, SystemdWatchdogStep
 
 
 @pytest.fixture
@@ -69,7 +69,7 @@ def test_a_loop_that_hangs_is_not_vouched_for(manager: socket.socket) -> None:
     now = [1_000.0]
     first, second = (Loop(name, lambda: 0.0, rng=random.Random(1)) for name in ("a", "b"))
     service = ServiceNotifier(environ(manager, WATCHDOG_USEC="60000000"))
-    watchdog = Watchdog(service, [first, second], clock=lambda: now[0])
+    watchdog = SystemdWatchdogStep(service, [first, second], clock=lambda: now[0])
     for _ in range(5):
         first.turns += 1
         second.turns += 1
@@ -88,7 +88,7 @@ def test_a_loop_that_was_told_to_stop_does_not_hang(manager: socket.socket) -> N
     now = [1_000.0]
     loop = Loop("a", lambda: 0.0, rng=random.Random(1))
     service = ServiceNotifier(environ(manager, WATCHDOG_USEC="60000000"))
-    watchdog = Watchdog(service, [loop], clock=lambda: now[0])
+    watchdog = SystemdWatchdogStep(service, [loop], clock=lambda: now[0])
     loop.stop()
     now[0] += 3600
     watchdog()

@@ -14,7 +14,7 @@ import pytest
 from fencepost.access.accounts import ROLES
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import SettingsError
-from fencepost.settings import SETTING_DEFINITIONS, Settings, as_markdown
+from fencepost.settings import SETTING_DEFINITIONS, Settings, settings_as_markdown
 from fencepost.settings.secrets import POSTGRES_DATA_FOLDER, read_or_create
 from fencepost.settings.values import ListenAddress
 
@@ -166,12 +166,12 @@ def test_an_empty_value_is_no_value(tmp_path: Path) -> None:
 
 
 def test_no_secret_reaches_a_repr_or_a_message() -> None:
-    key = Keyring.generate()
+    key = Keyring.generate_key_setting()
     settings = Settings.load(
         {
             "FENCEPOST_DATABASE_URL": URL,
             "FENCEPOST_KEYS": key,
-            "FENCEPOST_ENDPOINT_KEYS": Keyring.generate(),
+            "FENCEPOST_ENDPOINT_KEYS": Keyring.generate_key_setting(),
             "FENCEPOST_SECRET_KEY": "visible" * 10,
         }
     )
@@ -222,7 +222,7 @@ def test_a_secret_that_is_set_but_wrong_is_not_called_missing() -> None:
 
 
 def test_producers_and_endpoints_never_share_a_key() -> None:
-    key = Keyring.generate()
+    key = Keyring.generate_key_setting()
     (told,) = faults(
         {"FENCEPOST_KEYS": key, "FENCEPOST_ENDPOINT_KEYS": f"other:{key.partition(':')[2]}"}
     )
@@ -358,7 +358,7 @@ def test_a_settings_file_that_this_user_may_not_read_says_what_to_do(tmp_path: P
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_files_saved_by_windows_editors_are_read(tmp_path: Path, encoding: str) -> None:
-    keys = [Keyring.generate(), Keyring.generate()]
+    keys = [Keyring.generate_key_setting(), Keyring.generate_key_setting()]
     texts = {
         "keys": "\r\n".join([*keys, ""]),
         "config": f"FENCEPOST_KEYS_FILE={tmp_path}/keys\r\nFENCEPOST_ENVIRONMENT=Käse\r\n",
@@ -388,7 +388,7 @@ def test_with_the_embedded_database_missing_keys_are_made_once_and_kept(tmp_path
     first = Settings.load(environ)
     assert first.keyring().key_ids == Settings.load(environ).keyring().key_ids
     assert first.endpoint_keyring().key_ids != first.keyring().key_ids
-    assert first.secret() == Settings.load(environ).secret()
+    assert first.cookie_signing_key() == Settings.load(environ).cookie_signing_key()
     for name in ("keys", "endpoint_keys", "secret_key"):
         assert (tmp_path / name).stat().st_mode & 0o777 == 0o600
     assert sorted(path.name for path in tmp_path.iterdir()) == [
@@ -446,12 +446,12 @@ def test_a_kept_secret_that_others_can_read_is_refused(tmp_path: Path, mode: int
 
 
 def test_every_setting_is_described_and_its_default_is_legal() -> None:
-    assert len({setting.name for setting in SETTING_DEFINITIONS}) == len(SETTING_DEFINITIONS) == 76
+    assert len({setting.name for setting in SETTING_DEFINITIONS}) == len(SETTING_DEFINITIONS) == 77
     for setting in SETTING_DEFINITIONS:
         assert setting.help
         if setting.default:
             setting.parse(setting.default)
-        assert f"| `{setting.name}` |" in as_markdown()
+        assert f"| `{setting.name}` |" in settings_as_markdown()
 
 
 OIDC = {"FENCEPOST_OIDC_ISSUER": "https://id.example/", "FENCEPOST_OIDC_CLIENT_ID": "fencepost"}

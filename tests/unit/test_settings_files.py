@@ -81,7 +81,7 @@ def test_every_flag_takes_the_usual_words():
     for value, words in ((True, "1 true True YES on"), (False, "0 false FALSE no Off")):
         for word in words.split():
             settings = Settings.load({each.name: word for each in flags})
-            assert {getattr(settings, each.field) for each in flags} == {value}
+            assert {getattr(settings, each.field_name) for each in flags} == {value}
 
 
 def test_words_may_have_any_case():
@@ -117,7 +117,7 @@ def test_a_worker_that_can_read_the_standbys_url_keeps_endpoints_from_it(folder)
 
 
 def test_a_file_that_the_environment_overrides_is_not_read(folder):
-    key = Keyring.generate()
+    key = Keyring.generate_key_setting()
     assert load(folder, "FENCEPOST_KEYS_FILE=/nowhere", {"FENCEPOST_KEYS": key}).keys == key
 
 

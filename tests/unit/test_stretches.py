@@ -15,7 +15,7 @@ from fencepost.stats.figures import (
     ROLLUP_PERIOD_LENGTHS,
     WEEK,
     PeriodRange,
-    floor,
+    round_down_to_period,
     split_into_periods,
 )
 
@@ -29,7 +29,7 @@ def test_it_is_made_up_without_a_gap_of_as_few_as_can_be(one: datetime, other: d
     since, until = sorted((one, other))
     runs = list(split_into_periods(since, until))
     assert [since, *(run.until for run in runs)] == [*(run.since for run in runs), until]
-    assert all(floor(at, run.length) == at for run in runs for at in run[1:])
+    assert all(round_down_to_period(at, run.length) == at for run in runs for at in run[1:])
     for shorter, longer in pairwise(ROLLUP_PERIOD_LENGTHS):
         rows = sum((run.until - run.since) // shorter for run in runs if run.length == shorter)
         assert rows <= 2 * (longer // shorter - 1)
@@ -42,4 +42,6 @@ def test_weeks_begin_on_mondays() -> None:
         PeriodRange(WEEK, monday, monday + WEEK),
         PeriodRange(DAY, monday + WEEK, monday + 9 * DAY),
     ]
-    assert floor(PERIOD_ALIGNMENT_EPOCH - HOUR, WEEK) == PERIOD_ALIGNMENT_EPOCH - WEEK
+    assert (
+        round_down_to_period(PERIOD_ALIGNMENT_EPOCH - HOUR, WEEK) == PERIOD_ALIGNMENT_EPOCH - WEEK
+    )

@@ -10,7 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fencepost.deliveries.states import FINISHED, TRANSITIONS, Fact, State, causes_from
-from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline, TrailPagePosition, build
+from fencepost.deliveries.timeline import (
+    Segment,
+    SegmentKind,
+    Timeline,
+    TrailPagePosition,
+    build_timeline,
+)
 from support.trails import ORIGIN, Trail, at, delivery, fenced_out, late, taken_in
 
 
@@ -119,7 +125,7 @@ def test_the_moment_in_due_at_wins_over_the_delay() -> None:
 
 def test_a_row_that_does_not_say_when_it_is_due_leaves_it_to_the_delivery() -> None:
     rows = taken_in().rows
-    timeline = build(rows, delivery=delivery(rows, at(500)), fenced=(), now=at(700))
+    timeline = build_timeline(rows, delivery=delivery(rows, at(500)), fenced=(), now=at(700))
     assert told(timeline)[1:] == [("sleeping", 12, 488, None), ("waiting", 500, 200, None)]
 
 
@@ -168,7 +174,7 @@ def test_a_part_leaves_out_late_writes_to_leases_that_it_does_not_show() -> None
     trail, write = fenced_out(), late(33_200, "a1", 41)
     excerpt = TrailPagePosition(ORIGIN, 1, is_last=True)
     rows = trail.rows[6:]
-    part = build(
+    part = build_timeline(
         rows, delivery=delivery(trail.rows), fenced=[write], now=at(99_999), excerpt=excerpt
     )
     assert part.fenced == ()
@@ -214,7 +220,7 @@ def test_a_clock_that_went_backwards_costs_no_negative_time() -> None:
 
 
 def test_no_rows_make_an_empty_timeline() -> None:
-    timeline = build((), delivery=delivery(taken_in().rows), fenced=(), now=at(9))
+    timeline = build_timeline((), delivery=delivery(taken_in().rows), fenced=(), now=at(9))
     assert (timeline.segments, timeline.total_ms) == ((), 0)
 
 

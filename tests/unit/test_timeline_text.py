@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from fencepost.deliveries.explanation import (
     describe_trail_row,
     format_duration,
-    format_offset,
+    format_time_offset,
     format_trail,
     format_trail_row,
 )
@@ -176,7 +176,7 @@ def test_nothing_in_a_row_breaks_its_line_or_drives_the_terminal(text: str) -> N
     ],
 )
 def test_offsets(offset: timedelta, words: str) -> None:
-    assert format_offset(offset) == words
+    assert format_time_offset(offset) == words
 
 
 @pytest.mark.parametrize(

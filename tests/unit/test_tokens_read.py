@@ -7,10 +7,10 @@ import pytest
 from fencepost.models import AttemptResult
 from fencepost.subscriptions.credentials import OAuth2Client
 from fencepost.worker.oauth import (
-    DEFAULT_LIFETIME_SECONDS,
-    MAX_LIFETIME_SECONDS,
+    DEFAULT_TOKEN_LIFETIME_SECONDS,
+    MAX_TOKEN_LIFETIME_SECONDS,
     NoTokenError,
-    read_token,
+    parse_token_response,
 )
 
 CLIENT = OAuth2Client(token_url="https://a.test/", client_id="a", client_secret="hush")
@@ -18,15 +18,15 @@ CLIENT = OAuth2Client(token_url="https://a.test/", client_id="a", client_secret=
 
 @pytest.mark.parametrize(
     ("expires_in", "life"),
-    [("60", 60), ('"60"', 60), ("1e999", MAX_LIFETIME_SECONDS)]
+    [("60", 60), ('"60"', 60), ("1e999", MAX_TOKEN_LIFETIME_SECONDS)]
     + [
-        (odd, DEFAULT_LIFETIME_SECONDS)
+        (odd, DEFAULT_TOKEN_LIFETIME_SECONDS)
         for odd in ("0", "-1", "null", "NaN", '"soon"', "[]", "9" * 400)
     ],
 )
 def test_an_odd_life_does_not_spoil_the_token(expires_in, life):
     body = f'\ufeff{{"access_token": "t", "expires_in": {expires_in}}}'.encode()
-    assert read_token(AttemptResult(200, body=body), CLIENT) == ("t", life)
+    assert parse_token_response(AttemptResult(200, body=body), CLIENT) == ("t", life)
 
 
 @pytest.mark.parametrize(
@@ -55,11 +55,11 @@ def test_an_odd_life_does_not_spoil_the_token(expires_in, life):
 )
 def test_a_bad_answer_gets_a_reason(status, body, why):
     with pytest.raises(NoTokenError, match=why) as raised:
-        read_token(AttemptResult(status, body=body), CLIENT)
+        parse_token_response(AttemptResult(status, body=body), CLIENT)
     assert "hush" not in str(raised.value)
 
 
 @pytest.mark.parametrize("kind", ["bearer", "BearerToken", "jwt-bearer", "JWT", "access_token", ""])
 def test_a_bearer_token_may_have_another_name(kind):
     body = f'{{"access_token": "t", "token_type": "{kind}"}}'.encode()
-    assert read_token(AttemptResult(200, body=body), CLIENT)[0] == "t"
+    assert parse_token_response(AttemptResult(200, body=body), CLIENT)[0] == "t"

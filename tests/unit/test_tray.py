@@ -23,7 +23,7 @@ def meanwhile(act: Callable[[], None]) -> threading.Thread:
 def take(tray: BatchQueue[int], maximum: int = 100) -> tuple[list[int], bool]:
     """Take a batch; say whether it came without waiting for long."""
     began = time.monotonic()
-    return tray.take(maximum=maximum, within=LONG), time.monotonic() - began < LONG / 2
+    return tray.take_batch(maximum=maximum, within=LONG), time.monotonic() - began < LONG / 2
 
 
 def test_what_cannot_wait_is_taken_at_once_with_all_that_lies_there() -> None:
@@ -67,14 +67,14 @@ def test_the_first_one_wakes_whoever_waits_with_empty_hands() -> None:
 
 
 def test_nothing_is_taken_when_nothing_comes() -> None:
-    assert BatchQueue[int]().take(maximum=5, within=0) == []
+    assert BatchQueue[int]().take_batch(maximum=5, within=0) == []
 
 
 def test_a_batch_has_a_largest_size_and_what_is_left_comes_next() -> None:
     tray = BatchQueue[int](enough=2)
     for number in range(5):
         tray.put(number, can_wait=True)
-    assert [tray.take(maximum=2, within=0) for _ in range(3)] == [[0, 1], [2, 3], [4]]
+    assert [tray.take_batch(maximum=2, within=0) for _ in range(3)] == [[0, 1], [2, 3], [4]]
 
 
 @pytest.mark.parametrize("can_wait", [True, False])
@@ -108,5 +108,5 @@ def test_a_ring_for_what_was_taken_already_wakes_nobody() -> None:
     assert take(tray) == ([1, 2], True)
     other.join()
     began = time.monotonic()
-    assert tray.take(maximum=9, within=0.05) == []
+    assert tray.take_batch(maximum=9, within=0.05) == []
     assert time.monotonic() - began >= 0.05

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from fencepost.worker.claim import (
-    THROTTLE_DURATION_SECONDS,
-    THROTTLED_INTERVAL_SECONDS,
+    REPLAY_THROTTLE_TTL_SECONDS,
+    THROTTLED_REPLAY_INTERVAL_SECONDS,
     THROTTLED_REPLAYS_PER_CLAIM,
     ReplayThrottle,
 )
@@ -13,34 +13,34 @@ from support.waiting import Clock
 
 def test_nothing_is_kept_back_where_nothing_is_requeued(clock: Clock) -> None:
     throttle = ReplayThrottle(clock)
-    assert throttle.is_open
+    assert throttle.may_claim_replays
     assert throttle.next_claim_limit() is None
 
 
 def test_a_few_pass_now_and_then_while_many_are_requeued(clock: Clock) -> None:
     throttle = ReplayThrottle(clock)
-    throttle.begin()
-    assert throttle.is_open
+    throttle.start_throttling()
+    assert throttle.may_claim_replays
     assert throttle.next_claim_limit() == THROTTLED_REPLAYS_PER_CLAIM
-    assert not throttle.is_open
+    assert not throttle.may_claim_replays
     assert throttle.next_claim_limit() == 0
-    clock.now += THROTTLED_INTERVAL_SECONDS
-    assert throttle.is_open
+    clock.now += THROTTLED_REPLAY_INTERVAL_SECONDS
+    assert throttle.may_claim_replays
     assert throttle.next_claim_limit() == THROTTLED_REPLAYS_PER_CLAIM
 
 
 def test_all_pass_once_the_last_is_requeued(clock: Clock) -> None:
     throttle = ReplayThrottle(clock)
-    throttle.begin()
+    throttle.start_throttling()
     throttle.next_claim_limit()
-    throttle.end()
-    assert throttle.is_open
+    throttle.stop_throttling()
+    assert throttle.may_claim_replays
     assert throttle.next_claim_limit() is None
 
 
 def test_a_replay_that_stops_halfway_keeps_nothing_back_for_long(clock: Clock) -> None:
     throttle = ReplayThrottle(clock)
-    throttle.begin()
+    throttle.start_throttling()
     throttle.next_claim_limit()
-    clock.now += THROTTLE_DURATION_SECONDS
+    clock.now += REPLAY_THROTTLE_TTL_SECONDS
     assert throttle.next_claim_limit() is None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.worker.loop import RoundRobin
+from fencepost.worker.loop import RoundRobinSteps
 from support.waiting import Clock
 
 
@@ -16,7 +16,7 @@ def test_each_is_called_when_it_is_due() -> None:
         called.append(name)
         return wait
 
-    turns = RoundRobin(lambda: step("a", 1.0), lambda: step("b", 0.4), clock=clock)
+    turns = RoundRobinSteps(lambda: step("a", 1.0), lambda: step("b", 0.4), clock=clock)
     for _ in range(4):
         clock.now += turns()
     assert "".join(called) == "abbba"
@@ -34,7 +34,7 @@ def test_one_that_always_fails_does_not_keep_the_others_from_their_turn() -> Non
         called.append("works")
         return 1.0
 
-    turns = RoundRobin(fails, works, clock=clock)
+    turns = RoundRobinSteps(fails, works, clock=clock)
     with pytest.raises(RuntimeError):
         turns()
     for _ in range(5):
@@ -51,7 +51,7 @@ def test_all_try_again_at_once_when_the_database_is_back() -> None:
         called.append("away")
         raise DatabaseUnavailableError("away")
 
-    turns = RoundRobin(finds_none, clock=clock)
+    turns = RoundRobinSteps(finds_none, clock=clock)
     for _ in range(2):
         with pytest.raises(DatabaseUnavailableError):
             turns()

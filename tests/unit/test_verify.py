@@ -66,7 +66,7 @@ def signed(
 
 
 def signature_header(scheme: str) -> str:
-    return signing.read_signature({"signature_scheme": scheme}).header
+    return signing.signature_from_fields({"signature_scheme": scheme}).header
 
 
 @pytest.fixture(params=SCHEMES)
@@ -102,7 +102,7 @@ def test_while_secrets_change_either_side_may_hold_several(
 def test_one_scheme_does_not_pass_for_another(scheme: Any) -> None:
     for other in ("stripe", "prefixed"):
         headers = {**signed(other), **signed("standard")}
-        if scheme in (other, *signing.STANDARD_SCHEMES):
+        if scheme in (other, *signing.STANDARD_WEBHOOKS_SCHEMES):
             verify(BODY, headers, SECRET, scheme=scheme, now=NOW)
         else:
             with pytest.raises(NoMatchError):

@@ -149,12 +149,15 @@ def test_haproxys_own_timeout_overrides_the_one_that_it_passes_on(web_server, se
     closing_early = "timeout http-keep-alive 1s"
     with web_server("haproxy", "", extra=closing_early) as server, sender(name) as client:
         assert ("keep-alive", "timeout=5") in client.post(server).reply.headers
-        (first,) = client.pool.expired(inf)
+        (first,) = client.pool.expired_connections(inf)
         eventually(lambda: first.client is None)  # HAProxy has closed it
         client.post(server)
-        (connection,) = client.pool.expired(inf)
+        (connection,) = client.pool.expired_connections(inf)
         pauses = [connection.idle_since + seconds for seconds in (0.2, 0.95)]
-        assert [client.pool.find(connection.key, at) for at in pauses] == [connection, None]
+        assert [client.pool.find_reusable_connection(connection.key, at) for at in pauses] == [
+            connection,
+            None,
+        ]
 
 
 @SENDERS

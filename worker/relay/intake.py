@@ -13,11 +13,11 @@ from typing import Any, Final
 import psycopg
 from psycopg import Connection
 
-from fencepost.connections import wrong_node
-from fencepost.errors import NodeAwayError
+from fencepost.connections import as_wrong_node_error
+from fencepost.errors import NodeUnreachableError
 from fencepost.publish import NewEvent, Producer
 from fencepost.relay import rows as rules
-from fencepost.relay.rows import RefusalCode, RefusedError, Row
+from fencepost.relay.rows import RefusalCode, Row, RowRefusedError
 from fencepost.store.connections import connect
 from fencepost.store.fleet import Fleet, Node, read_fleet
 from fencepost.store.relay import intake, refusals
@@ -30,8 +30,8 @@ from fencepost.worker.relay.link import NodeConnections
 log = logging.getLogger(__name__)
 
 NODE_STATEMENT_TIMEOUT: Final = timedelta(seconds=10)
-_TIMEOUT_MARGIN_SECONDS: Final = 2.0
-_ROW_ERRORS: Final = (
+_CLIENT_TIMEOUT_MARGIN_SECONDS: Final = 2.0
+_INVALID_ROW_ERRORS: Final = (
     psycopg.DataError,
     psycopg.IntegrityError,
     psycopg.errors.RaiseException,
@@ -70,10 +70,10 @@ class BatchOutcome:
     """
 
     done: dict[datetime, list[Row]] = field(default_factory=lambda: defaultdict(list))
-    refused: list[tuple[Row, RefusedError]] = field(default_factory=list)
+    refused: list[tuple[Row, RowRefusedError]] = field(default_factory=list)
 
     @property
-    def rows(self) -> list[Row]:
+    def finished_rows(self) -> list[Row]:
         """All rows whose event or refusal is committed."""
         return [row for group in self.done.values() for row in group]
 
@@ -96,10 +96,10 @@ class SourceEventWriter:
     ) -> None:
         self.held: dict[str, str | None] = {}
         self.max_payload_bytes = 0
-        self.nodes = NodeConnections(self._connect, clock=context.clock)
-        self._at = context
+        self.nodes = NodeConnections(self._connect_to_node, clock=context.clock)
+        self._context = context
         self._lease = lease
-        self._unmark = unmark
+        self._requeue_relayed_rows = unmark
         self._fleet = Fleet()
 
     def check_lease_and_lost_events(self) -> datetime:
@@ -107,23 +107,23 @@ class SourceEventWriter:
 
         Raises LeaseLostError and NodeLostEventsError.
         """
-        prepared = self._prepare_batch(())
-        self._read_fleet(prepared)
+        prepared = self._read_batch_context(())
+        self._refresh_fleet_nodes(prepared)
         others = [node.name for node in self._fleet if not node.is_here]
         self.nodes.forget_nodes_except(set(others))
         for name in (None, *others):
-            with suppress(NodeAwayError), self._connection(name) as conn:
+            with suppress(NodeUnreachableError), self._use_node_connection(name) as conn:
                 is_ready = intake.node_accepts_lease(conn, self._lease)
             if name not in self.nodes.away and not is_ready:
-                with suppress(NodeAwayError):
+                with suppress(NodeUnreachableError):
                     self._fence_and_recover_node(name)
         return prepared.now
 
-    def release(self) -> bool:
+    def resume_reachable_tenants(self) -> bool:
         """Release the held tenants whose node is reachable. Return whether there were any."""
         for node in self._fleet:
             if node.name in self.nodes.away:
-                self.nodes.to(node)
+                self.nodes.get_or_connect(node)
         reachable_tenants = [
             tenant for tenant, node in self.held.items() if node not in self.nodes.away
         ]
@@ -131,12 +131,12 @@ class SourceEventWriter:
             del self.held[tenant]
         return bool(reachable_tenants)
 
-    def write(self, rows: Sequence[Row]) -> BatchOutcome:
+    def write_rows_as_events(self, rows: Sequence[Row]) -> BatchOutcome:
         """Write each row as an event or a refusal, in order.
 
         Raises LeaseLostError and NodeLostEventsError.
         """
-        prepared = self._prepare_batch(rows)
+        prepared = self._read_batch_context(rows)
         outcome = BatchOutcome()
         by_node: dict[str | None, list[AcceptedRow]] = defaultdict(list)
         seen_event_ids = set(prepared.done)
@@ -151,12 +151,12 @@ class SourceEventWriter:
                     duplicates.append(row)
                 continue
             seen_event_ids.add(row.event_id)
-            if accepted := self._accept(row, prepared, outcome):
+            if accepted := self._validate_and_seal_row(row, prepared, outcome):
                 by_node[prepared.homes.get(row.tenant or "")].append(accepted)
         for name, batch in by_node.items():
-            self._publish(name, batch, outcome)
-        self._record_refusals(prepared, outcome)
-        finished = {row.event_id for row in outcome.rows}
+            self._publish_to_node(name, batch, outcome)
+        self._store_refused_rows(prepared, outcome)
+        finished = {row.event_id for row in outcome.finished_rows}
         outcome.done[prepared.now] += [row for row in duplicates if row.event_id in finished]
         return outcome
 
@@ -164,29 +164,31 @@ class SourceEventWriter:
         """Close the connections to other nodes."""
         self.nodes.close()
 
-    def _prepare_batch(self, rows: Sequence[Row]) -> BatchContext:
-        with self._at.db.use() as conn:
-            prepared = intake.prepare(conn, self._lease, rows, environment=self._at.environment)
+    def _read_batch_context(self, rows: Sequence[Row]) -> BatchContext:
+        with self._context.db.use() as conn:
+            prepared = intake.read_batch_context(
+                conn, self._lease, rows, environment=self._context.environment
+            )
         self.max_payload_bytes = prepared.rules.max_payload_bytes
         if set(prepared.homes.values()) - {node.name for node in self._fleet}:
-            self._read_fleet(prepared)
+            self._refresh_fleet_nodes(prepared)
         return prepared
 
-    def _read_fleet(self, prepared: BatchContext) -> None:
+    def _refresh_fleet_nodes(self, prepared: BatchContext) -> None:
         if prepared.is_fleet or self._fleet:
-            with self._at.db.use() as conn:
+            with self._context.db.use() as conn:
                 self._fleet = read_fleet(conn)
 
-    def _accept(
+    def _validate_and_seal_row(
         self, row: Row, prepared: BatchContext, outcome: BatchOutcome
     ) -> AcceptedRow | None:
         """Validate and encrypt a row. If it is invalid, add it to ``outcome.refused`` instead."""
-        producer = self._at.producer
+        producer = self._context.producer
         try:
-            self._check_not_removed(row, prepared)
+            self._check_tenant_not_removed(row, prepared)
             row = rules.decrypt(row, producer.keyring)
             content = rules.validate_row(row, prepared.rules)
-        except RefusedError as error:
+        except RowRefusedError as error:
             outcome.refused.append((row, error))
             return None
         event = NewEvent(
@@ -200,17 +202,17 @@ class SourceEventWriter:
         )
         return AcceptedRow(row, producer.seal(event, row.event_id), content.traceparent)
 
-    def _check_not_removed(self, row: Row, prepared: BatchContext) -> None:
+    def _check_tenant_not_removed(self, row: Row, prepared: BatchContext) -> None:
         """Refuse a row whose tenant is removed, or was created again after the row was published.
 
         An old row must not reach a new tenant that has the same id.
         """
         if row.tenant is not None and row.tenant in prepared.removals:
             created_ago = prepared.removals[row.tenant]
-            if created_ago is None or row.published < self._at.clock() - created_ago:
-                raise RefusedError(RefusalCode.TENANT_REMOVED, refusals.TENANT_REMOVED_REASON)
+            if created_ago is None or row.published < self._context.clock() - created_ago:
+                raise RowRefusedError(RefusalCode.TENANT_REMOVED, refusals.TENANT_REMOVED_REASON)
 
-    def _publish(
+    def _publish_to_node(
         self, name: str | None, batch: Sequence[AcceptedRow], outcome: BatchOutcome
     ) -> None:
         """Write a batch to one node. A rejected batch is halved until the faulty row is found."""
@@ -219,10 +221,10 @@ class SourceEventWriter:
             return
         try:
             written = self._write_batch(name, batch)
-        except NodeAwayError:
+        except NodeUnreachableError:
             self.held |= {accepted.row.tenant or "": name for accepted in batch}
         except psycopg.Error as error:
-            if wrong_node(error) is None and not isinstance(error, _ROW_ERRORS):
+            if as_wrong_node_error(error) is None and not isinstance(error, _INVALID_ROW_ERRORS):
                 raise
             self._bisect_rejected_batch(name, batch, error, outcome)
         else:
@@ -239,20 +241,24 @@ class SourceEventWriter:
     ) -> None:
         """Retry each half of a rejected batch. Refuse a single row, unless its tenant has moved."""
         if len(batch) > 1:
-            self._publish(name, batch[: len(batch) // 2], outcome)
-            self._publish(name, batch[len(batch) // 2 :], outcome)
-        elif wrong_node(error) is not None:
+            self._publish_to_node(name, batch[: len(batch) // 2], outcome)
+            self._publish_to_node(name, batch[len(batch) // 2 :], outcome)
+        elif as_wrong_node_error(error) is not None:
             self.held[batch[0].row.tenant or ""] = name
         else:
             outcome.refused.append(
-                (batch[0].row, RefusedError(RefusalCode.INVALID, first_line_of_error(error)))
+                (batch[0].row, RowRefusedError(RefusalCode.INVALID, first_line_of_error(error)))
             )
 
     def _write_batch(self, name: str | None, batch: Sequence[AcceptedRow]) -> intake.CommittedBatch:
         while True:
-            with self._connection(name) as conn:
+            with self._use_node_connection(name) as conn:
                 written = intake.publish_rows(
-                    conn, self._lease, batch, producer=self._at.producer, now=self._at.clock()
+                    conn,
+                    self._lease,
+                    batch,
+                    producer=self._context.producer,
+                    now=self._context.clock(),
                 )
             if written is not None:
                 return written
@@ -263,28 +269,28 @@ class SourceEventWriter:
 
         If the node has restarted or failed over, requeue the rows whose events it may have lost.
         """
-        with self._connection(name) as conn:
+        with self._use_node_connection(name) as conn:
             mark = intake.store_fencing_token(conn, self._lease)
         if mark.is_intact:
             return
-        has_requeued = self._unmark(mark.relayed_at)
-        with self._connection(name) as conn:
+        has_requeued = self._requeue_relayed_rows(mark.relayed_at)
+        with self._use_node_connection(name) as conn:
             intake.resume_accepting_events(conn, self._lease, mark)
         if has_requeued:
             log.warning("source.rewound source=%s since=%s", self._lease.name, mark.relayed_at)
             raise NodeLostEventsError
 
-    def _record_refusals(self, prepared: BatchContext, outcome: BatchOutcome) -> None:
+    def _store_refused_rows(self, prepared: BatchContext, outcome: BatchOutcome) -> None:
         if not outcome.refused:
             return
-        with self._at.db.use() as conn:
+        with self._context.db.use() as conn:
             refusals.store_refused_rows(
                 conn,
                 self._lease,
                 outcome.refused,
-                keyring=self._at.producer.keyring,
+                keyring=self._context.producer.keyring,
                 codec=prepared.rules.codec,
-                now=self._at.clock(),
+                now=self._context.clock(),
             )
         outcome.done[prepared.now] += [row for row, _ in outcome.refused]
         row, error = outcome.refused[0]
@@ -294,32 +300,34 @@ class SourceEventWriter:
         )  # fmt: skip
 
     @contextmanager
-    def _connection(self, name: str | None) -> Iterator[Connection[Any]]:
+    def _use_node_connection(self, name: str | None) -> Iterator[Connection[Any]]:
         """Yield a connection to the named node, or to the worker's own database for None.
 
-        Raises NodeAwayError if the named node is unreachable.
+        Raises NodeUnreachableError if the named node is unreachable.
         """
         if name is None:
-            with self._at.db.use() as conn:
+            with self._context.db.use() as conn:
                 yield conn
             return
-        link = self.nodes.to(self._fleet.named(name))
+        link = self.nodes.get_or_connect(self._fleet.get_node(name))
         if link is None:
-            raise NodeAwayError(self.nodes.away[name])
+            raise NodeUnreachableError(self.nodes.away[name])
         try:
-            with link.use(NODE_STATEMENT_TIMEOUT.total_seconds() + _TIMEOUT_MARGIN_SECONDS) as conn:
+            with link.use_with_deadline(
+                NODE_STATEMENT_TIMEOUT.total_seconds() + _CLIENT_TIMEOUT_MARGIN_SECONDS
+            ) as conn:
                 yield conn
         except psycopg.Error as error:
-            if wrong_node(error) or isinstance(error, _ROW_ERRORS):
+            if as_wrong_node_error(error) or isinstance(error, _INVALID_ROW_ERRORS):
                 raise
-            self.nodes.drop(name, first_line_of_error(error))
-            raise NodeAwayError(self.nodes.away[name]) from error
+            self.nodes.mark_node_unreachable(name, first_line_of_error(error))
+            raise NodeUnreachableError(self.nodes.away[name]) from error
 
-    def _connect(self, node: Node) -> Connection[Any]:
+    def _connect_to_node(self, node: Node) -> Connection[Any]:
         return connect(
-            node.url(self._at.url),
+            node.url(self._context.url),
             role="worker",
-            schema=self._at.producer.schema,
+            schema=self._context.producer.schema,
             name="fencepost worker relay",
             statement_limit=NODE_STATEMENT_TIMEOUT,
         )

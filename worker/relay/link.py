@@ -18,7 +18,7 @@ from psycopg import Connection
 from fencepost.errors import DatabaseUnavailableError, FencepostError
 from fencepost.store.fleet import Node
 
-_CONNECT_WAIT_SECONDS: Final = 1.0
+_FIRST_CONNECT_WAIT_SECONDS: Final = 1.0
 _RECONNECT_DELAY_SECONDS: Final = 1.0
 
 
@@ -34,7 +34,7 @@ class AbortableConnection:
         self._deadline: float | None = None
 
     @contextmanager
-    def use(self, seconds: float) -> Iterator[Connection[Any]]:
+    def use_with_deadline(self, seconds: float) -> Iterator[Connection[Any]]:
         """Yield the connection for work that must end within ``seconds``."""
         self._deadline = self._clock() + seconds
         try:
@@ -42,13 +42,13 @@ class AbortableConnection:
         finally:
             self._deadline = None
 
-    def cut_if_past_deadline(self) -> None:
+    def abort_if_past_deadline(self) -> None:
         """Shut down the socket if the work in progress has passed its deadline."""
         deadline = self._deadline
         if deadline is not None and self._clock() > deadline:
-            self.cut()
+            self.abort()
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         """Shut down the socket, so that a call that is waiting for the server fails."""
         with self._lock, suppress(OSError):
             self.was_cut = True
@@ -72,71 +72,71 @@ class NodeConnections:
         self, open_: Callable[[Node], Connection[Any]], *, clock: Callable[[], float]
     ) -> None:
         self.away: dict[str, str] = {}
-        self._open = open_
+        self._connect_to_node = open_
         self._clock = clock
-        self._links: dict[str, AbortableConnection] = {}
-        self._opening: dict[str, Future[Connection[Any]]] = {}
+        self._connections: dict[str, AbortableConnection] = {}
+        self._pending_connections: dict[str, Future[Connection[Any]]] = {}
         self._failed_at: dict[str, float] = {}
 
-    def to(self, node: Node) -> AbortableConnection | None:
+    def get_or_connect(self, node: Node) -> AbortableConnection | None:
         """Return the connection to a node, or None while the node is unreachable.
 
         Only the first attempt to connect is waited for. Retries run in the background.
         """
         name = node.name
-        if name in self._links:
-            return self._links[name]
-        if name not in self._opening:
+        if name in self._connections:
+            return self._connections[name]
+        if name not in self._pending_connections:
             if (
                 name in self.away
                 and self._clock() < self._failed_at[name] + _RECONNECT_DELAY_SECONDS
             ):
                 return None
-            self._opening[name] = self._connect_in_background(node)
-        timeout = 0 if name in self.away else _CONNECT_WAIT_SECONDS
-        wait([self._opening[name]], timeout)
-        if not self._opening[name].done():
+            self._pending_connections[name] = self._connect_in_background(node)
+        timeout = 0 if name in self.away else _FIRST_CONNECT_WAIT_SECONDS
+        wait([self._pending_connections[name]], timeout)
+        if not self._pending_connections[name].done():
             self.away.setdefault(name, "it does not answer")
             return None
         try:
-            self._links[name] = AbortableConnection(
-                self._opening.pop(name).result(), clock=self._clock
+            self._connections[name] = AbortableConnection(
+                self._pending_connections.pop(name).result(), clock=self._clock
             )
         except FencepostError as error:
-            self.drop(name, str(error))
+            self.mark_node_unreachable(name, str(error))
             return None
         self.away.pop(name, None)
-        return self._links[name]
+        return self._connections[name]
 
-    def drop(self, name: str, reason: str) -> None:
+    def mark_node_unreachable(self, name: str, reason: str) -> None:
         """Mark a node as unreachable, and close the connection to it."""
         self.away[name] = reason
         self._failed_at[name] = self._clock()
-        if link := self._links.pop(name, None):
+        if link := self._connections.pop(name, None):
             link.close()
 
     def forget_nodes_except(self, names: set[str]) -> None:
         """Forget the nodes that have left the fleet."""
-        for name in (self._links.keys() | self.away.keys()) - names:
-            self.drop(name, "")
+        for name in (self._connections.keys() | self.away.keys()) - names:
+            self.mark_node_unreachable(name, "")
             del self.away[name]
 
-    def all(self) -> list[AbortableConnection]:
+    def open_connections(self) -> list[AbortableConnection]:
         """Return the open connections to nodes."""
-        return list(self._links.values())
+        return list(self._connections.values())
 
     def close(self) -> None:
         """Close all connections to nodes, including those that are still being opened."""
         self.forget_nodes_except(set())
-        while self._opening:
-            self._opening.popitem()[1].add_done_callback(_close_future_connection)
+        while self._pending_connections:
+            self._pending_connections.popitem()[1].add_done_callback(_close_future_connection)
 
     def _connect_in_background(self, node: Node) -> Future[Connection[Any]]:
         future: Future[Connection[Any]] = Future()
 
         def connect_and_set_result() -> None:
             try:
-                future.set_result(self._open(node))
+                future.set_result(self._connect_to_node(node))
             except FencepostError as error:
                 future.set_exception(error)
             except Exception as error:  # noqa: BLE001 - the future must always complete

@@ -17,7 +17,7 @@ import psycopg
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError, FencepostError
-from fencepost.relay.cursor import BEFORE_FIRST_ID, Cursor
+from fencepost.relay.cursor import BEFORE_FIRST_ID, OutboxCursor
 from fencepost.relay.rows import Row
 from fencepost.relay.times import ClockReadings
 from fencepost.store.relay import refusals
@@ -37,14 +37,14 @@ log = logging.getLogger(__name__)
 
 BUSY_POLL_SECONDS: Final = 0.03
 IDLE_POLL_SECONDS: Final = 0.2
-_BUSY_AFTER_ROW_SECONDS: Final = 2.0  # how long after the last row the faster polling continues
-_RETRY_SECONDS: Final = 1.0
-_MAINTENANCE_SECONDS: Final = 2.0
-_MEASURE_BACKLOG_SECONDS: Final = 1.0
-_MIN_HELD_RETRY_SECONDS: Final = 0.1
-_EXPIRY_RESTART_SECONDS: Final = 30.0
+_FAST_POLL_DURATION_SECONDS: Final = 2.0  # how long after the last row the faster polling continues
+_RETRY_AFTER_ERROR_SECONDS: Final = 1.0
+_MAINTENANCE_INTERVAL_SECONDS: Final = 2.0
+_MEASURE_BACKLOG_EVERY_SECONDS: Final = 1.0
+_MIN_BLOCKED_TENANT_RETRY_SECONDS: Final = 0.1
+_EXPIRY_SCAN_RESTART_SECONDS: Final = 30.0
 
-MAX_COPIED_ROW_BYTES: Final = 8 * 1024**2
+MAX_SOURCE_ROW_READ_BYTES: Final = 8 * 1024**2
 """A row is left in its source if it exceeds both this size and the payload limit."""
 _ROW_OVERHEAD_BYTES: Final = 64 * 1024
 
@@ -67,7 +67,7 @@ class Relay:
         self.failing_since: float | None = None
         self.on_change: Callable[[], None] = lambda: None
         """Called when the relay's status has changed and should be stored at once."""
-        self._at = context
+        self._context = context
         self._clock = context.clock
         self._source = SourceConnection(
             lambda: decrypt_url(endpoint_keyring, lease.source_id, lease.url_sealed),
@@ -75,8 +75,8 @@ class Relay:
             on_connect=self._reset_cursor,
             clock=context.clock,
         )
-        self._intake = SourceEventWriter(context, lease, unmark=self._requeue_relayed_rows)
-        self._cursor = Cursor()
+        self._event_writer = SourceEventWriter(context, lease, unmark=self._requeue_relayed_rows)
+        self._cursor = OutboxCursor()
         self._problem = lease.problem
         self._caught_up: ClockReadings | None = None
         if lease.caught_up_ago is not None and lease.caught_up_by_source is not None:
@@ -85,14 +85,14 @@ class Relay:
             )
         # The number of waiting rows, their lag, and when both were measured.
         self._backlog: tuple[int, float, float] | None = None
-        self._first_held: int | None = None
+        self._first_held_row_id: int | None = None
         # The scan for relayed rows that are old enough to delete continues after this id. It is
         # None once the source keeps no relayed rows.
-        self._expired_after: int | None = BEFORE_FIRST_ID
+        self._expiry_scan_cursor: int | None = BEFORE_FIRST_ID
         self._expiry_began_at = context.clock()
-        self._is_new = True
+        self._is_first_maintenance = True
         self._last_row_at = -math.inf
-        self._tidied_at = -math.inf
+        self._maintained_at = -math.inf
         self._released_at = -math.inf
 
     def __call__(self) -> float:
@@ -101,7 +101,7 @@ class Relay:
             self.close()
             return IDLE_POLL_SECONDS
         try:
-            pause = self._step()
+            pause = self._maintain_and_relay_batch()
         except LeaseLostError:
             self.is_lost = True
             self.on_change()
@@ -111,24 +111,26 @@ class Relay:
         except DatabaseUnavailableError:
             raise
         except FencepostError as error:
-            self._note_failure(str(error))
-            return _RETRY_SECONDS
+            self._record_failure(str(error))
+            return _RETRY_AFTER_ERROR_SECONDS
         except Exception as error:
             if isinstance(error, psycopg.Error):
                 why = first_line_of_error(error)
             else:
                 why = type(error).__name__
-            self._note_failure(f"its events cannot be written: {why}")
+            self._record_failure(f"its events cannot be written: {why}")
             raise
         self.failing_since = None
-        away = [f"node {name} is away: {why}" for name, why in self._intake.nodes.away.items()]
-        if away and self._intake.held:
-            self._set_problem(f"some tenants' rows wait, because {away[0]}")
+        away = [
+            f"node {name} is away: {why}" for name, why in self._event_writer.nodes.away.items()
+        ]
+        if away and self._event_writer.held:
+            self._set_status_problem(f"some tenants' rows wait, because {away[0]}")
         else:
-            self._set_problem(None)
+            self._set_status_problem(None)
         return pause
 
-    def report(self) -> RelayStatus:
+    def current_status(self) -> RelayStatus:
         """Return the source's current status and backlog. Any thread may call this."""
         now = self._clock()
         caught_up = self._caught_up
@@ -142,35 +144,38 @@ class Relay:
             caught_up_by_source=None if caught_up is None else caught_up.theirs,
         )
 
-    def links(self) -> list[AbortableConnection]:
+    def open_connections(self) -> list[AbortableConnection]:
         """Return the connections that a frozen server could block. Any thread may call this."""
-        return [*filter(None, [self._source.link]), *self._intake.nodes.all()]
+        return [*filter(None, [self._source.link]), *self._event_writer.nodes.open_connections()]
 
     def close(self) -> None:
         """Close the connections."""
         self._source.close()
-        self._intake.close()
+        self._event_writer.close()
 
-    def _step(self) -> float:
+    def _maintain_and_relay_batch(self) -> float:
         has_more = False
-        if self._clock() >= self._tidied_at + _MAINTENANCE_SECONDS:
+        if self._clock() >= self._maintained_at + _MAINTENANCE_INTERVAL_SECONDS:
             has_more = self._run_maintenance()
-            self._tidied_at = -math.inf if has_more else self._clock()
+            self._maintained_at = -math.inf if has_more else self._clock()
         self._resume_reachable_tenants()
         read = self._relay_next_batch()
         if read.is_full or has_more:
             return 0
         self._source.reset_timeout()
-        is_busy = self._intake.held or self._clock() < self._last_row_at + _BUSY_AFTER_ROW_SECONDS
+        is_busy = (
+            self._event_writer.held
+            or self._clock() < self._last_row_at + _FAST_POLL_DURATION_SECONDS
+        )
         return BUSY_POLL_SECONDS if is_busy else IDLE_POLL_SECONDS
 
     def _relay_next_batch(self) -> ReadResult:
-        with self._source.use() as outbox:
-            read = outbox.read_waiting(self._cursor, self._outbox_read_options())
+        with self._source.use_outbox() as outbox:
+            read = outbox.read_waiting_rows(self._cursor, self._outbox_read_options())
         if read.rows:
-            outcome = self._intake.write(read.rows)
+            outcome = self._event_writer.write_rows_as_events(read.rows)
             self._remove_relayed_rows(outcome, is_kept=self.lease.keep_seconds > 0)
-            self._note_first_unrelayed_row(read.rows, outcome)
+            self._record_first_unrelayed_row(read.rows, outcome)
             self._last_row_at = self._clock()
         self._cursor.advance(
             [row.id for row in read.rows],
@@ -179,13 +184,13 @@ class Relay:
             began=read.began,
             ended=read.ended.ours,
         )
-        self._note_backlog(read)
+        self._measure_backlog(read)
         return read
 
     def _outbox_read_options(self) -> ReadParams:
-        limit = self._intake.max_payload_bytes + _ROW_OVERHEAD_BYTES
+        limit = self._event_writer.max_payload_bytes + _ROW_OVERHEAD_BYTES
         return ReadParams(
-            list(self._intake.held), max(limit, MAX_COPIED_ROW_BYTES), self._caught_up
+            list(self._event_writer.held), max(limit, MAX_SOURCE_ROW_READ_BYTES), self._caught_up
         )
 
     def _remove_relayed_rows(self, outcome: BatchOutcome, *, is_kept: bool) -> None:
@@ -193,64 +198,67 @@ class Relay:
 
         A row that was too large to copy is always marked and never deleted here.
         """
-        with self._source.use() as outbox:
-            outbox.mark([row for row in outcome.rows if row.is_left], None)
+        with self._source.use_outbox() as outbox:
+            outbox.mark_relayed([row for row in outcome.finished_rows if row.is_left], None)
         if not is_kept:
-            with self._source.use() as outbox:
-                outbox.delete([row for row in outcome.rows if not row.is_left])
+            with self._source.use_outbox() as outbox:
+                outbox.delete_rows([row for row in outcome.finished_rows if not row.is_left])
             return
         for at, rows in outcome.done.items():
-            with self._source.use() as outbox:
-                outbox.mark([row for row in rows if not row.is_left], at)
+            with self._source.use_outbox() as outbox:
+                outbox.mark_relayed([row for row in rows if not row.is_left], at)
 
     # Tenants whose rows must wait, because their node is unreachable or they are changing nodes
 
-    def _note_first_unrelayed_row(self, rows: Sequence[Row], outcome: BatchOutcome) -> None:
-        finished_ids = {row.id for row in outcome.rows}
+    def _record_first_unrelayed_row(self, rows: Sequence[Row], outcome: BatchOutcome) -> None:
+        finished_ids = {row.id for row in outcome.finished_rows}
         waiting = [row.id for row in rows if row.id not in finished_ids]
-        if self._first_held is not None:
-            waiting.append(self._first_held)
-        self._first_held = min(waiting, default=None)
+        if self._first_held_row_id is not None:
+            waiting.append(self._first_held_row_id)
+        self._first_held_row_id = min(waiting, default=None)
 
     def _resume_reachable_tenants(self) -> None:
         """Release the held tenants whose node is reachable, and reread the outbox from its start.
 
         The cursor has already passed their rows. The pause limits the time spent on such sweeps.
         """
-        pause = max(_MIN_HELD_RETRY_SECONDS, 5 * self._cursor.sweep_seconds)
-        if not self._intake.held or self._clock() < self._released_at + pause:
+        pause = max(_MIN_BLOCKED_TENANT_RETRY_SECONDS, 5 * self._cursor.sweep_seconds)
+        if not self._event_writer.held or self._clock() < self._released_at + pause:
             return
         self._released_at = self._clock()
-        if self._intake.release():
-            self._cursor.sweep()
-        if not self._intake.held:
-            self._first_held = None
+        if self._event_writer.resume_reachable_tenants():
+            self._cursor.restart_from_beginning()
+        if not self._event_writer.held:
+            self._first_held_row_id = None
 
     # The relay's status: its backlog and its current problem
 
-    def _note_backlog(self, read: ReadResult) -> None:
+    def _measure_backlog(self, read: ReadResult) -> None:
         is_first = self._backlog is None
-        if not read.is_full and not self._intake.held:
+        if not read.is_full and not self._event_writer.held:
             self._caught_up = ClockReadings(read.began, read.ended.theirs)
             self._backlog = (0, 0.0, read.began)
-        elif self._backlog is None or self._clock() >= self._backlog[2] + _MEASURE_BACKLOG_SECONDS:
+        elif (
+            self._backlog is None
+            or self._clock() >= self._backlog[2] + _MEASURE_BACKLOG_EVERY_SECONDS
+        ):
             start_ids = [row.id for row in read.rows[-1:]]
-            if self._first_held:
-                start_ids.append(self._first_held)
-            with self._source.use() as outbox:
-                count, lag = outbox.measure(
+            if self._first_held_row_id:
+                start_ids.append(self._first_held_row_id)
+            with self._source.use_outbox() as outbox:
+                count, lag = outbox.measure_backlog(
                     min(start_ids, default=BEFORE_FIRST_ID), self._caught_up
                 )
             self._backlog = (count, lag, self._clock())
         if is_first:
             self.on_change()
 
-    def _note_failure(self, problem: str) -> None:
+    def _record_failure(self, problem: str) -> None:
         if self.failing_since is None:
             self.failing_since = self._clock()
-        self._set_problem(problem)
+        self._set_status_problem(problem)
 
-    def _set_problem(self, problem: str | None) -> None:
+    def _set_status_problem(self, problem: str | None) -> None:
         if problem == self._problem:
             return
         if problem:
@@ -264,51 +272,53 @@ class Relay:
 
     def _run_maintenance(self) -> bool:
         """Check the nodes, retry refused rows, delete expired ones. Return whether work remains."""
-        now = self._intake.check_lease_and_lost_events()
-        if self._is_new:
-            with self._at.db.use() as conn:
+        now = self._event_writer.check_lease_and_lost_events()
+        if self._is_first_maintenance:
+            with self._context.db.use() as conn:
                 refusals.retry_missing_key_rows(conn, self.lease)
-            self._is_new = False
+            self._is_first_maintenance = False
         has_retried = self._retry_refused_rows()
-        with self._source.use() as outbox:
+        with self._source.use_outbox() as outbox:
             # Check the outbox table again: if row-level security has been turned on since, it would
             # hide rows without any error.
-            outbox.check()
+            outbox.check_usable()
         has_retried |= self._resolve_oversized_rows()
         return self._delete_expired_rows(now) or has_retried
 
     def _retry_refused_rows(self) -> bool:
-        with self._at.db.use() as conn:
-            keyring = self._at.producer.keyring
+        with self._context.db.use() as conn:
+            keyring = self._context.producer.keyring
             rows = refusals.read_rows_to_retry(conn, self.lease, keyring, self._clock())
-        finished_rows = self._intake.write(rows).rows if rows else []
+        finished_rows = self._event_writer.write_rows_as_events(rows).finished_rows if rows else []
         if finished_rows:
-            with self._at.db.use() as conn:
+            with self._context.db.use() as conn:
                 refusals.delete_retried_refusals(conn, [row.event_id for row in finished_rows])
         return bool(finished_rows)
 
     def _resolve_oversized_rows(self) -> bool:
         """Apply discards and one retry to oversized rows. Return whether a row was retried."""
-        with self._at.db.use() as conn:
+        with self._context.db.use() as conn:
             oversized = refusals.list_oversized_rows(conn, self.lease, self._clock())
         if discarded := [row for row in oversized if not row.is_retrying]:
-            with self._source.use() as outbox:
+            with self._source.use_outbox() as outbox:
                 outbox.delete_oversized([row.row_id for row in discarded])
-            with self._at.db.use() as conn:
+            with self._context.db.use() as conn:
                 refusals.mark_oversized_deleted(conn, [row.id for row in discarded])
         return any(self._retry_oversized_row(row) for row in oversized if row.is_retrying)
 
     def _retry_oversized_row(self, refusal: refusals.OversizedRow) -> bool:
         """Relay a row with its first publish time. Return False if it must wait for its node."""
-        with self._source.use() as outbox:
+        with self._source.use_outbox() as outbox:
             read = outbox.read_oversized(self._outbox_read_options(), refusal.row_id)
         # After a restore of the source, the row may be gone, or its id may be another row's.
         if read.rows and read.rows[0].event_id == refusal.id:
-            outcome = self._intake.write([replace(read.rows[0], published=refusal.published)])
-            if not outcome.rows:
+            outcome = self._event_writer.write_rows_as_events(
+                [replace(read.rows[0], published=refusal.published)]
+            )
+            if not outcome.finished_rows:
                 return False
             self._remove_relayed_rows(outcome, is_kept=self.lease.keep_seconds > 0)
-        with self._at.db.use() as conn:
+        with self._context.db.use() as conn:
             refusals.delete_retried_refusals(conn, [refusal.id])
         return True
 
@@ -317,43 +327,45 @@ class Relay:
 
         The rows are relayed once more first, in case a node has lost their events.
         """
-        after = self._expired_after
+        after = self._expiry_scan_cursor
         if after is None:
             return False
         keep = timedelta(seconds=self.lease.keep_seconds)
-        retention_cutoff = now - self._at.retention
-        with self._source.use() as outbox:
+        retention_cutoff = now - self._context.retention
+        with self._source.use_outbox() as outbox:
             if outbox.delete_relayed_before(after=after, cutoff=retention_cutoff):
                 return True
-        with self._source.use() as outbox:
+        with self._source.use_outbox() as outbox:
             read = outbox.read_relayed_before(
                 self._outbox_read_options(), after=after, before=now - keep
             )
         if read.rows:
-            self._remove_relayed_rows(self._intake.write(read.rows), is_kept=False)
-            self._expired_after = read.rows[-1].id
-        elif not keep and after == BEFORE_FIRST_ID and not self._intake.held:
-            self._expired_after = None
-        if self._expired_after is not None and not read.is_full:
+            self._remove_relayed_rows(
+                self._event_writer.write_rows_as_events(read.rows), is_kept=False
+            )
+            self._expiry_scan_cursor = read.rows[-1].id
+        elif not keep and after == BEFORE_FIRST_ID and not self._event_writer.held:
+            self._expiry_scan_cursor = None
+        if self._expiry_scan_cursor is not None and not read.is_full:
             self._restart_expiry_scan()
         return read.is_full
 
     def _restart_expiry_scan(self) -> None:
         """Periodically restart the scan for expired rows, to find rows relayed out of id order."""
-        if self._clock() >= self._expiry_began_at + _EXPIRY_RESTART_SECONDS:
-            self._expired_after = BEFORE_FIRST_ID
+        if self._clock() >= self._expiry_began_at + _EXPIRY_SCAN_RESTART_SECONDS:
+            self._expiry_scan_cursor = BEFORE_FIRST_ID
             self._expiry_began_at = self._clock()
 
     def _requeue_relayed_rows(self, since: datetime | None) -> bool:
         after: int | None = BEFORE_FIRST_ID
         total = 0
         while after is not None:
-            with self._source.use() as outbox:
+            with self._source.use_outbox() as outbox:
                 after, count = outbox.requeue_relayed_since(since, after=after)
             total += count
-        self._cursor.sweep()
+        self._cursor.restart_from_beginning()
         return total > 0
 
     def _reset_cursor(self) -> None:
         """Reset the cursor: a new connection may reach a restored database with lower ids."""
-        self._cursor = Cursor()
+        self._cursor = OutboxCursor()

@@ -9,11 +9,16 @@ from typing import Final
 import psycopg
 
 from fencepost.store.connections import connect_to_source
-from fencepost.store.relay.outbox import TIMEOUT_SECONDS, Outbox, SourceError, to_source_error
+from fencepost.store.relay.outbox import (
+    STATEMENT_TIMEOUT_SECONDS,
+    Outbox,
+    SourceError,
+    to_source_error,
+)
 from fencepost.worker.relay.link import AbortableConnection
 
-_MAX_TIMEOUT_SECONDS: Final = 160.0
-_TIMEOUT_MARGIN_SECONDS: Final = 2.0  # extra time for the server to report its own timeout
+_MAX_STATEMENT_TIMEOUT_SECONDS: Final = 160.0
+_CLIENT_TIMEOUT_MARGIN_SECONDS: Final = 2.0  # extra time for the server to report its own timeout
 
 
 class SourceConnection:
@@ -37,20 +42,22 @@ class SourceConnection:
         self._on_connect = on_connect
         self._clock = clock
         self._outbox: Outbox | None = None
-        self._timeout = TIMEOUT_SECONDS
+        self._timeout = STATEMENT_TIMEOUT_SECONDS
 
     @contextmanager
-    def use(self) -> Iterator[Outbox]:
+    def use_outbox(self) -> Iterator[Outbox]:
         """Yield the outbox table for one statement. On error, disconnect and raise SourceError."""
         try:
             if self.link is None:
                 self.link = AbortableConnection(
                     connect_to_source(self._read_url()), clock=self._clock
                 )
-            with self.link.use(self._timeout + _TIMEOUT_MARGIN_SECONDS) as conn:
+            with self.link.use_with_deadline(
+                self._timeout + _CLIENT_TIMEOUT_MARGIN_SECONDS
+            ) as conn:
                 if self._outbox is None:
                     self._outbox = Outbox(conn, self._schema, clock=self._clock)
-                    self._outbox.check()
+                    self._outbox.check_usable()
                     self._on_connect()
                 self._outbox.timeout = self._timeout
                 yield self._outbox
@@ -58,11 +65,11 @@ class SourceConnection:
             self.close()
             raise
         except psycopg.Error as error:
-            raise self._fail(error) from error
+            raise self._disconnect_and_convert_error(error) from error
 
     def reset_timeout(self) -> None:
         """Restore the default statement timeout, which earlier timeouts may have doubled."""
-        self._timeout = TIMEOUT_SECONDS
+        self._timeout = STATEMENT_TIMEOUT_SECONDS
 
     def close(self) -> None:
         """Disconnect. The next use connects again."""
@@ -71,12 +78,12 @@ class SourceConnection:
         self.link = None
         self._outbox = None
 
-    def _fail(self, error: psycopg.Error) -> SourceError:
+    def _disconnect_and_convert_error(self, error: psycopg.Error) -> SourceError:
         was_cut = self.link is not None and self.link.was_cut
         self.close()
         timeout = self._timeout
         if was_cut or isinstance(error, psycopg.errors.QueryCanceled):
-            self._timeout = min(2 * timeout, _MAX_TIMEOUT_SECONDS)
+            self._timeout = min(2 * timeout, _MAX_STATEMENT_TIMEOUT_SECONDS)
         if was_cut:
             return SourceError(f"it has not answered for {timeout:g} s")
         return to_source_error(error)

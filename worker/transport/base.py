@@ -24,44 +24,44 @@ from time import monotonic
 from typing import ClassVar, Final, cast
 
 from fencepost.errors import InvalidInputError
-from fencepost.models import AttemptResult, ErrorClass, FailureCode, Lease, Outgoing
+from fencepost.models import AttemptResult, ErrorClass, FailureCode, Lease, OutgoingRequest
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.headers import is_valid_name, is_valid_value
 from fencepost.subscriptions.urls import Endpoint, addresses_without_dns
 from fencepost.worker.transport import connection_queues, errors, handshake_limit, proxy
 from fencepost.worker.transport.call import (
     Call,
-    Client,
     Connection,
-    Done,
+    ConnectionHttpClient,
+    ConnectionPoolKey,
     EgressPolicy,
-    Key,
     RequestPhase,
+    ResultCallback,
     UploadProgress,
 )
 from fencepost.worker.transport.dial import HappyEyeballsDialer, interleave_ip_families
 from fencepost.worker.transport.errors import TransportError
-from fencepost.worker.transport.head import MAX_LINE_BYTES
-from fencepost.worker.transport.pool import Pool, idle_timeout_seconds
+from fencepost.worker.transport.head import MAX_HEAD_LINE_BYTES
+from fencepost.worker.transport.pool import IdleConnectionPool, idle_timeout_seconds
 from fencepost.worker.transport.proxy import Proxy
 from fencepost.worker.transport.resolver import Resolver
-from fencepost.worker.transport.tls import Context, ContextCache, ContextSettings
+from fencepost.worker.transport.tls import ContextCache, ContextSettings, ContextWithSessions
 
 log = logging.getLogger(__name__)
 
-_MAX_STARTS_PER_ITERATION: Final = 32
+_MAX_NEW_REQUESTS_PER_ITERATION: Final = 32
 """How many requests are started before the loop reads responses again.
 
 A fast receiver then needs few connections for a large batch, and its measured latency does not
 include our work on the rest of the batch.
 """
 
-_MIN_TIMEOUT_SCAN_SECONDS: Final = 0.01  # minimum time between two scans for timeouts
+_MIN_TIMEOUT_SCAN_INTERVAL_SECONDS: Final = 0.01  # minimum time between two scans for timeouts
 # The longest that a request waits for its TLS context to load. This wait is not part of the
 # request's deadline, so it must be less than the margin by which leases outlast deadlines.
 _TLS_CONTEXT_WAIT_SECONDS: Final = 5.0
 # How often to poll a socket's send queue: no event signals that it is empty.
-_SEND_QUEUE_POLL_SECONDS: Final = 0.02
+_SOCKET_SEND_QUEUE_POLL_SECONDS: Final = 0.02
 _PAUSE_AFTER_ERROR_SECONDS: Final = 0.1  # pause after an unexpected exception in the loop
 
 
@@ -95,21 +95,23 @@ class Transport(ABC):
 
     def __post_init__(self, concurrency: int) -> None:
         self.capacity = concurrency  # the most requests in flight; further requests are queued
-        tenant_rules = self.rules.for_customers()
-        self._own_zone = EgressPolicy(self.rules, self.resolver)
-        self._tenant_zone = EgressPolicy(tenant_rules, replace(self.resolver, rules=tenant_rules))
-        self._proxy_answers = proxy.ProxyResponseClassifier(self.proxy)
+        tenant_rules = self.rules.with_customer_safe_errors()
+        self._operator_policy = EgressPolicy(self.rules, self.resolver)
+        self._tenant_policy = EgressPolicy(tenant_rules, replace(self.resolver, rules=tenant_rules))
+        self._proxy_classifier = proxy.ProxyResponseClassifier(self.proxy)
         self._queued: deque[Call] = deque()
         self._running: set[Call] = set()
-        self._dials: dict[Call, HappyEyeballsDialer] = {}
-        self._lost: deque[Lease] = deque()
+        self._dialers: dict[Call, HappyEyeballsDialer] = {}
+        self._lost_leases: deque[Lease] = deque()
         self._tasks: deque[Callable[[], None]] = deque()
-        self._pool: Pool[Connection] = Pool()
-        self._lines: connection_queues.ConnectionQueues[Call] = connection_queues.ConnectionQueues()
+        self._pool: IdleConnectionPool[Connection] = IdleConnectionPool()
+        self._host_queues: connection_queues.ConnectionQueues[Call] = (
+            connection_queues.ConnectionQueues()
+        )
         self.pace = handshake_limit.HandshakeRateLimiter()
         # The host of each finished request that other requests are queued behind.
-        self._freed: deque[Key] = deque()
-        self._scans_at = inf
+        self._freed_hosts: deque[ConnectionPoolKey] = deque()
+        self._next_timeout_scan_at = inf
         self._stops_at = inf
         self._is_closed = False
         self._is_woken = False
@@ -118,39 +120,39 @@ class Transport(ABC):
         self._selector = DefaultSelector()
         self._wake_reader, self._wake_writer = socket.socketpair()
         self._selector.register(self._wake_reader, EVENT_READ)
-        self._make_client = self._set_up()
+        self._make_client = self._make_client_factory()
         self._contexts = ContextCache(self.trust, legacy_ciphers=self.legacy_ciphers)
 
     @abstractmethod
-    def _set_up(self) -> Callable[[Connection, Endpoint], Client]:
+    def _make_client_factory(self) -> Callable[[Connection, Endpoint], ConnectionHttpClient]:
         """Initialize the HTTP library, and return a function that makes a connection's client."""
 
     def _tear_down(self) -> None:
         self._contexts.close()
 
-    def _drive(self, _ready: list[Connection], /) -> float:
+    def _handle_ready_sockets(self, _ready: list[Connection], /) -> float:
         """Let the HTTP client handle the ready sockets. Return the seconds until its next run."""
         return inf
 
-    def send(self, outgoing: Outgoing, done: Done) -> None:
+    def send(self, outgoing: OutgoingRequest, done: ResultCallback) -> None:
         """Queue a request. ``done`` is called once, from any thread, and must not block."""
         call = Call(outgoing, done)
         with self._lock:
             if not self._is_closed:
-                self._thread = self._thread or start_thread(self.name, self._run)
+                self._thread = self._thread or start_thread(self.name, self._run_event_loop)
                 if self._thread:
                     self._queued.append(call)
-                    self._wake()
+                    self._wake_event_loop()
                     return
         reason = "the transport is closed" if self._is_closed else "no thread could be started"
         refuse = partial(_report, call, AttemptResult(None, ErrorClass.LOCAL_ERROR, reason))
         if not start_thread(self.name, refuse):
             refuse()
 
-    def abort(self, lease: Lease) -> None:
+    def abort_request(self, lease: Lease) -> None:
         """Abort the request of a lost lease. It fails as RESET, unless its status has arrived."""
-        self._lost.append(lease)
-        self._wake()
+        self._lost_leases.append(lease)
+        self._wake_event_loop()
 
     def close(self, *, wait: float) -> None:
         """Wait up to ``wait`` seconds, then abort what is left. Later requests get LOCAL_ERROR."""
@@ -158,59 +160,63 @@ class Transport(ABC):
             self._stops_at = min(self._stops_at, monotonic() + wait)
             self._is_closed |= self._thread is None
         if self._thread:
-            self._wake()
+            self._wake_event_loop()
             self._thread.join()
         self._tear_down()
         for resource in (self._selector, self._wake_writer, self._wake_reader):
             resource.close()
 
-    def post(self, task: Callable[[], None]) -> None:
+    def call_soon_threadsafe(self, task: Callable[[], None]) -> None:
         """Schedule a function to run in the event loop's thread."""
         self._tasks.append(task)
-        self._wake()
+        self._wake_event_loop()
 
-    def _wake(self) -> None:
+    def _wake_event_loop(self) -> None:
         if not self._is_woken:
             self._is_woken = True
             with suppress(OSError):  # the transport may already have closed the wake-up socket
                 self._wake_writer.send(b"\0")
 
-    def _run(self) -> None:
+    def _run_event_loop(self) -> None:
         calls = self._queued, self._running
         while self._stops_at == inf or (any(calls) and monotonic() < self._stops_at):
             try:
-                self._turn()
+                self._run_loop_iteration()
             except Exception:  # keep the event loop alive: every request in flight depends on it
                 log.exception("transport.turn_failed")
                 threading.Event().wait(_PAUSE_AFTER_ERROR_SECONDS)
         with self._lock:
             self._is_closed = True
         for call in [*self._queued, *self._running]:
-            self.finish(call, errors.aborted(f"the worker stopped while {call.phase}"))
-        for connection in self._pool.expired(inf):
-            self._discard(connection)
+            self.finish_request(
+                call, errors.aborted_error(f"the worker stopped while {call.phase}")
+            )
+        for connection in self._pool.expired_connections(inf):
+            self._close_connection(connection)
 
-    def _turn(self) -> None:
-        if self._lost:
-            self._abort_lost()
-        while self._freed:
-            if first := self._lines.first(self._freed.popleft()):
-                self._step(self._leave_host_queue, first)
+    def _run_loop_iteration(self) -> None:
+        if self._lost_leases:
+            self._abort_requests_of_lost_leases()
+        while self._freed_hosts:
+            if first := self._host_queues.oldest_queued_request(self._freed_hosts.popleft()):
+                self._run_or_fail_request(self._leave_host_queue, first)
         free_slots = self.capacity - len(self._running)
-        for _ in range(min(_MAX_STARTS_PER_ITERATION, len(self._queued), free_slots)):
-            self._step(self._begin, self._queued.popleft())
-        max_wait = 60 if self._stops_at == inf else _MIN_TIMEOUT_SCAN_SECONDS
-        wait = min(self._drive([]), self._scans_at - monotonic(), max_wait)
+        for _ in range(min(_MAX_NEW_REQUESTS_PER_ITERATION, len(self._queued), free_slots)):
+            self._run_or_fail_request(self._begin_request, self._queued.popleft())
+        max_wait = 60 if self._stops_at == inf else _MIN_TIMEOUT_SCAN_INTERVAL_SECONDS
+        wait = min(
+            self._handle_ready_sockets([]), self._next_timeout_scan_at - monotonic(), max_wait
+        )
         may_begin = self._queued and len(self._running) < self.capacity
-        if may_begin or self._tasks or self._freed:
+        if may_begin or self._tasks or self._freed_hosts:
             wait = 0
-        self._drive(self._select(wait))
+        self._handle_ready_sockets(self._wait_for_ready_sockets(wait))
         while self._tasks:
             self._tasks.popleft()()
-        if monotonic() >= self._scans_at:
+        if monotonic() >= self._next_timeout_scan_at:
             self._handle_timeouts()
 
-    def _select(self, wait: float) -> list[Connection]:
+    def _wait_for_ready_sockets(self, wait: float) -> list[Connection]:
         ready = []
         for key, _ in self._selector.select(wait):
             if (connection := key.data) is None:
@@ -222,178 +228,193 @@ class Transport(ABC):
             elif connection.call is None:
                 # An idle connection is readable if the receiver closed it or sent stray bytes.
                 self._pool.remove(connection, monotonic(), by_host=True)
-                self._discard(connection)
+                self._close_connection(connection)
             elif connection.client is None:
-                self._step(self._dial_ready, connection.call, connection)
+                self._run_or_fail_request(self._on_dialer_socket_ready, connection.call, connection)
             elif connection.call.phase is RequestPhase.FLUSH:
-                self.skip_input(connection)
+                self.discard_trailing_bytes(connection)
             else:
                 ready.append(connection)
         return ready
 
-    def _abort_lost(self) -> None:
-        leases = {self._lost.popleft() for _ in range(len(self._lost))}
+    def _abort_requests_of_lost_leases(self) -> None:
+        leases = {self._lost_leases.popleft() for _ in range(len(self._lost_leases))}
         for call in [*self._queued.copy(), *self._running]:
             if call.outgoing.lease in leases:
-                self.finish(call, errors.aborted("lease lost"))
+                self.finish_request(call, errors.aborted_error("lease lost"))
 
     def _handle_timeouts(self) -> None:
         """Handle every timeout that is due, and schedule the next scan."""
         now = monotonic()
         for call in list(self._running):
             if now >= call.phase_ends_at or now >= call.ends_at:
-                self._step(self._on_timer, call, now)
-        for connection in self._pool.expired(now):
-            self._discard(connection)
+                self._run_or_fail_request(self._on_request_timer, call, now)
+        for connection in self._pool.expired_connections(now):
+            self._close_connection(connection)
         due = (min(call.ends_at, call.phase_ends_at) for call in self._running)
-        self._scans_at = max(
-            now + _MIN_TIMEOUT_SCAN_SECONDS, min(chain(due, [self._pool.next_expiry()]))
+        self._next_timeout_scan_at = max(
+            now + _MIN_TIMEOUT_SCAN_INTERVAL_SECONDS,
+            min(chain(due, [self._pool.next_expiry_time()])),
         )
 
-    def _on_timer(self, call: Call, now: float) -> None:
+    def _on_request_timer(self, call: Call, now: float) -> None:
         if call.phase is RequestPhase.IN_LINE:
             self._on_host_queue_timer(call, now)
         elif call.lookup:
-            self._on_lookup_ended(call)
+            self._on_dns_lookup_ended(call)
         elif call.phase is RequestPhase.LOAD:
             raise errors.LocalFaultError("this worker was still loading endpoints' certificates")
         elif now >= call.ends_at and call.phase is RequestPhase.PROXY:
-            raise proxy.fault("could not be reached: no answer")
+            raise proxy.proxy_fault_error("could not be reached: no answer")
         elif now >= call.ends_at:
-            raise errors.timeout(f"the total deadline passed while {call.phase}")
-        elif dial := self._dials.get(call):
+            raise errors.timeout_error(f"the total deadline passed while {call.phase}")
+        elif dial := self._dialers.get(call):
             dial.on_timer()
             self._set_phase_timer(call, dial.wakes_at)
         elif call.phase is RequestPhase.FLUSH:
-            self.end_exchange(call)
+            self.finish_when_upload_acked(call)
         else:
-            raise errors.timeout(f"the time to connect passed while {call.phase}")
+            raise errors.timeout_error(f"the time to connect passed while {call.phase}")
 
     def _set_phase_timer(self, call: Call, ends_at: float) -> None:
         call.phase_ends_at = ends_at
-        self._scans_at = min(self._scans_at, ends_at)
+        self._next_timeout_scan_at = min(self._next_timeout_scan_at, ends_at)
 
-    def _step(self, step: Callable[..., None], call: Call, *args: object) -> None:
+    def _run_or_fail_request(self, step: Callable[..., None], call: Call, *args: object) -> None:
         try:
             step(call, *args)
         except Exception as error:  # noqa: BLE001 - becomes the reply
-            self.finish(call, error)
+            self.finish_request(call, error)
 
-    def _begin(self, call: Call) -> None:
+    def _begin_request(self, call: Call) -> None:
         self._running.add(call)
         call.phase = RequestPhase.SEND
         _check_headers(call.outgoing.headers)
-        call.zone = self._tenant_zone if call.outgoing.is_to_tenant else self._own_zone
+        call.zone = self._tenant_policy if call.outgoing.is_to_tenant else self._operator_policy
         call.endpoint, call.target = call.zone.parse_url(call.outgoing.url)
         endpoint = call.endpoint
         request = call.outgoing
         call.key = call.zone, endpoint.origin, endpoint.host, request.certificate, request.authority
         if self._join_host_queue(call):
-            call.enter(RequestPhase.IN_LINE)
-            self._set_phase_timer(call, call.phase_at + connection_queues.MAX_WAIT_SECONDS)
+            call.enter_phase(RequestPhase.IN_LINE)
+            self._set_phase_timer(
+                call, call.phase_at + connection_queues.MAX_CONNECTION_WAIT_SECONDS
+            )
         else:
-            self._find_connection(call)
+            self._reuse_or_open_connection(call)
 
     def _join_host_queue(self, call: Call) -> bool:
         """Queue a request behind its host's busy connections, unless it is better to connect."""
         now = monotonic()
-        if not self._lines.is_busy(call.key) or self._pool.find(call.key, now):
+        if not self._host_queues.has_running_request(
+            call.key
+        ) or self._pool.find_reusable_connection(call.key, now):
             return False
-        is_worth_waiting = self._pool.has_many_idle_connections and self._lines.is_short(call.key)
-        if not is_worth_waiting and self._may_connect(call, now):
+        is_worth_waiting = (
+            self._pool.has_many_idle_connections
+            and self._host_queues.is_expected_wait_short(call.key)
+        )
+        if not is_worth_waiting and self._handshake_limit_allows(call, now):
             return False
-        self._lines.join(call.key, call)
+        self._host_queues.enqueue_request(call.key, call)
         return True
 
-    def _may_connect(self, call: Call, now: float) -> bool:
-        return call.endpoint.scheme != "https" or self.pace.admit(now)
+    def _handshake_limit_allows(self, call: Call, now: float) -> bool:
+        return call.endpoint.scheme != "https" or self.pace.try_start_handshake(now)
 
     def _on_host_queue_timer(self, call: Call, now: float) -> None:
-        if self._may_connect(call, now) or now - call.phase_at >= handshake_limit.MAX_WAIT_SECONDS:
+        if (
+            self._handshake_limit_allows(call, now)
+            or now - call.phase_at >= handshake_limit.MAX_WAIT_FOR_HANDSHAKE_SECONDS
+        ):
             self._leave_host_queue(call)
         else:
-            self._set_phase_timer(call, now + connection_queues.MAX_WAIT_SECONDS)
+            self._set_phase_timer(call, now + connection_queues.MAX_CONNECTION_WAIT_SECONDS)
 
     def _leave_host_queue(self, call: Call) -> None:
-        self._lines.leave(call.key, call)
-        self._find_connection(call)
+        self._host_queues.remove_queued_request(call.key, call)
+        self._reuse_or_open_connection(call)
 
-    def _find_connection(self, call: Call) -> None:
+    def _reuse_or_open_connection(self, call: Call) -> None:
         """Start the request's deadline, and send the request on an idle or a new connection."""
-        self._lines.start(call.key)
-        call.enter(RequestPhase.SEND)
+        self._host_queues.record_request_start(call.key)
+        call.enter_phase(RequestPhase.SEND)
         self._start_deadline(call)
-        while connection := self._pool.take(call.key, call.started_at):
+        while connection := self._pool.take_reusable_connection(call.key, call.started_at):
             connection.idle_seconds = call.started_at - connection.idle_since
             if connection.client and not connection.poller.poll(0):
                 call.connection = connection
                 connection.call = call
                 call.detail = {"reused": True, **connection.route}
-                connection.client.start(call)
+                connection.client.start_request(call)
                 return
-            self._pool.note_closed_by_host(call.key, connection.idle_seconds)
-            self._discard(connection)
+            self._pool.record_closed_by_host(call.key, connection.idle_seconds)
+            self._close_connection(connection)
         self._open_connection(call)
 
     def _start_deadline(self, call: Call) -> None:
         call.started_at = call.phase_at
         call.ends_at = call.started_at + (call.outgoing.deadline or self.deadline)
-        self._scans_at = min(self._scans_at, call.ends_at)
+        self._next_timeout_scan_at = min(self._next_timeout_scan_at, call.ends_at)
 
     def _open_connection(self, call: Call) -> None:
         call.detail = {"reused": False}
         if call.endpoint.scheme == "https":
             context = self._tls_context(call)
             if isinstance(context, Future):
-                call.enter(RequestPhase.LOAD)
+                call.enter_phase(RequestPhase.LOAD)
                 self._set_phase_timer(call, call.phase_at + _TLS_CONTEXT_WAIT_SECONDS)
-                on_loaded = partial(self._step, self._context_loaded, call, context)
-                context.add_done_callback(lambda _: self.post(on_loaded))
+                on_loaded = partial(
+                    self._run_or_fail_request, self._on_tls_context_loaded, call, context
+                )
+                context.add_done_callback(lambda _: self.call_soon_threadsafe(on_loaded))
                 return
             call.tls = context
-        self._resolve(call)
+        self._choose_route_and_resolve(call)
 
-    def _tls_context(self, call: Call) -> Context | Future[Context]:
+    def _tls_context(self, call: Call) -> ContextWithSessions | Future[ContextWithSessions]:
         request = call.outgoing
         has_underscore = "_" in call.endpoint.host
         return self._contexts.get(
             ContextSettings(request.certificate, request.authority, has_underscore)
         )
 
-    def _context_loaded(self, call: Call, context: Future[Context]) -> None:
+    def _on_tls_context_loaded(self, call: Call, context: Future[ContextWithSessions]) -> None:
         if call in self._running:
             call.tls = context.result()
-            call.enter(RequestPhase.LOOK_UP)
+            call.enter_phase(RequestPhase.LOOK_UP)
             # Restart the deadline: time spent loading the TLS context is not the receiver's fault.
             self._start_deadline(call)
-            self._resolve(call)
+            self._choose_route_and_resolve(call)
 
-    def _resolve(self, call: Call) -> None:
-        call.enter(RequestPhase.LOOK_UP)
+    def _choose_route_and_resolve(self, call: Call) -> None:
+        call.enter_phase(RequestPhase.LOOK_UP)
         host = call.endpoint.host
-        if self.proxy and self.proxy.serves(host):
+        if self.proxy and self.proxy.is_used_for_host(host):
             call.proxy = self.proxy
             call.detail["proxy"] = True
             if self.proxy.resolves and not addresses_without_dns(host, call.zone.rules):
-                self._begin_to_connect(call, [host])
+                self._connect_directly_or_by_proxy(call, [host])
                 return
-        self._look_up(call, host)
+        self._start_dns_lookup(call, host)
 
-    def _look_up(self, call: Call, host: str) -> None:
-        on_resolved = partial(self._step, self._on_lookup_signal, call)
+    def _start_dns_lookup(self, call: Call, host: str) -> None:
+        on_resolved = partial(self._run_or_fail_request, self._on_dns_lookup_callback, call)
         # A lookup of the proxy's own name counts against no tenant's quota.
         tenant = call.outgoing.tenant if call.phase is RequestPhase.LOOK_UP else None
-        call.lookup = call.zone.resolver.begin(host, partial(self.post, on_resolved), tenant=tenant)
+        call.lookup = call.zone.resolver.start_lookup(
+            host, partial(self.call_soon_threadsafe, on_resolved), tenant=tenant
+        )
         lookup_started_at = call.lookup.started_at or monotonic()
         self._set_phase_timer(call, lookup_started_at + self.resolver.budget)
         on_resolved()
 
-    def _on_lookup_signal(self, call: Call) -> None:
+    def _on_dns_lookup_callback(self, call: Call) -> None:
         # Ignore the callback unless the current DNS lookup has ended: an earlier one may call too.
         if call.lookup and call.lookup.is_answered.is_set():
-            self._on_lookup_ended(call)
+            self._on_dns_lookup_ended(call)
 
-    def _on_lookup_ended(self, call: Call) -> None:
+    def _on_dns_lookup_ended(self, call: Call) -> None:
         lookup = call.lookup
         call.lookup = None
         if lookup is None:
@@ -402,49 +423,54 @@ class Transport(ABC):
         if call.phase is not RequestPhase.PROXY:
             if lookup.has_hung:
                 call.detail["cause"] = ErrorClass.TIMEOUT
-            self._begin_to_connect(
-                call, interleave_ip_families(resolver.finish(lookup, call.endpoint.port))
+            self._connect_directly_or_by_proxy(
+                call,
+                interleave_ip_families(
+                    resolver.finish_and_check_lookup(lookup, call.endpoint.port)
+                ),
             )
             return
         try:
-            call.proxy_addresses = interleave_ip_families(resolver.finish_lookup_unchecked(lookup))
+            call.proxy_addresses = interleave_ip_families(resolver.finish_unchecked_lookup(lookup))
         except TransportError as error:
-            raise proxy.fault(f"could not be reached: {error}") from None
-        self._dial(call)
+            raise proxy.proxy_fault_error(f"could not be reached: {error}") from None
+        self._start_dialer(call)
 
-    def _begin_to_connect(self, call: Call, addresses: list[str]) -> None:
+    def _connect_directly_or_by_proxy(self, call: Call, addresses: list[str]) -> None:
         call.addresses = addresses
         if call.proxy:
-            call.enter(RequestPhase.PROXY, "dns_ms")
-            self._look_up(call, call.proxy.host)
+            call.enter_phase(RequestPhase.PROXY, "dns_ms")
+            self._start_dns_lookup(call, call.proxy.host)
         else:
-            call.enter(RequestPhase.CONNECT, "dns_ms")
-            self._dial(call)
+            call.enter_phase(RequestPhase.CONNECT, "dns_ms")
+            self._start_dialer(call)
 
-    def _dial(self, call: Call) -> None:
+    def _start_dialer(self, call: Call) -> None:
         """Start connecting. The connect timeout covers TCP and TLS, but not DNS lookups."""
         seconds = min(self.connect, call.outgoing.deadline or inf)
-        dial = HappyEyeballsDialer(call, seconds, self.watch, self._discard, self._proxy_answers)
-        self._dials[call] = dial
+        dial = HappyEyeballsDialer(
+            call, seconds, self.set_socket_events, self._close_connection, self._proxy_classifier
+        )
+        self._dialers[call] = dial
         dial.start()
         self._set_phase_timer(call, dial.wakes_at)
 
-    def _dial_ready(self, call: Call, connection: Connection) -> None:
-        dial = self._dials[call]
+    def _on_dialer_socket_ready(self, call: Call, connection: Connection) -> None:
+        dial = self._dialers[call]
         if not dial.on_socket_ready(connection):
             self._set_phase_timer(call, dial.wakes_at)
             return
-        del self._dials[call]
+        del self._dialers[call]
         call.connection = connection
-        connection.route = call.route()
+        connection.route = call.ip_and_proxy_details()
         next_phase = RequestPhase.TLS if call.endpoint.scheme == "https" else RequestPhase.SEND
-        call.enter(next_phase, "connect_ms")
+        call.enter_phase(next_phase, "connect_ms")
         if call.phase is RequestPhase.TLS:
             self._set_phase_timer(call, dial.ends_at)
         connection.client = self._make_client(connection, call.endpoint)
-        connection.client.start(call)
+        connection.client.start_request(call)
 
-    def end_exchange(self, call: Call) -> None:
+    def finish_when_upload_acked(self, call: Call) -> None:
         """End a request whose response has been read, once the receiver has the whole request.
 
         After an early response, closing the socket could drop what is still in its send queue.
@@ -452,77 +478,81 @@ class Transport(ABC):
         connection = call.connection
         if not (
             connection
-            and call.is_accepted
+            and call.has_success_status
             and call.refresh_upload_progress() is UploadProgress.WRITTEN
         ):
-            self.finish(call, call.error)
+            self.finish_request(call, call.error)
             return
         if call.phase is not RequestPhase.FLUSH:
             call.phase = RequestPhase.FLUSH
-            self.watch(connection, EVENT_READ)
-        self._set_phase_timer(call, monotonic() + _SEND_QUEUE_POLL_SECONDS)
+            self.set_socket_events(connection, EVENT_READ)
+        self._set_phase_timer(call, monotonic() + _SOCKET_SEND_QUEUE_POLL_SECONDS)
 
-    def skip_input(self, connection: Connection) -> None:
+    def discard_trailing_bytes(self, connection: Connection) -> None:
         """Discard bytes that follow a response: a receiver blocked on writing may stop reading."""
         try:
-            data = connection.socket.recv(MAX_LINE_BYTES, socket.MSG_DONTWAIT)
+            data = connection.socket.recv(MAX_HEAD_LINE_BYTES, socket.MSG_DONTWAIT)
         except BlockingIOError:
             return
         except OSError:
             data = b""
         connection.is_reusable = False
         if not data:
-            self.watch(connection, connection.events & ~EVENT_READ)
+            self.set_socket_events(connection, connection.events & ~EVENT_READ)
 
-    def finish(self, call: Call, error: BaseException | None) -> None:
+    def finish_request(self, call: Call, error: BaseException | None) -> None:
         """End a call and report its reply, unless it has already ended."""
         calls = self._queued if call.phase is RequestPhase.QUEUED else self._running
         if call not in calls:
             return
         if call.connection and isinstance(error, errors.NothingSentError):
-            self._discard(call.connection)
-            self._step(self._open_connection, call)
+            self._close_connection(call.connection)
+            self._run_or_fail_request(self._open_connection, call)
             return
-        reply = call.reply(error)
+        reply = call.build_attempt_result(error)
         calls.remove(call)
         try:
-            first_byte_seconds = self._release(call, reply)
+            first_byte_seconds = self._free_request_resources(call, reply)
         finally:
             _report(call, reply)
         if call.phase is RequestPhase.IN_LINE:
-            self._lines.leave(call.key, call)
-        elif call.ends_at < inf and self._lines.end(call.key, first_byte_seconds):
-            self._freed.append(call.key)
+            self._host_queues.remove_queued_request(call.key, call)
+        elif call.ends_at < inf and self._host_queues.record_request_end(
+            call.key, first_byte_seconds
+        ):
+            self._freed_hosts.append(call.key)
 
-    def _release(self, call: Call, reply: AttemptResult) -> float | None:
+    def _free_request_resources(self, call: Call, reply: AttemptResult) -> float | None:
         """Free a call's resources. If its connection is kept, return the seconds to first byte."""
         if connection := call.connection:
-            is_clean = connection.is_reusable and not reply.message and call.keeps_connection()
+            is_clean = (
+                connection.is_reusable and not reply.message and call.allows_connection_reuse()
+            )
             if is_clean and call.refresh_upload_progress() is UploadProgress.ACKNOWLEDGED:
-                self._keep(connection, call.head.idle_seconds)
+                self._return_connection_to_pool(connection, call.head.idle_seconds)
                 return cast("float", call.detail["first_byte_ms"]) / 1000
-            self._discard(connection)
+            self._close_connection(connection)
             if reply.status is None:
-                self._drop_idle(connection, reply)
+                self._close_idle_after_failure(connection, reply)
         elif call.lookup:
-            call.zone.resolver.leave(call.lookup)
+            call.zone.resolver.abandon_lookup(call.lookup)
             call.lookup = None
-        elif dial := self._dials.pop(call, None):
+        elif dial := self._dialers.pop(call, None):
             dial.close()
         return None
 
-    def _drop_idle(self, failed: Connection, reply: AttemptResult) -> None:
+    def _close_idle_after_failure(self, failed: Connection, reply: AttemptResult) -> None:
         """Close a host's idle connections after a timeout or reset: a failover kills them all."""
         if reply.error is ErrorClass.TIMEOUT:
-            self._pool.note_unanswered_reuse(failed.key, failed.idle_seconds, monotonic())
+            self._pool.record_timeout_after_reuse(failed.key, failed.idle_seconds, monotonic())
         elif reply.error is ErrorClass.RESET and reply.detail.get("code") != FailureCode.ABORTED:
-            self._pool.note_closed_by_host(failed.key, failed.idle_seconds)
+            self._pool.record_closed_by_host(failed.key, failed.idle_seconds)
         else:
             return
         for connection in self._pool.take_host_connections(failed.key):
-            self._discard(connection)
+            self._close_connection(connection)
 
-    def watch(self, connection: Connection, events: int) -> None:
+    def set_socket_events(self, connection: Connection, events: int) -> None:
         """Set the selector events to wait for on a connection."""
         if connection.events == events:
             return
@@ -532,10 +562,12 @@ class Transport(ABC):
             self._selector.register(connection.socket, events, connection)
         connection.events = events
 
-    def _keep(self, connection: Connection, keep_alive_seconds: float | None) -> None:
+    def _return_connection_to_pool(
+        self, connection: Connection, keep_alive_seconds: float | None
+    ) -> None:
         connection.call = None
         connection.idle_since = now = monotonic()
-        self.watch(connection, EVENT_READ)
+        self.set_socket_events(connection, EVENT_READ)
         surplus = self._pool.add(
             connection,
             connection.key,
@@ -544,13 +576,15 @@ class Transport(ABC):
             until=connection.expires_at,
         )
         seconds = idle_timeout_seconds(keep_alive_seconds)
-        self._scans_at = min(self._scans_at, ceil(min(now + seconds, connection.expires_at)))
+        self._next_timeout_scan_at = min(
+            self._next_timeout_scan_at, ceil(min(now + seconds, connection.expires_at))
+        )
         if surplus:
-            self._discard(surplus)
+            self._close_connection(surplus)
 
-    def _discard(self, connection: Connection) -> None:
+    def _close_connection(self, connection: Connection) -> None:
         self._pool.remove(connection, monotonic())
-        self.watch(connection, 0)
+        self.set_socket_events(connection, 0)
         with connection.socket, suppress(OSError):  # shutdown() fails if never connected
             connection.socket.shutdown(socket.SHUT_RDWR)
         if connection.client:

@@ -12,14 +12,17 @@ from time import monotonic
 from typing import Final, Protocol
 from urllib.parse import urlsplit
 
-from fencepost.deliveries.customer_wording import CLIENT_CERT_MESSAGE, REQUEST_UNREAD_MESSAGE
+from fencepost.deliveries.customer_wording import (
+    CLIENT_CERT_REJECTED_MESSAGE,
+    REQUEST_UNREAD_MESSAGE,
+)
 from fencepost.deliveries.retry import SUCCESS_STATUSES, escape_and_truncate
 from fencepost.models import (
     CLOSED_EARLY_REASON,
     MAX_STORED_RESPONSE_BYTES,
     AttemptResult,
     ErrorClass,
-    Outgoing,
+    OutgoingRequest,
 )
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.urls import Endpoint, check_url
@@ -27,17 +30,19 @@ from fencepost.worker.transport import errors, tcp
 from fencepost.worker.transport.errors import TransportError
 from fencepost.worker.transport.head import ResponseHead
 from fencepost.worker.transport.proxy import Proxy
-from fencepost.worker.transport.resolver import Lookup, Resolver
-from fencepost.worker.transport.tls import Context
+from fencepost.worker.transport.resolver import DnsLookup, Resolver
+from fencepost.worker.transport.tls import ContextWithSessions
 
-MAX_BODY_READ_BYTES: Final = 64 * 1024
+MAX_RESPONSE_BODY_READ_BYTES: Final = 64 * 1024
 # How long a connection is reused, so that DNS changes take effect.
 MAX_CONNECTION_AGE_SECONDS: Final = 120.0
-_CLOSED_EARLY_NOTE: Final = "the receiver closed the connection without reading the whole request"
-Done = Callable[[Outgoing, AttemptResult], None]
+_RECEIVER_CLOSED_EARLY_MESSAGE: Final = (
+    "the receiver closed the connection without reading the whole request"
+)
+ResultCallback = Callable[[OutgoingRequest, AttemptResult], None]
 
 
-class LongResponseRequest(Outgoing):
+class LongResponseRequest(OutgoingRequest):
     """A request whose reply keeps the first 64 KiB of the response body, instead of 4 KiB."""
 
     __slots__ = ()
@@ -83,7 +88,7 @@ class EgressPolicy:
         )
 
 
-Key = tuple[EgressPolicy, str, str, tuple[str, str] | None, str | None]
+ConnectionPoolKey = tuple[EgressPolicy, str, str, tuple[str, str] | None, str | None]
 """Requests share a connection only if egress policy, origin, host, certificate and CA all match."""
 
 
@@ -97,21 +102,21 @@ class Call:
     endpoint: Endpoint
     target: str  # the path and query for the HTTP request line
     addresses: list[str]  # the addresses not tried yet, or the host name if the proxy resolves it
-    key: Key
+    key: ConnectionPoolKey
     ends_at = inf  # the deadline, which is set when the call starts looking for a connection
     proxy: Proxy | None = None
     proxy_addresses: list[str]  # the proxy's addresses not tried yet
-    tls: Context  # the TLS context, set only if the request opens a new connection
+    tls: ContextWithSessions  # the TLS context, set only if the request opens a new connection
     upload = UploadProgress.PARTIAL
     error: BaseException | None = None  # an error that occurred after the status had arrived
 
-    def __init__(self, outgoing: Outgoing, done: Done) -> None:
+    def __init__(self, outgoing: OutgoingRequest, done: ResultCallback) -> None:
         self.outgoing = outgoing
         self.done = done
         self.phase = RequestPhase.QUEUED
         self.started_at = self.phase_at = monotonic()
         self.phase_ends_at = inf
-        self.lookup: Lookup | None = None
+        self.lookup: DnsLookup | None = None
         self.connection: Connection | None = None
         self.detail: dict[str, object] = {}
         self.status: int | None = None  # set once the final (not 1xx) response head is complete
@@ -119,9 +124,11 @@ class Call:
         self.body = b""
         self.body_size = 0
         keeps_long_body = isinstance(outgoing, LongResponseRequest)
-        self._max_kept = MAX_BODY_READ_BYTES if keeps_long_body else MAX_STORED_RESPONSE_BYTES
+        self._max_kept_body_bytes = (
+            MAX_RESPONSE_BODY_READ_BYTES if keeps_long_body else MAX_STORED_RESPONSE_BYTES
+        )
 
-    def enter(self, phase: RequestPhase, timing: str | None = None) -> None:
+    def enter_phase(self, phase: RequestPhase, timing: str | None = None) -> None:
         """Begin a phase. Store the last phase's duration in ms under the key ``timing``, if any."""
         now = monotonic()
         if timing:
@@ -137,44 +144,44 @@ class Call:
 
     def begin_response(self, head: ResponseHead) -> None:
         """Record the response's head, which may be complete already."""
-        self.enter(RequestPhase.HEAD, "first_byte_ms")
+        self.enter_phase(RequestPhase.HEAD, "first_byte_ms")
         self.head = head
-        self._note_status()
+        self._set_status_if_head_complete()
 
     def add_response_head_lines(self, lines: list[bytes]) -> None:
         """Record lines of the response head."""
         if not self.has_response:
             self.begin_response(ResponseHead())
-        self.head.add(lines)
-        self._note_status()
+        self.head.parse_lines(lines)
+        self._set_status_if_head_complete()
 
-    def _note_status(self) -> None:
+    def _set_status_if_head_complete(self) -> None:
         if self.head.is_complete:
             self.status = self.head.status
             self.phase = RequestPhase.BODY
 
     def add_response_body(self, data: bytes) -> bool:
         """Record part of the response body. Return whether to read on."""
-        self.body += data[: self._max_kept - len(self.body)]
+        self.body += data[: self._max_kept_body_bytes - len(self.body)]
         self.body_size += len(data)
         # The read limit grows with the request's size, for receivers that echo the request: closing
         # the connection early would stop them from reading the rest of the request.
-        return self.body_size <= MAX_BODY_READ_BYTES + 2 * len(self.outgoing.body)
+        return self.body_size <= MAX_RESPONSE_BODY_READ_BYTES + 2 * len(self.outgoing.body)
 
     def header(self, key: str) -> str:
         """Return a response header's values in lower case, joined by commas."""
-        return self.head.header(key)
+        return self.head.header_value(key)
 
-    def keeps_connection(self) -> bool:
+    def allows_connection_reuse(self) -> bool:
         """Return whether the response allows reuse and leaves no doubt about where it ends."""
-        return self.head.allows_reuse and self.body_size < MAX_BODY_READ_BYTES
+        return self.head.allows_reuse and self.body_size < MAX_RESPONSE_BODY_READ_BYTES
 
-    def route(self) -> dict[str, object]:
+    def ip_and_proxy_details(self) -> dict[str, object]:
         """Return the ``ip`` and ``proxy`` details, which all requests on a connection share."""
         return {name: self.detail[name] for name in ("ip", "proxy") if name in self.detail}
 
     @property
-    def is_accepted(self) -> bool:
+    def has_success_status(self) -> bool:
         """Whether the response's status has arrived and is one that counts as a success."""
         return self.status in SUCCESS_STATUSES or self.status in self.outgoing.success_statuses
 
@@ -185,11 +192,11 @@ class Call:
                 self.connection.socket
             ):
                 self.upload = UploadProgress.ACKNOWLEDGED
-            elif tcp.is_reset(self.connection.socket):
+            elif tcp.is_connection_reset(self.connection.socket):
                 self.upload = UploadProgress.CLOSED_BY_RECEIVER
         return self.upload
 
-    def reply(self, error: BaseException | None) -> AttemptResult:
+    def build_attempt_result(self, error: BaseException | None) -> AttemptResult:
         """Build the call's ``AttemptResult``.
 
         Once the head is complete, its status counts despite any error. But a success counts only
@@ -199,29 +206,34 @@ class Call:
         status = self.status
         if status is None:
             remark = f" (the status line said {self.head.status})" if self.head.status else ""
-            return self._failure(error, remark, latency)
+            return self._build_failure_result(error, remark, latency)
         detail = self.detail.copy()
         message = escape_and_truncate(str(self._to_transport_error(error))) if error else None
-        if self.is_accepted and self.refresh_upload_progress() is not UploadProgress.ACKNOWLEDGED:
+        if (
+            self.has_success_status
+            and self.refresh_upload_progress() is not UploadProgress.ACKNOWLEDGED
+        ):
             if self.upload is not UploadProgress.CLOSED_BY_RECEIVER:
-                return self._failure(
+                return self._build_failure_result(
                     error, f" (the server answered {status} {REQUEST_UNREAD_MESSAGE})", latency
                 )
             detail["reason"] = CLOSED_EARLY_REASON
-            message = _CLOSED_EARLY_NOTE
+            message = _RECEIVER_CLOSED_EARLY_MESSAGE
         headers = self.head.pairs
-        is_truncated = error is not None or self.body_size > self._max_kept
+        is_truncated = error is not None or self.body_size > self._max_kept_body_bytes
         return AttemptResult(
             status, None, message, headers, self.body, is_truncated, latency, detail
         )
 
-    def _failure(self, error: BaseException | None, remark: str, latency: int) -> AttemptResult:
+    def _build_failure_result(
+        self, error: BaseException | None, remark: str, latency: int
+    ) -> AttemptResult:
         failure = self._to_transport_error(error or TransportError("the connection was lost"))
         message = escape_and_truncate(str(failure)) + remark
         detail = self.detail | failure.detail
         if self._may_be_certificate_rejection(failure):
-            message += f"; {CLIENT_CERT_MESSAGE}"
-            detail["summary"] = CLIENT_CERT_MESSAGE
+            message += f"; {CLIENT_CERT_REJECTED_MESSAGE}"
+            detail["summary"] = CLIENT_CERT_REJECTED_MESSAGE
         return AttemptResult(None, failure.error_class, message, latency_ms=latency, detail=detail)
 
     def _may_be_certificate_rejection(self, failure: TransportError) -> bool:
@@ -251,10 +263,10 @@ def endpoint_and_request_target(endpoint: Endpoint) -> tuple[Endpoint, str]:
     return endpoint, target
 
 
-class Client(Protocol):
+class ConnectionHttpClient(Protocol):
     """An HTTP library bound to one connection. It works on a duplicate of the socket."""
 
-    def start(self, call: Call) -> None:
+    def start_request(self, call: Call) -> None:
         """Start the request. The client tells the transport when the exchange has ended."""
 
     def close(self) -> None:
@@ -279,5 +291,5 @@ class Connection:
         self.idle_seconds = 0.0  # how long the connection was idle before its current request
         self.expires_at = monotonic() + MAX_CONNECTION_AGE_SECONDS
         self.call: Call | None = call
-        self.client: Client | None = None
+        self.client: ConnectionHttpClient | None = None
         self.events = 0  # the EVENT_READ and EVENT_WRITE bits registered with the selector

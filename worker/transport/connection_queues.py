@@ -15,48 +15,48 @@ from typing import Final, Generic, TypeVar
 from fencepost.caches import put_with_eviction
 
 # A request opens a new connection if it expects to wait longer than this for a busy connection.
-MAX_EXPECTED_WAIT_SECONDS: Final = 0.25
+MAX_EXPECTED_QUEUE_WAIT_SECONDS: Final = 0.25
 # After waiting this long for a busy connection, a request tries to open a new connection.
-MAX_WAIT_SECONDS: Final = 0.4
+MAX_CONNECTION_WAIT_SECONDS: Final = 0.4
 _REQUEST_TIME_DECAY_FACTOR: Final = 0.9
-_MAX_HOSTS: Final = 20_000
+_MAX_TRACKED_HOSTS: Final = 20_000
 
-_R = TypeVar("_R")
+_RequestT = TypeVar("_RequestT")
 
 
 @dataclass(slots=True)
-class ConnectionQueues(Generic[_R]):
+class ConnectionQueues(Generic[_RequestT]):
     """Counts each host's running requests, and queues further requests behind them."""
 
     _running: dict[Hashable, int] = field(default_factory=dict)
-    _waiting: dict[Hashable, deque[_R]] = field(default_factory=dict)
+    _waiting: dict[Hashable, deque[_RequestT]] = field(default_factory=dict)
     # By host, the recent peak of a request's duration, in seconds.
     _took: dict[Hashable, float] = field(default_factory=dict)
 
-    def start(self, host: Hashable) -> None:
+    def record_request_start(self, host: Hashable) -> None:
         """Count a request that has a connection, or opens one."""
         self._running[host] = self._running.get(host, 0) + 1
 
-    def is_busy(self, host: Hashable) -> bool:
+    def has_running_request(self, host: Hashable) -> bool:
         """Return whether a host has a running request."""
         return host in self._running
 
-    def is_short(self, host: Hashable) -> bool:
+    def is_expected_wait_short(self, host: Hashable) -> bool:
         """Return whether a request queued for this busy host would get a connection soon."""
         rounds = len(self._waiting.get(host, ())) // self._running[host] + 1
-        return rounds * self._took.get(host, inf) <= MAX_EXPECTED_WAIT_SECONDS
+        return rounds * self._took.get(host, inf) <= MAX_EXPECTED_QUEUE_WAIT_SECONDS
 
-    def join(self, host: Hashable, request: _R) -> None:
+    def enqueue_request(self, host: Hashable, request: _RequestT) -> None:
         """Queue a request for a busy host."""
         self._waiting.setdefault(host, deque()).append(request)
 
-    def leave(self, host: Hashable, request: _R) -> None:
+    def remove_queued_request(self, host: Hashable, request: _RequestT) -> None:
         """Remove a request from its host's queue."""
         self._waiting[host].remove(request)
         if not self._waiting[host]:
             del self._waiting[host]
 
-    def end(self, host: Hashable, seconds: float | None) -> bool:
+    def record_request_end(self, host: Hashable, seconds: float | None) -> bool:
         """Count a request as ended, and return whether other requests are queued for its host.
 
         The duration is None if the connection was closed. The host is then not worth waiting for.
@@ -69,11 +69,11 @@ class ConnectionQueues(Generic[_R]):
                 self._took,
                 host,
                 max(seconds, _REQUEST_TIME_DECAY_FACTOR * previous_peak),
-                limit=_MAX_HOSTS,
+                limit=_MAX_TRACKED_HOSTS,
             )
         return host in self._waiting
 
-    def first(self, host: Hashable) -> _R | None:
+    def oldest_queued_request(self, host: Hashable) -> _RequestT | None:
         """Return the request that has waited longest for a connection to this host."""
         queue = self._waiting.get(host)
         return queue[0] if queue else None

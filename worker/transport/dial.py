@@ -16,14 +16,14 @@ from typing import Final
 
 from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.models import ErrorClass
-from fencepost.subscriptions.egress import read_address
+from fencepost.subscriptions.egress import parse_ip_address
 from fencepost.worker.transport import errors, proxy
 from fencepost.worker.transport.call import Call, Connection, RequestPhase
 from fencepost.worker.transport.errors import TransportError
-from fencepost.worker.transport.head import MAX_LINE_BYTES, ResponseHead
+from fencepost.worker.transport.head import MAX_HEAD_LINE_BYTES, ResponseHead
 from fencepost.worker.transport.proxy import ConnectFailure, Proxy
 
-MAX_ADDRESSES: Final = 4  # how many of a host's IP addresses a request tries to connect to
+MAX_ADDRESSES_TRIED: Final = 4  # how many of a host's IP addresses a request tries to connect to
 # How long to wait for a connection to one address before also trying the host's next address.
 NEXT_ADDRESS_DELAY_SECONDS: Final = 0.25
 _CONNECT_TIMEOUT_FAILURE: Final = ConnectFailure("no answer", ErrorClass.TIMEOUT)
@@ -34,7 +34,7 @@ def interleave_ip_families(ips: tuple[str, ...]) -> list[str]:
     preferred = [ip for ip in ips if (":" in ip) == (":" in ips[0])]
     other_family = [ip for ip in ips if (":" in ip) != (":" in ips[0])]
     pairs = zip_longest(preferred, other_family)
-    return [ip for ip in chain(*pairs) if ip][:MAX_ADDRESSES]
+    return [ip for ip in chain(*pairs) if ip][:MAX_ADDRESSES_TRIED]
 
 
 @dataclass(eq=False)
@@ -102,7 +102,7 @@ class HappyEyeballsDialer:
         address = self._untried_addresses.pop(0)
         if call.phase is not RequestPhase.PROXY and not self._is_host_name(address):
             self._record_ip_on_call(address)
-            if reason := call.zone.rules.refusal(address, call.endpoint.port):
+            if reason := call.zone.rules.reason_refused(address, call.endpoint.port):
                 detailed_message = f"{address} is {reason}"
                 raise errors.forbidden_address_error(
                     call.zone.rules, call.endpoint.host, detailed_message
@@ -141,18 +141,20 @@ class HappyEyeballsDialer:
 
     def _request_tunnel(self, connection: Connection, proxy_server: Proxy) -> None:
         if self.call.phase is RequestPhase.PROXY:
-            self._choose_proxy_connection(connection)
+            self._adopt_winning_proxy_connection(connection)
         address = self._racing[connection]
         if self._is_host_name(address):
             # Turn off the connect timer while the proxy resolves the name: only the request's total
             # deadline limits DNS lookups.
             self.wakes_at = inf
         with suppress(OSError):  # if sending CONNECT fails, the next read reports the failure
-            connection.socket.sendall(proxy_server.request(address, self.call.endpoint.port))
+            connection.socket.sendall(
+                proxy_server.build_connect_request(address, self.call.endpoint.port)
+            )
         self._tunnels[connection] = b""
         self.watch(connection, EVENT_READ)
 
-    def _choose_proxy_connection(self, winner: Connection) -> None:
+    def _adopt_winning_proxy_connection(self, winner: Connection) -> None:
         self._proxy_ip = winner.ip
         self._refused = None
         self.call.phase = RequestPhase.TUNNEL
@@ -164,17 +166,19 @@ class HappyEyeballsDialer:
     def _read_tunnel_response(self, connection: Connection) -> bool:
         data = b""
         with suppress(ConnectionError):
-            data = connection.socket.recv(MAX_LINE_BYTES)
+            data = connection.socket.recv(MAX_HEAD_LINE_BYTES)
         self._tunnels[connection] += data
         raw = self._tunnels[connection]
         head = ResponseHead()
         with suppress(TransportError):
-            head.add([line + b"\n" for line in raw.split(b"\n")[:-1]])
-            if data and not head.is_complete and len(raw) < MAX_LINE_BYTES:
+            head.parse_lines([line + b"\n" for line in raw.split(b"\n")[:-1]])
+            if data and not head.is_complete and len(raw) < MAX_HEAD_LINE_BYTES:
                 return False
         status = head.status if head.is_complete else None
         address = self._racing[connection]
-        if refusal := self.proxy_answers.judge(self.call.endpoint.origin, status, head.header, raw):
+        if refusal := self.proxy_answers.classify_connect_response(
+            self.call.endpoint.origin, status, head.header_value, raw
+        ):
             self._refused = address, refusal
             self._abandon_address(address, refusal)
             return False
@@ -190,7 +194,7 @@ class HappyEyeballsDialer:
         else:
             failure = ConnectFailure(os.strerror(code))
         if self._proxy_ip:
-            raise proxy.fault(f"could not be reached: {failure.reason}")
+            raise proxy.proxy_fault_error(f"could not be reached: {failure.reason}")
         if code == errno.ECONNREFUSED:
             self._refused = address, failure
         self._abandon_address(address, failure)
@@ -210,7 +214,7 @@ class HappyEyeballsDialer:
         address, failure = self._refused or (address, failure)
         reason = failure.reason
         if call.phase is RequestPhase.PROXY:
-            return proxy.fault(f"could not be reached: {reason}")
+            return proxy.proxy_fault_error(f"could not be reached: {reason}")
         self._record_ip_on_call(address)
         if failure.says and not call.zone.rules.is_discreet:
             reason += f": {failure.says}"
@@ -225,4 +229,4 @@ class HappyEyeballsDialer:
 
     def _is_host_name(self, address: str) -> bool:
         """Return whether ``address`` is a host name for the proxy to resolve, not an IP address."""
-        return bool(self.call.proxy and self.call.proxy.resolves) and not read_address(address)
+        return bool(self.call.proxy and self.call.proxy.resolves) and not parse_ip_address(address)

@@ -9,21 +9,25 @@ import traceback
 from functools import partial
 from typing import Final
 
-from fencepost.deliveries.customer_wording import NO_CIPHER_MESSAGE, NO_TLS_MESSAGE, OLD_TLS_MESSAGE
+from fencepost.deliveries.customer_wording import (
+    NO_SHARED_CIPHER_MESSAGE,
+    NO_TLS_MESSAGE,
+    OLD_TLS_MESSAGE,
+)
 from fencepost.errors import FencepostError, InvalidInputError
 from fencepost.models import ErrorClass, FailureCode
-from fencepost.subscriptions.egress import NOT_PUBLIC_MESSAGE, EndpointRules
+from fencepost.subscriptions.egress import HOST_NOT_PUBLIC_MESSAGE, EndpointRules
 
 log = logging.getLogger(__name__)
 
 _OUT_OF_RESOURCES_ERRNOS: Final = frozenset(
     {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS}
 )
-_NOT_TLS_ERROR_PATTERN: Final = re.compile(
+_SERVER_LACKS_TLS_PATTERN: Final = re.compile(
     "wrong version number|record layer failure|packet length too long"
 )
 _OLD_TLS_VERSION_PATTERN: Final = re.compile("unsupported protocol|alert protocol version")
-_VAGUE_TLS_ALERT_PATTERN: Final = re.compile("handshake failure|insufficient security")
+_GENERIC_HANDSHAKE_ALERT_PATTERN: Final = re.compile("handshake failure|insufficient security")
 DISCONNECT_ERRORS: Final = (ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
 _CERTIFICATE_ALERT_PATTERN: Final = re.compile(
     r"alert ((?:bad |unsupported )?certificate[a-z ]*|unknown ca|access denied)"
@@ -51,7 +55,7 @@ class AddressForbiddenError(TransportError):
     error_class = ErrorClass.ADDRESS_FORBIDDEN
 
 
-class LookupFailedError(TransportError):
+class DnsLookupError(TransportError):
     """The host has no address, or its name servers did not respond in time."""
 
     error_class = ErrorClass.DNS
@@ -63,8 +67,8 @@ class LocalFaultError(TransportError):
     error_class = ErrorClass.LOCAL_ERROR
 
 
-timeout = partial(TransportError, error_class=ErrorClass.TIMEOUT, code=FailureCode.DEADLINE)
-aborted = partial(TransportError, code=FailureCode.ABORTED)
+timeout_error = partial(TransportError, error_class=ErrorClass.TIMEOUT, code=FailureCode.DEADLINE)
+aborted_error = partial(TransportError, code=FailureCode.ABORTED)
 
 
 def forbidden_address_error(
@@ -72,7 +76,7 @@ def forbidden_address_error(
 ) -> AddressForbiddenError:
     """Create the error for a blocked address. A tenant is not told what the name resolves to."""
     if rules.is_discreet:
-        return AddressForbiddenError(NOT_PUBLIC_MESSAGE.format(host=host))
+        return AddressForbiddenError(HOST_NOT_PUBLIC_MESSAGE.format(host=host))
     return AddressForbiddenError(detailed_message)
 
 
@@ -111,7 +115,7 @@ def tls_error_with_advice(message: str, *, has_certificate: bool) -> TransportEr
         if has_certificate:
             message = f"the server rejected the client certificate: {alert[1].strip()}"
         return TransportError(message, ErrorClass.TLS, code=FailureCode.CLIENT_CERTIFICATE)
-    if _NOT_TLS_ERROR_PATTERN.search(message):
+    if _SERVER_LACKS_TLS_PATTERN.search(message):
         return TransportError(
             f"{message}; {NO_TLS_MESSAGE}", ErrorClass.TLS, summary=NO_TLS_MESSAGE
         )
@@ -120,7 +124,7 @@ def tls_error_with_advice(message: str, *, has_certificate: bool) -> TransportEr
             f"{message}; {OLD_TLS_MESSAGE}", ErrorClass.TLS, summary=OLD_TLS_MESSAGE
         )
     # In TLS 1.2, a missing client certificate causes only a vague "handshake failure" alert.
-    if _VAGUE_TLS_ALERT_PATTERN.search(message):
+    if _GENERIC_HANDSHAKE_ALERT_PATTERN.search(message):
         article = "another" if has_certificate else "a"
         message = f"{message}; the server may require {article} client certificate"
     return TransportError(message, ErrorClass.TLS)
@@ -135,11 +139,11 @@ def handshake_error(error: OSError, socket: ssl.SSLSocket, *, legacy_ciphers: bo
     kind, message = _error_class_and_message(error, "", in_handshake=True)
     if socket.cipher() or kind is not ErrorClass.TLS:
         return error
-    if _VAGUE_TLS_ALERT_PATTERN.search(message):
-        summary = f"the server accepts {NO_CIPHER_MESSAGE}, or does not serve this name"
+    if _GENERIC_HANDSHAKE_ALERT_PATTERN.search(message):
+        summary = f"the server accepts {NO_SHARED_CIPHER_MESSAGE}, or does not serve this name"
     elif isinstance(error, DISCONNECT_ERRORS):
         # If no cipher matches, Windows servers close the connection without a TLS alert.
-        summary = f"the server hung up; it may be down, or accept {NO_CIPHER_MESSAGE}"
+        summary = f"the server hung up; it may be down, or accept {NO_SHARED_CIPHER_MESSAGE}"
     else:
         return error
     message = f"{message}; {summary}"

@@ -13,17 +13,17 @@ from uuid import uuid4
 
 from fencepost.models import AttemptResult, Lease
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.urls import parse_developer_url
+from fencepost.subscriptions.urls import parse_unrestricted_url
 from fencepost.worker.transport.call import Call, LongResponseRequest, endpoint_and_request_target
 from fencepost.worker.transport.native import NativeTransport
 from fencepost.worker.transport.resolver import Resolver
-from fencepost.worker.transport.tls import Context, ContextSettings, tls_context
+from fencepost.worker.transport.tls import ContextSettings, ContextWithSessions, create_tls_context
 
 
 class _AllowAnyAddress(EndpointRules):
     """Allows every address: the developer chose it, and nobody else sees the response."""
 
-    def refusal(self, address: str, port: int) -> None:  # noqa: ARG002
+    def reason_refused(self, address: str, port: int) -> None:  # noqa: ARG002
         return None
 
 
@@ -33,18 +33,20 @@ class _ForwardingTransport(NativeTransport):
 
     def __post_init__(self, concurrency: int) -> None:
         super().__post_init__(concurrency)
-        self._own_zone.parse_url = lambda url: endpoint_and_request_target(parse_developer_url(url))
+        self._operator_policy.parse_url = lambda url: endpoint_and_request_target(
+            parse_unrestricted_url(url)
+        )
 
-    def _tls_context(self, call: Call) -> Context:
+    def _tls_context(self, call: Call) -> ContextWithSessions:
         settings = ContextSettings(has_underscore=self.verifies and "_" in call.endpoint.host)
-        context = tls_context(self.trust, settings, legacy_ciphers=self.legacy_ciphers)
+        context = create_tls_context(self.trust, settings, legacy_ciphers=self.legacy_ciphers)
         if not self.verifies:
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE
-        return Context(context)
+        return ContextWithSessions(context)
 
 
-def forward(
+def forward_request(
     url: str,
     headers: Mapping[str, str],
     body: bytes,

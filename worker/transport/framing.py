@@ -7,7 +7,7 @@ from typing import Final
 
 from fencepost.worker.transport import errors
 from fencepost.worker.transport.call import Call
-from fencepost.worker.transport.head import MAX_HEAD_BYTES, MAX_LINE_BYTES, ResponseHead
+from fencepost.worker.transport.head import MAX_HEAD_BYTES, MAX_HEAD_LINE_BYTES, ResponseHead
 
 _LINE_PATTERN: Final = re.compile(rb"[^\n]*\n")
 _BLANK_LINE_PATTERN: Final = re.compile(rb"(?:^|\n)\r?\n")
@@ -28,27 +28,27 @@ class ResponseReader:
         self._call = call
         self.unread = b""
         # Bytes left in the body or chunk; None if the body ends when the connection closes.
-        self._left: int | None = None
+        self._body_bytes_left: int | None = None
         self._is_chunked = False
         self._in_trailers = False
         self._framing_bytes = 0
 
-    def end(self, send_error: OSError | None = None) -> None:
+    def handle_connection_close(self, send_error: OSError | None = None) -> None:
         """Handle the connection's close. Raise an error unless that completes the response."""
         if self._call.status is None:
             raise send_error or errors.TransportError("the connection was closed without an answer")
-        if self._left is not None:
+        if self._body_bytes_left is not None:
             raise truncated_body_error()
 
-    def add(self, data: bytes) -> bool:
+    def feed_bytes(self, data: bytes) -> bool:
         """Parse more bytes. Return whether the response is complete or has hit the size limit."""
         self.unread += data
         if self._call.status is None and not self._read_head():
             return False
         while self._read_body():
             if not self._is_chunked:
-                return self._left == 0
-            line = None if self._left else self._take_line()
+                return self._body_bytes_left == 0
+            line = None if self._body_bytes_left else self._take_line()
             if line is None:
                 return False
             if self._read_chunk_line(line):
@@ -65,7 +65,7 @@ class ResponseReader:
         while call.status is None:
             end = self.unread.rfind(b"\n") + 1
             if not end:
-                if len(self.unread) > MAX_LINE_BYTES:
+                if len(self.unread) > MAX_HEAD_LINE_BYTES:
                     raise errors.bad_response_error("its head is too long")
                 return False
             if blank := _BLANK_LINE_PATTERN.search(self.unread):
@@ -79,24 +79,26 @@ class ResponseReader:
     def _choose_framing(self) -> None:
         call = self._call
         if call.status in _STATUSES_WITHOUT_BODY:
-            self._left = 0
+            self._body_bytes_left = 0
         elif coding := call.header("transfer-encoding"):
             if coding.rpartition(",")[2].strip() == "chunked":
                 self._is_chunked = True
-                self._left = 0
+                self._body_bytes_left = 0
         else:
             length, *others = {value.strip() for value in call.header("content-length").split(",")}
             if others:
                 call.status = None
                 raise errors.bad_response_error("it has conflicting lengths")
-            self._left = int(length) if _CONTENT_LENGTH_PATTERN.fullmatch(length) else None
+            self._body_bytes_left = (
+                int(length) if _CONTENT_LENGTH_PATTERN.fullmatch(length) else None
+            )
 
     def _read_body(self) -> bool:
         """Pass the buffered bytes of the body or chunk to the call. Return whether to read on."""
-        data = self.unread[: self._left]
+        data = self.unread[: self._body_bytes_left]
         self.unread = self.unread[len(data) :]
-        if self._left:
-            self._left -= len(data)
+        if self._body_bytes_left:
+            self._body_bytes_left -= len(data)
         return not data or self._call.add_response_body(data)
 
     def _take_line(self) -> bytes | None:
@@ -116,6 +118,6 @@ class ResponseReader:
         if not self._in_trailers:
             if not (size := _CHUNK_SIZE_LINE_PATTERN.fullmatch(line)):
                 raise truncated_body_error()
-            self._left = int(size[1], 16)
-            self._in_trailers = not self._left
+            self._body_bytes_left = int(size[1], 16)
+            self._in_trailers = not self._body_bytes_left
         return False

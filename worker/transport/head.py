@@ -11,7 +11,7 @@ from fencepost.worker.transport import errors
 from fencepost.worker.transport.pool import safe_idle_seconds
 
 MAX_HEAD_BYTES: Final = 256 * 1024  # limit on all status lines and headers, 1xx responses included
-MAX_LINE_BYTES: Final = 64 * 1024
+MAX_HEAD_LINE_BYTES: Final = 64 * 1024
 MAX_HEADERS: Final = 100
 MAX_HEADER_NAME_LENGTH: Final = 100
 MAX_HEADER_VALUE_LENGTH: Final = 1000
@@ -61,11 +61,11 @@ class ResponseHead:
         head._finish_parsing()
         return head
 
-    def add(self, lines: list[bytes]) -> None:
+    def parse_lines(self, lines: list[bytes]) -> None:
         """Parse more lines of the head. Interim (1xx) responses and malformed lines are skipped."""
         for line in lines:
             self.size += len(line)
-            if len(line) > MAX_LINE_BYTES or self.size > MAX_HEAD_BYTES:
+            if len(line) > MAX_HEAD_LINE_BYTES or self.size > MAX_HEAD_BYTES:
                 raise errors.bad_response_error("its head is too long")
             if self.status is None:
                 if not (match := _STATUS_LINE_PATTERN.fullmatch(line)):
@@ -92,7 +92,7 @@ class ResponseHead:
                     name, start = self._last_header[-1]
                     self._last_header[-1] = name, f"{start} {value}"[:MAX_HEADER_VALUE_LENGTH]
 
-    def header(self, key: str) -> str:
+    def header_value(self, key: str) -> str:
         """Return a header's values in lower case, joined by commas."""
         return self._values.get(key, "").lower()
 
@@ -102,17 +102,17 @@ class ResponseHead:
             self._values[key] = ", ".join([value for _, value in headers])
 
     def _finish_parsing(self) -> None:
-        connection = self.header("connection")
+        connection = self.header_value("connection")
         closes = "keep-alive" not in connection if self._is_http_10 else "close" in connection
         self.allows_reuse = (
             not closes and self.status not in {101, 205} and self._has_delimited_body()
         )
-        self.idle_seconds = parse_keep_alive_seconds(self.header("keep-alive"))
+        self.idle_seconds = parse_keep_alive_seconds(self.header_value("keep-alive"))
         self.is_complete = True
 
     def _has_delimited_body(self) -> bool:
-        length = self.header("content-length")
-        coding = self.header("transfer-encoding")
+        length = self.header_value("content-length")
+        coding = self.header_value("transfer-encoding")
         if self.status in {204, 304}:
             return not coding and length in {"", "0"}
         if coding:

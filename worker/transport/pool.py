@@ -17,18 +17,18 @@ from typing import Final, Generic, NamedTuple, TypeVar
 from fencepost.caches import put_with_eviction
 
 MAX_IDLE_CONNECTIONS = 800
-CROWDED_IDLE_CONNECTIONS = 200
+POOL_NEARLY_FULL_CONNECTIONS = 200
 # Close idle connections before 60 s, when many proxies do. Firewalls also drop them silently.
-MAX_IDLE_SECONDS: Final = 55.0
+MAX_CONNECTION_IDLE_SECONDS: Final = 55.0
 # The keep-alive timeout assumed for an unknown host, which allows reuse for 1.5 s. Of common
 # servers, gunicorn closes first, after 2 s.
 _ASSUMED_KEEP_ALIVE_SECONDS: Final = 2.5
 # If a host closes a connection after less idle time than this, the cause is not its idle timeout.
 _MIN_KEEP_ALIVE_SECONDS: Final = 0.1
-_IDLE_CAP_LIFETIME_SECONDS: Final = 3600.0
-_MAX_HOSTS: Final = 20_000
+_REMEMBER_IDLE_TIME_CAP_SECONDS: Final = 3600.0
+_MAX_TRACKED_HOSTS: Final = 20_000
 
-_C = TypeVar("_C")
+_ConnectionT = TypeVar("_ConnectionT")
 
 
 def safe_idle_seconds(seconds: float) -> float:
@@ -39,13 +39,13 @@ def safe_idle_seconds(seconds: float) -> float:
 def idle_timeout_seconds(keep_alive_seconds: float | None) -> float:
     """Return how long an idle connection stays open."""
     return (
-        MAX_IDLE_SECONDS
+        MAX_CONNECTION_IDLE_SECONDS
         if keep_alive_seconds is None
-        else min(keep_alive_seconds, MAX_IDLE_SECONDS)
+        else min(keep_alive_seconds, MAX_CONNECTION_IDLE_SECONDS)
     )
 
 
-class _IdleEntry(NamedTuple):
+class _IdleConnectionEntry(NamedTuple):
     host: Hashable
     since: float
     until: float
@@ -53,21 +53,29 @@ class _IdleEntry(NamedTuple):
 
 
 @dataclass(slots=True)
-class Pool(Generic[_C]):
+class IdleConnectionPool(Generic[_ConnectionT]):
     """Holds idle connections by host. The caller closes the connections that it discards."""
 
-    _idle: dict[_C, _IdleEntry] = field(default_factory=dict)  # longest idle first
-    _by_host: dict[Hashable, dict[_C, None]] = field(default_factory=dict)
+    _idle: dict[_ConnectionT, _IdleConnectionEntry] = field(
+        default_factory=dict
+    )  # longest idle first
+    _by_host: dict[Hashable, dict[_ConnectionT, None]] = field(default_factory=dict)
     _safe_pause: dict[Hashable, float] = field(default_factory=dict)
     # By host: the longest idle time after which a connection is reused, and when that cap expires.
     _pause_cap: dict[Hashable, tuple[float, float]] = field(default_factory=dict)
 
     def add(
-        self, connection: _C, host: Hashable, now: float, *, announced: float | None, until: float
-    ) -> _C | None:
+        self,
+        connection: _ConnectionT,
+        host: Hashable,
+        now: float,
+        *,
+        announced: float | None,
+        until: float,
+    ) -> _ConnectionT | None:
         """Pool a connection up to ``until``. If there are too many, return the oldest to close."""
         assumed = safe_idle_seconds(_ASSUMED_KEEP_ALIVE_SECONDS) if announced is None else announced
-        self._idle[connection] = _IdleEntry(
+        self._idle[connection] = _IdleConnectionEntry(
             host, now, min(now + idle_timeout_seconds(announced), until), assumed
         )
         self._by_host.setdefault(host, {})[connection] = None
@@ -76,15 +84,15 @@ class Pool(Generic[_C]):
     @property
     def has_many_idle_connections(self) -> bool:
         """Whether the pool is so full that new connections should be opened sparingly."""
-        return len(self._idle) >= CROWDED_IDLE_CONNECTIONS
+        return len(self._idle) >= POOL_NEARLY_FULL_CONNECTIONS
 
-    def take(self, host: Hashable, now: float) -> _C | None:
+    def take_reusable_connection(self, host: Hashable, now: float) -> _ConnectionT | None:
         """Remove and return the host's most recently used connection, if it is safe to reuse."""
-        if (connection := self.find(host, now)) is not None:
+        if (connection := self.find_reusable_connection(host, now)) is not None:
             self.remove(connection, now)
         return connection
 
-    def find(self, host: Hashable, now: float) -> _C | None:
+    def find_reusable_connection(self, host: Hashable, now: float) -> _ConnectionT | None:
         """Return the host's connection that was used last, if it is safe to use."""
         if not (connections := self._by_host.get(host)):
             return None
@@ -102,7 +110,7 @@ class Pool(Generic[_C]):
                 return connection
         return None
 
-    def remove(self, connection: _C, now: float, *, by_host: bool = False) -> None:
+    def remove(self, connection: _ConnectionT, now: float, *, by_host: bool = False) -> None:
         """Remove a connection if it is idle, and update its host's safe idle time from its age."""
         if (idle := self._idle.pop(connection, None)) is None:
             return
@@ -112,35 +120,35 @@ class Pool(Generic[_C]):
             del self._by_host[idle.host]
         safe_seconds = safe_idle_seconds(now - idle.since)
         if by_host or safe_seconds > self._safe_pause.get(idle.host, idle.assumed_pause):
-            put_with_eviction(self._safe_pause, idle.host, safe_seconds, limit=_MAX_HOSTS)
+            put_with_eviction(self._safe_pause, idle.host, safe_seconds, limit=_MAX_TRACKED_HOSTS)
 
-    def take_host_connections(self, host: Hashable) -> list[_C]:
+    def take_host_connections(self, host: Hashable) -> list[_ConnectionT]:
         """Remove and return a host's connections, without updating its safe idle time."""
         connections = list(self._by_host.pop(host, ()))
         for connection in connections:
             del self._idle[connection]
         return connections
 
-    def note_closed_by_host(self, host: Hashable, idle_seconds: float) -> None:
+    def record_closed_by_host(self, host: Hashable, idle_seconds: float) -> None:
         """Set a host's safe idle time after the host closed a connection that was idle."""
         if idle_seconds >= _MIN_KEEP_ALIVE_SECONDS:
             put_with_eviction(
-                self._safe_pause, host, safe_idle_seconds(idle_seconds), limit=_MAX_HOSTS
+                self._safe_pause, host, safe_idle_seconds(idle_seconds), limit=_MAX_TRACKED_HOSTS
             )
 
-    def note_unanswered_reuse(self, host: Hashable, idle_seconds: float, now: float) -> None:
+    def record_timeout_after_reuse(self, host: Hashable, idle_seconds: float, now: float) -> None:
         """Cap a host's safe idle time after a request on a reused connection got no response.
 
         A firewall may have dropped the connection silently, which watching a socket cannot detect.
         """
         if idle_seconds > _ASSUMED_KEEP_ALIVE_SECONDS:
-            cap = idle_seconds / 2, now + _IDLE_CAP_LIFETIME_SECONDS
-            put_with_eviction(self._pause_cap, host, cap, limit=_MAX_HOSTS)
+            cap = idle_seconds / 2, now + _REMEMBER_IDLE_TIME_CAP_SECONDS
+            put_with_eviction(self._pause_cap, host, cap, limit=_MAX_TRACKED_HOSTS)
 
-    def expired(self, now: float) -> list[_C]:
+    def expired_connections(self, now: float) -> list[_ConnectionT]:
         """Return the connections that have reached their idle limit or maximum age."""
         return [connection for connection, idle in self._idle.items() if idle.until <= now]
 
-    def next_expiry(self) -> float:
+    def next_expiry_time(self) -> float:
         """Return when the next connection expires, rounded up to a second to keep scans rare."""
         return ceil(min(idle.until for idle in self._idle.values())) if self._idle else inf

@@ -15,9 +15,9 @@ from fencepost.deliveries.retry import SUCCESS_STATUSES
 from fencepost.models import ErrorClass
 from fencepost.worker.transport.errors import LocalFaultError
 
-_MAX_TRACKED_TARGETS: Final = 4096
+_MAX_TRACKED_TUNNEL_TARGETS: Final = 4096
 # The headers in which proxies explain a failed CONNECT. Proxy-Status is defined by RFC 9209.
-_ERROR_HEADERS: Final = ("x-smokescreen-error", "x-squid-error", "proxy-status")
+_PROXY_ERROR_HEADERS: Final = ("x-smokescreen-error", "x-squid-error", "proxy-status")
 _DNS_FAILURE_PATTERN: Final = re.compile(r"failed to resolve|no such host|err_dns_fail|error=dns_")
 # The error text with which the Smokescreen proxy rejects a client that it does not know.
 _SMOKESCREEN_UNKNOWN_CLIENT: Final = "client role cannot be determined"
@@ -46,7 +46,7 @@ class Proxy:
         names = tuple(name.lower().strip("[]").removesuffix(".") for name in bypass)
         return cls(parts.hostname or "", parts.port or 80, login, resolves, names)
 
-    def serves(self, host: str) -> bool:
+    def is_used_for_host(self, host: str) -> bool:
         """Return whether requests to this host go through the proxy."""
         host = host.removesuffix(".")
         return not any(
@@ -54,14 +54,14 @@ class Proxy:
             for name in self.bypass
         )
 
-    def request(self, host: str, port: int) -> bytes:
+    def build_connect_request(self, host: str, port: int) -> bytes:
         """Return the CONNECT request for a tunnel to a host name or IP address."""
         target = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         login = f"Proxy-Authorization: Basic {self.login}\r\n" if self.login else ""
         return f"CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{login}\r\n".encode()
 
 
-def fault(problem: str) -> LocalFaultError:
+def proxy_fault_error(problem: str) -> LocalFaultError:
     """Create the error for a proxy that does not work. The endpoint is not to blame."""
     return LocalFaultError(f"the proxy {problem}; check FENCEPOST_OUTGOING_PROXY")
 
@@ -84,11 +84,11 @@ class ProxyResponseClassifier:
 
     def __init__(self, proxy: Proxy | None) -> None:
         self._has_login = bool(proxy and proxy.login)
-        self._tunnels = 0  # the number of tunnels opened so far
+        self._tunnel_count = 0  # the number of tunnels opened so far
         # By target: how many tunnels had been opened when its CONNECT last failed ambiguously.
-        self._doubted: dict[str, int] = {}
+        self._tunnel_count_at_failure: dict[str, int] = {}
 
-    def judge(
+    def classify_connect_response(
         self, target: str, status: int | None, header: Callable[[str], str], raw: bytes
     ) -> ConnectFailure | None:
         """Return None if the tunnel is open, or else why the target could not be reached.
@@ -99,23 +99,23 @@ class ProxyResponseClassifier:
             LocalFaultError: the proxy itself is at fault, and would fail for any target.
         """
         if status is None:
-            return self._judge_ambiguous_response(
+            return self._classify_ambiguous_response(
                 target, "gave no HTTP answer to CONNECT", "it closed the connection"
             )
         if status in SUCCESS_STATUSES:
-            self._tunnels += 1
-            self._doubted.pop(target, None)
+            self._tunnel_count += 1
+            self._tunnel_count_at_failure.pop(target, None)
             return None
-        error_text = next(filter(None, map(header, _ERROR_HEADERS)), "")
+        error_text = next(filter(None, map(header, _PROXY_ERROR_HEADERS)), "")
         if status == HTTPStatus.TOO_MANY_REQUESTS or header("x-envoy-overloaded"):
-            raise fault(f"is overloaded ({status})")
+            raise proxy_fault_error(f"is overloaded ({status})")
         is_worker_denied = _SMOKESCREEN_UNKNOWN_CLIENT in error_text or (
             _TINYPROXY_CLIENT_DENIED.match(raw) and "tinyproxy" in header("server")
         )
         if is_worker_denied:
-            raise fault(f"does not serve this worker ({status})")
+            raise proxy_fault_error(f"does not serve this worker ({status})")
         if self._requires_authentication(status, header):
-            return self._judge_ambiguous_response(
+            return self._classify_ambiguous_response(
                 target, f"wants a valid user and password ({status})", status
             )
         if _DNS_FAILURE_PATTERN.search(error_text):
@@ -132,7 +132,7 @@ class ProxyResponseClassifier:
             return False
         return self._has_login or bool(header("proxy-authenticate"))
 
-    def _judge_ambiguous_response(
+    def _classify_ambiguous_response(
         self, target: str, proxy_problem: str, symptom: object
     ) -> ConnectFailure:
         """Handle a response that may be the proxy's fault or a denial of this target.
@@ -140,8 +140,13 @@ class ProxyResponseClassifier:
         Squid can deny a target by asking for a password again, or by hanging up. The proxy is
         blamed, unless it has opened another tunnel since this target last got such a response.
         """
-        previous_count = self._doubted.get(target, self._tunnels)
-        put_with_eviction(self._doubted, target, self._tunnels, limit=_MAX_TRACKED_TARGETS)
-        if previous_count == self._tunnels:
-            raise fault(proxy_problem)
+        previous_count = self._tunnel_count_at_failure.get(target, self._tunnel_count)
+        put_with_eviction(
+            self._tunnel_count_at_failure,
+            target,
+            self._tunnel_count,
+            limit=_MAX_TRACKED_TUNNEL_TARGETS,
+        )
+        if previous_count == self._tunnel_count:
+            raise proxy_fault_error(proxy_problem)
         return ConnectFailure(f"the proxy refuses it ({symptom})")

@@ -19,7 +19,7 @@ from requests.adapters import HTTPAdapter
 from fencepost.subscriptions.urls import Endpoint
 from fencepost.worker.transport import base, errors
 from fencepost.worker.transport.call import Call, Connection, RequestPhase, UploadProgress
-from fencepost.worker.transport.head import MAX_LINE_BYTES
+from fencepost.worker.transport.head import MAX_HEAD_LINE_BYTES
 
 
 class RequestsTransport(base.Transport):
@@ -27,13 +27,13 @@ class RequestsTransport(base.Transport):
 
     name = "requests"
 
-    def _set_up(self) -> partial[_Adapter]:
+    def _make_client_factory(self) -> partial[_SingleSocketAdapter]:
         # Silence urllib3, because the URL paths that it logs can contain secret tokens.
         logging.getLogger("urllib3").setLevel(logging.CRITICAL)
-        self._jobs: SimpleQueue[_Adapter | None] = SimpleQueue()
+        self._jobs: SimpleQueue[_SingleSocketAdapter | None] = SimpleQueue()
         self._threads: list[threading.Thread] = []
-        self.busy: set[_Adapter] = set()
-        return partial(_Adapter, self)
+        self.busy: set[_SingleSocketAdapter] = set()
+        return partial(_SingleSocketAdapter, self)
 
     def _tear_down(self) -> None:
         super()._tear_down()
@@ -43,7 +43,7 @@ class RequestsTransport(base.Transport):
         while self._tasks:
             self._tasks.popleft()()
 
-    def submit(self, adapter: _Adapter) -> None:
+    def submit_to_thread_pool(self, adapter: _SingleSocketAdapter) -> None:
         """Send an adapter's request in a free thread, starting another thread if necessary."""
         if len(self._threads) < min(len(self.busy) + 1, self.capacity):
             thread = base.start_thread(f"send {len(self._threads)}", self._send_queued_requests)
@@ -56,13 +56,17 @@ class RequestsTransport(base.Transport):
     def _send_queued_requests(self) -> None:
         while adapter := self._jobs.get():
             try:
-                adapter.exchange()
-                self.post(partial(self._done, adapter, None))
+                adapter.send_and_read_response()
+                self.call_soon_threadsafe(partial(self._on_request_finished, adapter, None))
             except Exception as error:  # noqa: BLE001 - becomes the reply
-                self.post(partial(self._done, adapter, _unwrap_error(error)))
+                self.call_soon_threadsafe(
+                    partial(self._on_request_finished, adapter, _unwrap_error(error))
+                )
         self._jobs.put(None)  # pass the stop signal (None) on to the next thread
 
-    def _done(self, adapter: _Adapter, error: BaseException | None) -> None:
+    def _on_request_finished(
+        self, adapter: _SingleSocketAdapter, error: BaseException | None
+    ) -> None:
         self.busy.remove(adapter)
         call = adapter.call
         if call.connection is None:  # the request was aborted while its thread was running
@@ -72,13 +76,13 @@ class RequestsTransport(base.Transport):
         if isinstance(adapter.socket, ssl.SSLSocket) and adapter.socket.pending():
             call.connection.is_reusable = False
         if call.status is None:
-            self.finish(call, error)
+            self.finish_request(call, error)
         else:
             call.error = error
-            self.end_exchange(call)
+            self.finish_when_upload_acked(call)
 
 
-class _Adapter(HTTPAdapter):
+class _SingleSocketAdapter(HTTPAdapter):
     """An adapter pinned to one socket. With no session, there are no redirects or cookies."""
 
     call: Call
@@ -92,21 +96,21 @@ class _Adapter(HTTPAdapter):
         self._transport = transport
         self._connection = connection
         self._pool = urllib3.HTTPConnectionPool(connection.ip, endpoint.port, adapter=self)
-        self._pool.ConnectionCls = _PinnedConnection
+        self._pool.ConnectionCls = _SingleSocketConnection
 
     def get_connection_with_tls_context(self, *_: object, **__: object) -> Any:  # noqa: ANN401
         return self._pool
 
-    def start(self, call: Call) -> None:
+    def start_request(self, call: Call) -> None:
         self.call = call
-        self._transport.watch(self._connection, 0)
-        self._transport.submit(self)
+        self._transport.set_socket_events(self._connection, 0)
+        self._transport.submit_to_thread_pool(self)
 
-    def exchange(self) -> None:
+    def send_and_read_response(self) -> None:
         call = self.call
         endpoint = self.call.endpoint
         if call.phase is RequestPhase.TLS:
-            self._handshake(call)
+            self._do_tls_handshake(call)
         request = requests.PreparedRequest()
         request.method = call.outgoing.method
         request.url = endpoint.origin
@@ -120,7 +124,7 @@ class _Adapter(HTTPAdapter):
                 if not call.add_response_body(data):
                     break
 
-    def _handshake(self, call: Call) -> None:
+    def _do_tls_handshake(self, call: Call) -> None:
         name = call.endpoint.host.removesuffix(".")
         tls = call.tls.wrap_socket(self.socket, server_hostname=name, do_handshake_on_connect=False)
         self.socket = tls
@@ -129,7 +133,7 @@ class _Adapter(HTTPAdapter):
         except OSError as error:
             legacy = self._transport.legacy_ciphers
             raise errors.handshake_error(error, tls, legacy_ciphers=legacy) from None
-        call.enter(RequestPhase.SEND, "tls_ms")
+        call.enter_phase(RequestPhase.SEND, "tls_ms")
 
     def close(self) -> None:
         if self not in self._transport.busy:
@@ -138,8 +142,8 @@ class _Adapter(HTTPAdapter):
             self.socket.close()
 
 
-class _PinnedConnection(urllib3.connection.HTTPConnection):
-    def __init__(self, *, adapter: _Adapter, **options: Any) -> None:  # noqa: ANN401
+class _SingleSocketConnection(urllib3.connection.HTTPConnection):
+    def __init__(self, *, adapter: _SingleSocketAdapter, **options: Any) -> None:  # noqa: ANN401
         super().__init__(**options)
         self._adapter = adapter
 
@@ -157,12 +161,12 @@ class _PinnedConnection(urllib3.connection.HTTPConnection):
 
     def putrequest(self, method: str, _url: str, *args: bool, **options: bool) -> None:  # type: ignore[override]
         call = self._adapter.call
-        self.response_class = partial(_Response, call)  # type: ignore[assignment]
+        self.response_class = partial(_ResponseWithOwnParser, call)  # type: ignore[assignment]
         # Send the URL's original path and query, because the requests library would normalize them.
         super().putrequest(method, call.target, *args, **options)
 
 
-class _Response(http.client.HTTPResponse):
+class _ResponseWithOwnParser(http.client.HTTPResponse):
     """A response that parses the head with our own parser.
 
     http.client treats a 103 as the final response, and drops the headers after a malformed line.
@@ -175,10 +179,10 @@ class _Response(http.client.HTTPResponse):
     def begin(self) -> None:
         call = self._call
         stream = self.fp
-        call.enter(RequestPhase.HEAD)
+        call.enter_phase(RequestPhase.HEAD)
         while call.status is None:
-            line = stream.readline(MAX_LINE_BYTES + 1)
-            if not line.endswith(b"\n") and len(line) <= MAX_LINE_BYTES:
+            line = stream.readline(MAX_HEAD_LINE_BYTES + 1)
+            if not line.endswith(b"\n") and len(line) <= MAX_HEAD_LINE_BYTES:
                 raise errors.TransportError("the connection was closed without an answer")
             call.add_response_head_lines([line])
         lengths = {length.strip() for length in call.header("content-length").split(",")}

@@ -15,7 +15,7 @@ from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.urls import addresses_without_dns
 from fencepost.worker.transport import errors
-from fencepost.worker.transport.errors import LocalFaultError, LookupFailedError, TransportError
+from fencepost.worker.transport.errors import DnsLookupError, LocalFaultError, TransportError
 
 SLOW_LOOKUP_SECONDS = 2.0
 """A lookup that takes longer has probably waited for an unresponsive name server."""
@@ -25,7 +25,7 @@ _MAX_CACHED_HOSTS: Final = 4096
 
 
 @dataclass(slots=True)
-class Lookup:
+class DnsLookup:
     """One DNS query, shared by all requests that wait for it."""
 
     host: str
@@ -66,29 +66,29 @@ class Resolver:
     look_up: Callable[[str], Sequence[str]] = _getaddrinfo
 
     def __post_init__(self) -> None:
-        self.running: dict[str, Lookup] = {}  # by host, including lookups that nobody waits for
+        self.running: dict[str, DnsLookup] = {}  # by host, including lookups that nobody waits for
         self._lock = threading.Lock()
-        self._running_for: Counter[str | None] = Counter()  # running lookups by tenant
-        self._queued: dict[str, Lookup] = {}
-        self._known: dict[str, tuple[float, Lookup]] = {}
-        self._slow: dict[str, tuple[float, Lookup]] = {}
+        self._lookups_by_tenant: Counter[str | None] = Counter()  # running lookups by tenant
+        self._queued: dict[str, DnsLookup] = {}
+        self._cached_lookups: dict[str, tuple[float, DnsLookup]] = {}
+        self._slow_hosts: dict[str, tuple[float, DnsLookup]] = {}
 
-    def begin(
+    def start_lookup(
         self, host: str, callback: Callable[[], None] = lambda: None, *, tenant: str | None = None
-    ) -> Lookup:
+    ) -> DnsLookup:
         """Start or join a host's lookup, which the caller must later finish or abandon.
 
         The callback is called when the lookup ends, and must not block.
         """
         if addresses := addresses_without_dns(host, self.rules):
-            lookup = Lookup(host, addresses)
+            lookup = DnsLookup(host, addresses)
             lookup.is_answered.set()
             return lookup
         with self._lock:
-            if host in self._known and time.monotonic() < self._known[host][0]:
-                return self._known[host][1]
+            if host in self._cached_lookups and time.monotonic() < self._cached_lookups[host][0]:
+                return self._cached_lookups[host][1]
             lookup = self.running.get(host) or self._queued.setdefault(
-                host, Lookup(host, tenant=tenant)
+                host, DnsLookup(host, tenant=tenant)
             )
             lookup.waiting += 1
             lookup.callbacks.append(callback)
@@ -96,33 +96,33 @@ class Resolver:
                 self._try_start_lookup(lookup)
             return lookup
 
-    def finish(self, lookup: Lookup, port: int) -> tuple[str, ...]:
+    def finish_and_check_lookup(self, lookup: DnsLookup, port: int) -> tuple[str, ...]:
         """Stop waiting for a lookup. Return its addresses if allowed, or raise a TransportError."""
         # Reject the host if any of its addresses is forbidden: a mix is an attack or a mistake.
-        for ip in self.finish_lookup_unchecked(lookup):
-            if reason := self.rules.refusal(ip, port):
+        for ip in self.finish_unchecked_lookup(lookup):
+            if reason := self.rules.reason_refused(ip, port):
                 detailed_message = f"{lookup.host} leads to {escape_and_truncate(ip)}, {reason}"
                 raise errors.forbidden_address_error(self.rules, lookup.host, detailed_message)
         return lookup.addresses
 
-    def finish_lookup_unchecked(self, lookup: Lookup) -> tuple[str, ...]:
+    def finish_unchecked_lookup(self, lookup: DnsLookup) -> tuple[str, ...]:
         """Return a lookup's addresses without the egress check, for a trusted host like a proxy."""
         host = lookup.host
         if not lookup.is_answered.is_set():
-            self.leave(lookup)
+            self.abandon_lookup(lookup)
             if lookup.started_at is None:
                 is_tenant_at_fault = self._is_at_lookup_quota(lookup.tenant)
-                error_class = LookupFailedError if is_tenant_at_fault else LocalFaultError
+                error_class = DnsLookupError if is_tenant_at_fault else LocalFaultError
                 raise error_class(f"{host} was not looked up: too many other names hang")
             with self._lock:
-                _cache_lookup(self._slow, lookup, _REMEMBER_SLOW_HOST_SECONDS)
-            raise LookupFailedError(f"{host} could not be resolved in time")
+                _cache_lookup(self._slow_hosts, lookup, _REMEMBER_SLOW_HOST_SECONDS)
+            raise DnsLookupError(f"{host} could not be resolved in time")
         if lookup.failure is not None:
             # Raise a copy of the error: tracebacks would pile up on the one that waiters share.
             raise type(lookup.failure)(*lookup.failure.args)
         return lookup.addresses
 
-    def leave(self, lookup: Lookup) -> None:
+    def abandon_lookup(self, lookup: DnsLookup) -> None:
         """Stop waiting for a lookup. If it has not started and nobody else waits, drop it."""
         with self._lock:
             lookup.waiting -= 1
@@ -132,57 +132,61 @@ class Resolver:
                     self._queued.pop(lookup.host, None)
 
     def _is_at_lookup_quota(self, tenant: str | None) -> bool:
-        return tenant is not None and self._running_for[tenant] >= self.max_lookups / 4
+        return tenant is not None and self._lookups_by_tenant[tenant] >= self.max_lookups / 4
 
-    def _try_start_lookup(self, lookup: Lookup) -> None:
+    def _try_start_lookup(self, lookup: DnsLookup) -> None:
         if self._is_at_lookup_quota(lookup.tenant):
             return
         host = lookup.host
         now = time.monotonic()
-        is_slow = host in self._slow and now < self._slow[host][0]
+        is_slow = host in self._slow_hosts and now < self._slow_hosts[host][0]
         limit = self.max_lookups // 2 if is_slow else self.max_lookups
         if len(self.running) >= limit:
             return
         self.running[host] = self._queued.pop(host)
-        self._running_for[lookup.tenant] += 1
+        self._lookups_by_tenant[lookup.tenant] += 1
         lookup.started_at = now
         try:
-            threading.Thread(target=self._run, args=(lookup,), name="lookup", daemon=True).start()
+            threading.Thread(
+                target=self._run_lookup, args=(lookup,), name="lookup", daemon=True
+            ).start()
         except RuntimeError:
             lookup.failure = LocalFaultError("no thread for a look-up could be started")
             self._complete_lookup(lookup)
 
-    def _run(self, lookup: Lookup) -> None:
+    def _run_lookup(self, lookup: DnsLookup) -> None:
         try:
             lookup.addresses = tuple(dict.fromkeys(self.look_up(lookup.host)))
             if not lookup.addresses:
-                lookup.failure = LookupFailedError(f"{lookup.host} has no address")
+                lookup.failure = DnsLookupError(f"{lookup.host} has no address")
         except Exception as error:  # noqa: BLE001 - passed on to the waiters
             lookup.failure = _to_transport_error(lookup.host, error)
         seconds = time.monotonic() - (lookup.started_at or 0)
         lookup.is_slow = seconds >= min(SLOW_LOOKUP_SECONDS, self.budget)
         with self._lock:
-            if isinstance(lookup.failure, LookupFailedError):
-                _cache_lookup(self._known, lookup, self.remember)
+            if isinstance(lookup.failure, DnsLookupError):
+                _cache_lookup(self._cached_lookups, lookup, self.remember)
                 if lookup.is_slow:
-                    _cache_lookup(self._slow, lookup, _REMEMBER_SLOW_HOST_SECONDS)
+                    _cache_lookup(self._slow_hosts, lookup, _REMEMBER_SLOW_HOST_SECONDS)
             elif not lookup.is_slow:
-                self._slow.pop(lookup.host, None)
+                self._slow_hosts.pop(lookup.host, None)
             elif lookup.failure is None:
-                _cache_lookup(self._known, lookup, self.keep)
+                _cache_lookup(self._cached_lookups, lookup, self.keep)
             self._complete_lookup(lookup)
             for queued in list(self._queued.values()):
                 self._try_start_lookup(queued)
 
-    def _complete_lookup(self, lookup: Lookup) -> None:
+    def _complete_lookup(self, lookup: DnsLookup) -> None:
         del self.running[lookup.host]
-        self._running_for -= Counter([lookup.tenant])
+        self._lookups_by_tenant -= Counter([lookup.tenant])
         lookup.is_answered.set()
         while lookup.callbacks:
             lookup.callbacks.pop(0)()
 
 
-def _cache_lookup(cache: dict[str, tuple[float, Lookup]], lookup: Lookup, seconds: float) -> None:
+def _cache_lookup(
+    cache: dict[str, tuple[float, DnsLookup]], lookup: DnsLookup, seconds: float
+) -> None:
     put_with_eviction(
         cache, lookup.host, (time.monotonic() + seconds, lookup), limit=_MAX_CACHED_HOSTS
     )
@@ -200,4 +204,4 @@ def _to_transport_error(host: str, error: Exception) -> TransportError:
     if is_local:
         return LocalFaultError(f"{host} was not looked up: this machine is out of resources")
     reason = getattr(error, "strerror", None) or type(error).__name__
-    return LookupFailedError(f"{host} could not be resolved: {escape_and_truncate(reason)}")
+    return DnsLookupError(f"{host} could not be resolved: {escape_and_truncate(reason)}")

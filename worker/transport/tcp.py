@@ -33,7 +33,7 @@ def are_all_bytes_acknowledged(sock: socket.socket) -> bool:
         return True
 
 
-def is_reset(sock: socket.socket) -> bool:
+def is_connection_reset(sock: socket.socket) -> bool:
     """Return whether the peer has closed both directions, so that nothing more can be sent."""
     try:
         sock.getpeername()

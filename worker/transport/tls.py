@@ -16,11 +16,11 @@ import certifi
 
 from fencepost import trust
 from fencepost.caches import put_with_eviction
-from fencepost.trust.pem import PEM_BLOCK_PATTERN, as_pipe_path, load_client_certificate
+from fencepost.trust.pem import PEM_BLOCK_PATTERN, load_client_certificate, pipe_path_for_text
 from fencepost.worker.transport import errors
 
 MAX_CACHED_CONTEXTS: Final = 256
-_MAX_SESSIONS: Final = 1000
+_MAX_CACHED_SESSIONS: Final = 1000
 # How long a TLS session may be resumed. The time ends earlier if the server's certificate expires,
 # because resuming a session does not verify the certificate again.
 _SESSION_CACHE_SECONDS: Final = 3600
@@ -34,14 +34,14 @@ class ContextSettings(NamedTuple):
     has_underscore: bool = False
 
 
-class Context:
+class ContextWithSessions:
     """An ``SSLContext``, and for each host the session that it can resume."""
 
     def __init__(self, context: ssl.SSLContext) -> None:
         self.wrap_socket = context.wrap_socket
         self._sessions: dict[Hashable, tuple[ssl.SSLSession | None, float]] = {}
 
-    def session(self, host: Hashable) -> ssl.SSLSession | None:
+    def session_to_resume(self, host: Hashable) -> ssl.SSLSession | None:
         """Return the TLS session to resume with a host, or None for a full handshake."""
         session, until = self._sessions.get(host, (None, 0))
         return session if time.time() < until else None
@@ -53,19 +53,19 @@ class Context:
             return
         if (session := socket.session) and (certificate := socket.getpeercert()):
             expires = ssl.cert_time_to_seconds(cast("str", certificate["notAfter"]))
-            self._store(host, session, min(expires, time.time() + _SESSION_CACHE_SECONDS))
+            self._store_session(host, session, min(expires, time.time() + _SESSION_CACHE_SECONDS))
 
     def forget_session(self, host: Hashable) -> None:
         """Forget a host's TLS session, so that the next connection does a full handshake."""
-        if self.session(host):
+        if self.session_to_resume(host):
             del self._sessions[host]
 
     def suspend_session_resumption(self, host: Hashable) -> None:
         """Do not resume TLS sessions with a host for an hour."""
-        self._store(host, None, time.time() + _SESSION_CACHE_SECONDS)
+        self._store_session(host, None, time.time() + _SESSION_CACHE_SECONDS)
 
-    def _store(self, host: Hashable, session: ssl.SSLSession | None, until: float) -> None:
-        put_with_eviction(self._sessions, host, (session, until), limit=_MAX_SESSIONS)
+    def _store_session(self, host: Hashable, session: ssl.SSLSession | None, until: float) -> None:
+        put_with_eviction(self._sessions, host, (session, until), limit=_MAX_CACHED_SESSIONS)
 
 
 class ContextCache:
@@ -74,39 +74,46 @@ class ContextCache:
     def __init__(self, ca_file: Path | None, *, legacy_ciphers: bool) -> None:
         self._ca_file = ca_file
         self._legacy_ciphers = legacy_ciphers
-        self._usual = Context(
-            _shared_context(ca_file, ContextSettings(), legacy_ciphers=legacy_ciphers)
+        self._default_context = ContextWithSessions(
+            _cached_tls_context(ca_file, ContextSettings(), legacy_ciphers=legacy_ciphers)
         )
-        self._own: dict[ContextSettings, Future[Context]] = {}  # least recently used first
+        self._custom_contexts: dict[
+            ContextSettings, Future[ContextWithSessions]
+        ] = {}  # least recently used first
         self._loader = ThreadPoolExecutor(1, "certificates")
 
-    def get(self, settings: ContextSettings) -> Context | Future[Context]:
+    def get(self, settings: ContextSettings) -> ContextWithSessions | Future[ContextWithSessions]:
         """Return the TLS context for these settings, or a future while it is being loaded."""
         if not any(settings):
-            return self._usual
-        future = self._own.pop(settings, None)
+            return self._default_context
+        future = self._custom_contexts.pop(settings, None)
         if future is None or (future.done() and future.exception()):
-            future = self._start_loading(settings)
-        self._own[settings] = future
-        while len(self._own) > MAX_CACHED_CONTEXTS and next(iter(self._own.values())).done():
-            del self._own[next(iter(self._own))]
+            future = self._start_loading_context(settings)
+        self._custom_contexts[settings] = future
+        while (
+            len(self._custom_contexts) > MAX_CACHED_CONTEXTS
+            and next(iter(self._custom_contexts.values())).done()
+        ):
+            del self._custom_contexts[next(iter(self._custom_contexts))]
         return future.result() if future.done() else future
 
     def close(self) -> None:
         """Stop the thread that loads contexts."""
         self._loader.shutdown(cancel_futures=True)
 
-    def _start_loading(self, settings: ContextSettings) -> Future[Context]:
+    def _start_loading_context(self, settings: ContextSettings) -> Future[ContextWithSessions]:
         try:
-            return self._loader.submit(self._load, settings)
+            return self._loader.submit(self._load_context, settings)
         except RuntimeError:
             raise errors.LocalFaultError("no thread could be started") from None
 
-    def _load(self, settings: ContextSettings) -> Context:
-        return Context(tls_context(self._ca_file, settings, legacy_ciphers=self._legacy_ciphers))
+    def _load_context(self, settings: ContextSettings) -> ContextWithSessions:
+        return ContextWithSessions(
+            create_tls_context(self._ca_file, settings, legacy_ciphers=self._legacy_ciphers)
+        )
 
 
-def tls_context(
+def create_tls_context(
     ca_file: Path | None, settings: ContextSettings, *, legacy_ciphers: bool
 ) -> ssl.SSLContext:
     """Create a context that trusts the endpoint's CA, or else ``ca_file``, or else the defaults."""
@@ -132,7 +139,7 @@ def tls_context(
     return context
 
 
-_shared_context = cache(tls_context)
+_cached_tls_context = cache(create_tls_context)
 
 
 def _load_default_authorities_lazily(context: ssl.SSLContext) -> None:
@@ -144,22 +151,22 @@ def _load_default_authorities_lazily(context: ssl.SSLContext) -> None:
     directories = os.environ.get(paths.openssl_capath_env, paths.openssl_capath)
     if directories:
         context.load_verify_locations(capath=directories)
-    for pem in _certificates_missing_from(paths.capath, paths.cafile, certifi.where()):
+    for pem in _certificates_not_in_directory(paths.capath, paths.cafile, certifi.where()):
         # Skip PEM blocks that do not load: a CA bundle may also contain a private key.
-        with as_pipe_path(pem) as path, suppress(ssl.SSLError):
+        with pipe_path_for_text(pem) as path, suppress(ssl.SSLError):
             context.load_verify_locations(path)
 
 
 @cache
-def _certificates_missing_from(directory: str | None, *bundles: str | None) -> list[str]:
+def _certificates_not_in_directory(directory: str | None, *bundles: str | None) -> list[str]:
     """Return the bundles' certificates that are not in OpenSSL's hashed certificate directory."""
     hashed = Path(directory).glob("????????.0") if directory else ()
-    present = {pem for path in hashed for pem in _pem_blocks(path)[:1]}
-    wanted = [pem for bundle in bundles if bundle for pem in _pem_blocks(Path(bundle))]
+    present = {pem for path in hashed for pem in _read_pem_blocks(path)[:1]}
+    wanted = [pem for bundle in bundles if bundle for pem in _read_pem_blocks(Path(bundle))]
     return [pem for pem in dict.fromkeys(wanted) if pem not in present]
 
 
-def _pem_blocks(path: Path) -> list[str]:
+def _read_pem_blocks(path: Path) -> list[str]:
     try:
         return PEM_BLOCK_PATTERN.findall(path.read_text("ascii", "ignore"))
     except (FileNotFoundError, PermissionError):  # OpenSSL also skips missing or unreadable files

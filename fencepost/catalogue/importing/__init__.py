@@ -10,24 +10,28 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
-from fencepost.catalogue.entries import ImportFileContents, check_fields, example_mismatch_warning
+from fencepost.catalogue.entries import (
+    ImportFileContents,
+    check_event_type_fields,
+    example_mismatch_warning,
+)
 from fencepost.catalogue.importing.files import MAX_FILE_BYTES, ReferencedFileLoader
 from fencepost.catalogue.importing.payloads import (
     build_example,
     constant_field_value,
-    given_example,
+    declared_example,
 )
-from fencepost.catalogue.importing.references import Node, bundle_schema
-from fencepost.catalogue.schema_repairs import repair
+from fencepost.catalogue.importing.references import DocumentNode, bundle_schema
+from fencepost.catalogue.schema_repairs import repair_schema
 from fencepost.errors import InvalidInputError
 from fencepost.events import EVENT_TYPE_PATTERN
 
-MAX_BYTES: Final = MAX_FILE_BYTES
+MAX_IMPORT_FILE_BYTES: Final = MAX_FILE_BYTES
 FILE_TOO_LARGE_MESSAGE: Final = (
     "The file is larger than 16 MB; nothing was imported. Keep only its webhooks and the components"
     " they use (start with: yq 'del(.paths)' FILE), or split it."
 )
-_MAX_TYPES: Final = 5000
+_MAX_IMPORTED_TYPES: Final = 5000
 # The total for all imported types. It can exceed the file's size: shared schemas are copied.
 _MAX_BUNDLED_SCHEMA_BYTES: Final = 30_000_000
 _DEFAULT_TYPE_FIELDS: Final = {
@@ -36,15 +40,15 @@ _DEFAULT_TYPE_FIELDS: Final = {
 _BOOLEAN_BY_WORD: Final = {"yes": True, "on": True, "no": False, "off": False}
 _HTTP_METHODS: Final = ("post", "put", "patch", "get", "delete")
 _TYPE_NAME_PAYLOAD_KEYS: Final = ("type", "event_type", "eventType", "event")
-_NO_NAME_MESSAGE: Final = "has no name that an event type can have, such as order.paid"
+_NO_TYPE_NAME_MESSAGE: Final = "has no name that an event type can have, such as order.paid"
 _JSON_SCHEMA_DRAFT_7_URI: Final = "http://json-schema.org/draft-07/schema#"
 _JSON_SCHEMA_FORMAT_PATTERN: Final = re.compile(r"^$|asyncapi|openapi|application/schema\+")
 
-Found: TypeAlias = Iterator[tuple[Node, dict[str, Any]]]
+FoundEventTypes: TypeAlias = Iterator[tuple[DocumentNode, dict[str, Any]]]
 """For each event type, its node in the document and its unvalidated fields."""
 
 
-def read_file(
+def read_event_types(
     data: bytes,
     *,
     validation: str | None = None,
@@ -59,9 +63,11 @@ def read_file(
         name_from: a field of the payloads. Where a schema fixes its value, that is the type's name.
         path: where the file is, if the files that it refers to may be read.
     """
-    if len(data) > MAX_BYTES:
+    if len(data) > MAX_IMPORT_FILE_BYTES:
         raise InvalidInputError("file", FILE_TOO_LARGE_MESSAGE)
-    validation_fields = {} if validation is None else check_fields({"validation": validation})
+    validation_fields = (
+        {} if validation is None else check_event_type_fields({"validation": validation})
+    )
     try:
         document = ReferencedFileLoader(data, path).root
     except ValueError as error:
@@ -69,18 +75,22 @@ def read_file(
     contents = ImportFileContents({}, [], removes_schemas=False)
     size = 0
     names = _TypeNameChooser(name_from, contents.warnings)
-    for node, raw_fields in _find_types(Node(document.value, document), names, contents.warnings):
+    for node, raw_fields in _find_event_types(
+        DocumentNode(document.value, document), names, contents.warnings
+    ):
         try:
             fields = _repair_and_check_fields(raw_fields, contents.warnings)
         except InvalidInputError as error:
-            raise node.error(error) from None
+            raise node.make_error(error) from None
         name = fields["name"]
         if name in contents.types:
-            raise node.error(f"{name} is described twice")
+            raise node.make_error(f"{name} is described twice")
         contents.types[name] = fields if fields["schema"] is None else fields | validation_fields
         size += len(json.dumps(fields))
-        if len(contents.types) > _MAX_TYPES or size > _MAX_BUNDLED_SCHEMA_BYTES:
-            raise node.error(f"over {_MAX_TYPES} types or 30 MB of schemas; split the file")
+        if len(contents.types) > _MAX_IMPORTED_TYPES or size > _MAX_BUNDLED_SCHEMA_BYTES:
+            raise node.make_error(
+                f"over {_MAX_IMPORTED_TYPES} types or 30 MB of schemas; split the file"
+            )
     if not contents.types:
         raise InvalidInputError(
             "file",
@@ -95,7 +105,9 @@ def read_file(
 def _repair_and_check_fields(raw_fields: dict[str, Any], warnings: list[str]) -> dict[str, Any]:
     dropped_patterns: list[str] = []
     fields = _DEFAULT_TYPE_FIELDS | raw_fields
-    fields = check_fields(fields | {"schema": repair(fields["schema"], dropped_patterns.append)})
+    fields = check_event_type_fields(
+        fields | {"schema": repair_schema(fields["schema"], dropped_patterns.append)}
+    )
     warnings += (
         f"{fields['name']}: the pattern {pattern[:100]!r} is unusable, so it is left out"
         for pattern in dict.fromkeys(dropped_patterns)
@@ -113,9 +125,11 @@ class _TypeNameChooser:
         self._warnings = warnings
         self._notes: list[str] = []
 
-    def choose(self, node: Node, candidates: Sequence[str], schema: object) -> str | None:
+    def choose_name(
+        self, node: DocumentNode, candidates: Sequence[str], schema: object
+    ) -> str | None:
         """Return ``x-fencepost.name``, the name field's value, or the first valid candidate."""
-        if explicit_name := node["x-fencepost"]["name"].text():
+        if explicit_name := node["x-fencepost"]["name"].as_text():
             return explicit_name
         if self._field and (constant_name := constant_field_value(schema, self._field)):
             return constant_name
@@ -141,8 +155,8 @@ class _TypeNameChooser:
             )
         elif payload_name and payload_name != name:
             self._notes.append(
-                f"{name} has the {field} {payload_name[:128]!r} in its payload. To use such names, import"
-                f" with --name-from {field} (name_from in the API)"
+                f"{name} has the {field} {payload_name[:128]!r} in its payload. To use such names,"
+                f" import with --name-from {field} (name_from in the API)"
             )
         return name
 
@@ -153,7 +167,9 @@ class _TypeNameChooser:
             self._warnings.append(self._notes[0] + suffix)
 
 
-def _find_types(root: Node, names: _TypeNameChooser, warnings: list[str]) -> Found:
+def _find_event_types(
+    root: DocumentNode, names: _TypeNameChooser, warnings: list[str]
+) -> FoundEventTypes:
     if isinstance(root.value, list):
         yield from _read_fencepost_types(root)
     elif isinstance(root.value, dict):
@@ -163,10 +179,10 @@ def _find_types(root: Node, names: _TypeNameChooser, warnings: list[str]) -> Fou
             yield from _read_asyncapi_types(root, names, warnings)
 
 
-def _read_fencepost_types(types: Node) -> Found:
+def _read_fencepost_types(types: DocumentNode) -> FoundEventTypes:
     for node in types.children():
         name = node.path[-1] if isinstance(types.value, dict) else None
-        fields = {key: value for key, value in node.mapping().items() if value is not None}
+        fields = {key: value for key, value in node.as_mapping().items() if value is not None}
         yield (
             node,
             {
@@ -178,9 +194,11 @@ def _read_fencepost_types(types: Node) -> Found:
         )
 
 
-def _read_openapi_types(root: Node, names: _TypeNameChooser, warnings: list[str]) -> Found:
+def _read_openapi_types(
+    root: DocumentNode, names: _TypeNameChooser, warnings: list[str]
+) -> FoundEventTypes:
     fields_by_name = {}
-    for link in (root["webhooks"] or root["x-webhooks"]).followed().children():
+    for link in (root["webhooks"] or root["x-webhooks"]).follow_refs().children():
         for fields in _read_webhook_fields(link, names, warnings):
             fields_by_name[str(fields["name"])] = fields
             yield link, fields
@@ -194,13 +212,13 @@ def _read_openapi_types(root: Node, names: _TypeNameChooser, warnings: list[str]
                 warnings.append(f"{link}: skipped, because {fields['name']} is described already")
 
 
-def _openapi_callbacks(root: Node, warnings: list[str]) -> list[Node]:
+def _openapi_callbacks(root: DocumentNode, warnings: list[str]) -> list[DocumentNode]:
     """Return the callbacks of all operations. An unreadable path only adds a warning."""
     callbacks = []
     errors = []
     for path in root["paths"].children():
         try:
-            for operation in _openapi_operations(path.followed()):
+            for operation in _openapi_operations(path.follow_refs()):
                 callbacks += operation["callbacks"].children()
         except InvalidInputError as error:
             errors.append(error)
@@ -209,54 +227,54 @@ def _openapi_callbacks(root: Node, warnings: list[str]) -> list[Node]:
     return callbacks
 
 
-def _openapi_operations(item: Node) -> list[Node]:
-    return [item[method].followed() for method in _HTTP_METHODS if item[method]]
+def _openapi_operations(item: DocumentNode) -> list[DocumentNode]:
+    return [item[method].follow_refs() for method in _HTTP_METHODS if item[method]]
 
 
 def _read_webhook_fields(
-    link: Node, names: _TypeNameChooser, warnings: list[str]
+    link: DocumentNode, names: _TypeNameChooser, warnings: list[str]
 ) -> Iterator[dict[str, Any]]:
     """Yield the fields of a path item, or of a callback, which has path items by their URLs."""
     items = _openapi_path_items(link)
     for item in items:
         operation = _openapi_operations(item)[0]
-        body = operation["requestBody"].followed()
+        body = operation["requestBody"].follow_refs()
         content = body["content"]
-        media_types = (each for each in content.mapping() if "json" in each or each == "*/*")
+        media_types = (each for each in content.as_mapping() if "json" in each or each == "*/*")
         media = content["application/json"] or content[next(media_types, "")]
         schema = bundle_schema(media["schema"])
         if schema is None:
             why = "is not JSON" if content and not media else "has no schema in a requestBody"
             warnings.append(f"{link}: {why}, so it gets no schema")
-        keys = [link.name.strip("/"), operation["operationId"].text()]
+        keys = [link.name.strip("/"), operation["operationId"].as_text()]
         if len(items) > 1:  # the items share the callback's name, so prefer the operationId
             keys.reverse()
-        if not (name := names.choose(operation, keys, schema)):
-            raise link.error(
-                f"{_NO_NAME_MESSAGE}; give it an operationId or x-fencepost: {{name: ...}}"
+        if not (name := names.choose_name(operation, keys, schema)):
+            raise link.make_error(
+                f"{_NO_TYPE_NAME_MESSAGE}; give it an operationId or x-fencepost: {{name: ...}}"
             )
-        example = media["example"] or media["examples"].first().followed()["value"]
+        example = media["example"] or media["examples"].first_child().follow_refs()["value"]
         yield {
             "name": name,
             "description": _first_description(operation, item, body),
-            "group": operation["tags"].first().text(),
+            "group": operation["tags"].first_child().as_text(),
             "example": _given_or_built_example(example, schema),
             "schema": schema,
             **_read_deprecated_field(operation),
-            **operation["x-fencepost"].mapping(),
+            **operation["x-fencepost"].as_mapping(),
         }
 
 
-def _openapi_path_items(link: Node) -> list[Node]:
+def _openapi_path_items(link: DocumentNode) -> list[DocumentNode]:
     """Return the path item itself, or those of a callback. Each has an operation."""
-    item = link.followed()
+    item = link.follow_refs()
     if _openapi_operations(item):
         return [item]
     urls = (each for each in item.children() if isinstance(each.value, dict))
-    targets = (url.followed() for url in urls)
+    targets = (url.follow_refs() for url in urls)
     items = [target for target in targets if _openapi_operations(target)]
     if not items:
-        raise link.error("has no operation, such as `post`")
+        raise link.make_error("has no operation, such as `post`")
     return items
 
 
@@ -264,20 +282,22 @@ def _openapi_path_items(link: Node) -> list[Node]:
 class _AsyncApiOperation:
     """An operation of either version of AsyncAPI."""
 
-    node: Node
-    channel: Node
+    node: DocumentNode
+    channel: DocumentNode
     channel_name: str
     address: str  # the channel's address, or "" if the channel has several messages
-    messages: list[Node]
+    messages: list[DocumentNode]
     is_sending: bool
 
 
-def _read_asyncapi_types(root: Node, names: _TypeNameChooser, warnings: list[str]) -> Found:
+def _read_asyncapi_types(
+    root: DocumentNode, names: _TypeNameChooser, warnings: list[str]
+) -> FoundEventTypes:
     read_operations = {"2": _asyncapi_v2_operations, "3": _asyncapi_v3_operations}.get(
         str(root["asyncapi"].value).split(".")[0]
     )
     if read_operations is None:
-        raise root["asyncapi"].error("only versions 2 and 3 are supported")
+        raise root["asyncapi"].make_error("only versions 2 and 3 are supported")
     operations = list(read_operations(root))
     # If no operation sends, the document is from the receiver's side, so import all operations.
     has_sending_operation = any(each.is_sending for each in operations)
@@ -294,24 +314,24 @@ def _read_asyncapi_types(root: Node, names: _TypeNameChooser, warnings: list[str
 
 def _read_message_types(
     operation: _AsyncApiOperation, names: _TypeNameChooser, warnings: list[str]
-) -> Found:
+) -> FoundEventTypes:
     """Yield an operation's messages. Unnamed ones become one type, named after the operation."""
     unnamed = []
     for link in operation.messages:
-        message = _merge_message_traits(link.followed())
+        message = _merge_message_traits(link.follow_refs())
         fields = _message_fields(message, operation, warnings)
         candidates = _message_name_candidates(link, message, operation)
-        if name := names.choose(message, candidates, fields["schema"]):
+        if name := names.choose_name(message, candidates, fields["schema"]):
             yield message, {"name": name, **fields}
         else:
             unnamed.append((message, fields))
     if not unnamed:
         return
     (message, fields), *others = unnamed
-    keys = (operation.node["operationId"].text(), operation.channel_name.strip("/"))
+    keys = (operation.node["operationId"].as_text(), operation.channel_name.strip("/"))
     name = next((key for key in keys if re.fullmatch(EVENT_TYPE_PATTERN, key)), None)
     if not name:
-        raise message.error(f"{_NO_NAME_MESSAGE}; give it a `name`")
+        raise message.make_error(f"{_NO_TYPE_NAME_MESSAGE}; give it a `name`")
     if others:
         warnings.append(
             f"{operation.node}: {len(unnamed)} messages have no `name`, so all become {name}"
@@ -328,62 +348,64 @@ def _with_schema_id(schema: object, number: int) -> object:
     return {"$id": f"urn:message:{number}", **schema} if isinstance(schema, dict) else schema
 
 
-def _asyncapi_v2_operations(root: Node) -> Iterator[_AsyncApiOperation]:
-    for address in root["channels"].mapping():
-        channel = root["channels"][address].followed()
+def _asyncapi_v2_operations(root: DocumentNode) -> Iterator[_AsyncApiOperation]:
+    for address in root["channels"].as_mapping():
+        channel = root["channels"][address].follow_refs()
         # AsyncAPI 2 takes the client's view: "subscribe" means that the application sends.
         for verb in ("subscribe", "publish"):
             if node := channel[verb]:
-                messages = node["message"].followed()["oneOf"].children() or [node["message"]]
+                messages = node["message"].follow_refs()["oneOf"].children() or [node["message"]]
                 message_address = address if len(messages) == 1 else ""
                 yield _AsyncApiOperation(
                     node, channel, address, message_address, messages, verb == "subscribe"
                 )
 
 
-def _asyncapi_v3_operations(root: Node) -> Iterator[_AsyncApiOperation]:
-    operations = [each.followed() for each in root["operations"].children()]
-    for node in operations or [each.followed() for each in root["channels"].children()]:
-        channel = node["channel"].followed() or node
+def _asyncapi_v3_operations(root: DocumentNode) -> Iterator[_AsyncApiOperation]:
+    operations = [each.follow_refs() for each in root["operations"].children()]
+    for node in operations or [each.follow_refs() for each in root["channels"].children()]:
+        channel = node["channel"].follow_refs() or node
         messages = channel["messages"].children()
-        address = channel["address"].text() if len(messages) == 1 else ""
+        address = channel["address"].as_text() if len(messages) == 1 else ""
         if operations and node["messages"]:
             links = node["messages"].children()
-            messages = [link.target() if link["$ref"] else link for link in links]
+            messages = [link.ref_target() if link["$ref"] else link for link in links]
         yield _AsyncApiOperation(
-            node, channel, channel.name, address, messages, node["action"].text() == "send"
+            node, channel, channel.name, address, messages, node["action"].as_text() == "send"
         )
 
 
-def _merge_message_traits(message: Node) -> Node:
+def _merge_message_traits(message: DocumentNode) -> DocumentNode:
     inherited: dict[str, Any] = {}
     for trait in message["traits"].children():
-        inherited |= trait.followed().mapping()
-    return replace(message, value=inherited | message.mapping())
+        inherited |= trait.follow_refs().as_mapping()
+    return replace(message, value=inherited | message.as_mapping())
 
 
-def _message_name_candidates(link: Node, message: Node, operation: _AsyncApiOperation) -> list[str]:
+def _message_name_candidates(
+    link: DocumentNode, message: DocumentNode, operation: _AsyncApiOperation
+) -> list[str]:
     is_file = message.path == (message.document.name,)
     return [
-        message["name"].text(),
+        message["name"].as_text(),
         operation.address,
-        message["messageId"].text(),
+        message["messageId"].as_text(),
         *(each.name for each in (link, message) if each.path[-2:-1] == ("messages",)),
         operation.address.strip("/"),
-        operation.node["operationId"].text() if len(operation.messages) == 1 else "",
+        operation.node["operationId"].as_text() if len(operation.messages) == 1 else "",
         message.name if is_file else "",
     ]
 
 
 def _message_fields(
-    message: Node, operation: _AsyncApiOperation, warnings: list[str]
+    message: DocumentNode, operation: _AsyncApiOperation, warnings: list[str]
 ) -> dict[str, Any]:
     payload = message["payload"]
-    language = message["schemaFormat"].text()
+    language = message["schemaFormat"].as_text()
     if _JSON_SCHEMA_FORMAT_PATTERN.search(language):
-        payload = payload.followed(is_schema=True)
+        payload = payload.follow_refs(is_schema=True)
         if isinstance(payload.value, dict) and payload["schema"]:
-            payload, language = payload["schema"], payload["schemaFormat"].text()
+            payload, language = payload["schema"], payload["schemaFormat"].as_text()
     schema = None
     if _JSON_SCHEMA_FORMAT_PATTERN.search(language):
         schema = bundle_schema(payload)
@@ -391,42 +413,44 @@ def _message_fields(
         warnings.append(f"{message}: {language[:100]} is not JSON Schema, so it gets no schema")
     if isinstance(schema, dict) and "2020-12" not in language:
         schema = {"$schema": _JSON_SCHEMA_DRAFT_7_URI, **schema}
-    tag = (message["tags"] or operation.node["tags"] or operation.channel["tags"]).first()
+    tag = (message["tags"] or operation.node["tags"] or operation.channel["tags"]).first_child()
     return {
         "description": _first_description(message, operation.node, operation.channel),
-        "group": tag.followed()["name"].text(),
+        "group": tag.follow_refs()["name"].as_text(),
         "example": _given_or_built_example(
-            message["examples"].first().followed()["payload"], schema
+            message["examples"].first_child().follow_refs()["payload"], schema
         ),
         "schema": schema,
         **_read_deprecated_field(message),
-        **message["x-fencepost"].mapping(),
+        **message["x-fencepost"].as_mapping(),
     }
 
 
-def _first_description(*nodes: Node) -> str:
+def _first_description(*nodes: DocumentNode) -> str:
     """Join the summary and the description of the first node that has any."""
     for node in nodes:
-        summary = node["summary"].text()
-        description = node["description"].text()
+        summary = node["summary"].as_text()
+        description = node["description"].as_text()
         if summary or description:
             return description if description.startswith(summary) else f"{summary}\n\n{description}"
     return ""
 
 
-def _read_deprecated_field(node: Node) -> dict[str, object]:
+def _read_deprecated_field(node: DocumentNode) -> dict[str, object]:
     flag = node["deprecated"]
     return {"deprecated": _BOOLEAN_BY_WORD.get(str(flag.value).lower(), flag.value)} if flag else {}
 
 
-def _given_or_built_example(example_node: Node, schema: object) -> object:
+def _given_or_built_example(example_node: DocumentNode, schema: object) -> object:
     """Return the file's example, or else a valid one built from the properties' examples."""
-    if (example := given_example(example_node.value, schema)) is not None:
+    if (example := declared_example(example_node.value, schema)) is not None:
         return example
-    with suppress(InvalidInputError):  # an invalid schema is reported later, by check_fields
+    with suppress(
+        InvalidInputError
+    ):  # an invalid schema is reported later, by check_event_type_fields
         if (built_example := build_example(schema)) is not None:
-            fields = check_fields(
-                {"example": built_example, "schema": repair(schema, lambda _: None)}
+            fields = check_event_type_fields(
+                {"example": built_example, "schema": repair_schema(schema, lambda _: None)}
             )
             return (
                 None if example_mismatch_warning(built_example, fields["schema"]) else built_example

@@ -13,7 +13,7 @@ from fencepost.catalogue.importing.parsing import decode_unicode, parse_json_or_
 MAX_FILE_BYTES: Final = 16_000_000
 """The size limit for the imported file and all files that it refers to, together."""
 
-_BUNDLE_FIRST_HINT: Final = "make one file first, with `redocly bundle` or `asyncapi bundle`"
+_HINT_TO_BUNDLE_FILES: Final = "make one file first, with `redocly bundle` or `asyncapi bundle`"
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,39 +35,43 @@ class ReferencedFileLoader:
     def __init__(self, data: bytes, path: Path | None) -> None:
         self.root = ParsedFile(parse_json_or_yaml(decode_unicode(data)), "", self)
         self._path = path and path.resolve()
-        self._left = MAX_FILE_BYTES - len(data)
-        self._known = {self._path: self.root}
+        self._bytes_left = MAX_FILE_BYTES - len(data)
+        self._files_by_path = {self._path: self.root}
 
-    def read(self, address: str, referrer: ParsedFile) -> ParsedFile:
+    def read_referenced_file(self, address: str, referrer: ParsedFile) -> ParsedFile:
         """Return the file that a ``$ref`` names, or raise a ValueError that says why not."""
         if re.match(r"[A-Za-z][\w+.-]*:|//", address):
-            raise ValueError(f"is outside this file, and nothing is fetched; {_BUNDLE_FIRST_HINT}")
+            raise ValueError(
+                f"is outside this file, and nothing is fetched; {_HINT_TO_BUNDLE_FILES}"
+            )
         if self._path is None:
             raise ValueError(
                 "is outside this file. Run `fencepost event-type import FILE`, or"
-                f" {_BUNDLE_FIRST_HINT}"
+                f" {_HINT_TO_BUNDLE_FILES}"
             )
         folder = self._path.parent
         try:
             referrer_folder = (folder / referrer.name).parent if referrer.name else folder
             path = (referrer_folder / address).resolve()
-            if path not in self._known:
+            if path not in self._files_by_path:
                 name = os.path.relpath(path, folder)
-                self._known[path] = ParsedFile(self._load(path, folder), name, self)
+                self._files_by_path[path] = ParsedFile(
+                    self._read_and_parse_file(path, folder), name, self
+                )
         except (OSError, RuntimeError) as error:  # RuntimeError means a symlink loop
             raise ValueError(f"cannot be read: {getattr(error, 'strerror', error)}") from None
-        return self._known[path]
+        return self._files_by_path[path]
 
-    def _load(self, path: Path, folder: Path) -> object:
+    def _read_and_parse_file(self, path: Path, folder: Path) -> object:
         if not (path.is_relative_to(folder) or path.is_relative_to(Path.cwd())):
             raise ValueError("is outside the file's folder; import from a folder that holds both")
         if not path.is_file():
             raise ValueError("names no file")
         with path.open("rb") as file:
-            data = file.read(self._left + 1)
-        if len(data) > self._left:
+            data = file.read(self._bytes_left + 1)
+        if len(data) > self._bytes_left:
             raise ValueError(f"makes the files larger than {MAX_FILE_BYTES // 10**6} MB together")
-        self._left -= len(data)
+        self._bytes_left -= len(data)
         try:
             return parse_json_or_yaml(decode_unicode(data))
         except ValueError as error:

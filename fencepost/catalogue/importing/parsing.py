@@ -14,10 +14,10 @@ from typing import Any, Final, Self
 
 import yaml
 
-_MAX_DEPTH: Final = 100
-_TOO_DEEP_MESSAGE: Final = f"nested more than {_MAX_DEPTH} levels deep"
+_MAX_NESTING_DEPTH: Final = 100
+_TOO_DEEP_MESSAGE: Final = f"nested more than {_MAX_NESTING_DEPTH} levels deep"
 _MAX_ALIAS_EXPANSION_CHARS: Final = 5_000_000  # how much YAML aliases may add to a document
-_NODE_OVERHEAD_CHARS: Final = 10
+_CHARS_PER_YAML_NODE: Final = 10
 _YAML_CORE_TAG_PREFIX: Final = "tag:yaml.org,2002:"
 _NULL_AND_BOOL_LITERALS: Final = {
     spelling: value
@@ -47,7 +47,7 @@ class ParseError(ValueError):
         self.problem = problem
 
 
-class LocatedScalar(str):
+class ScalarWithLine(str):
     """A YAML key or value as written, with its line number. ``is_plain`` means unquoted."""
 
     __slots__ = ("is_plain", "line")
@@ -76,22 +76,22 @@ def parse_json_or_yaml(text: str) -> object:
     with _raise_as_parse_errors(text):
         if text.lstrip()[:1] in {"{", "["}:
             return _parse_json(text)
-        return _YamlValueBuilder(text).document()
+        return _YamlValueBuilder(text).build_document()
 
 
 def parse_with_line_numbers(text: str, report: Callable[[int, str], None]) -> object:
     """Parse YAML into scalars that know their line numbers. Duplicate keys go to ``report``."""
     with _raise_as_parse_errors(text):
-        return _YamlValueBuilder(text, report).document()
+        return _YamlValueBuilder(text, report).build_document()
 
 
-def to_plain_values(value: object) -> object:
+def strip_line_numbers(value: object) -> object:
     """Convert a result of ``parse_with_line_numbers`` to ordinary JSON values."""
     if isinstance(value, dict):
-        return {str(key): to_plain_values(each) for key, each in value.items()}
+        return {str(key): strip_line_numbers(each) for key, each in value.items()}
     if isinstance(value, list):
-        return [to_plain_values(each) for each in value]
-    if isinstance(value, LocatedScalar) and value.is_plain:
+        return [strip_line_numbers(each) for each in value]
+    if isinstance(value, ScalarWithLine) and value.is_plain:
         return _parse_scalar(str(value))
     return str(value)
 
@@ -121,7 +121,7 @@ def _parse_json(text: str) -> object:
         raise ValueError(_TOO_DEEP_MESSAGE) from None
     except _DuplicateKeyError:
         with suppress(yaml.YAMLError):
-            _YamlValueBuilder(text).document()  # YAML's parser can name the duplicate's line
+            _YamlValueBuilder(text).build_document()  # YAML's parser can name the duplicate's line
         raise
 
 
@@ -145,10 +145,12 @@ class _YamlValueBuilder:
         self._report = report
         self._parser: Any = getattr(yaml, "CBaseLoader", yaml.BaseLoader)(text)
         self._anchors: dict[str, tuple[object, int]] = {}
-        self._size = 0  # characters parsed so far, counting each alias at its expanded size
-        self._repeated = 0
+        self._expanded_chars = (
+            0  # characters parsed so far, counting each alias at its expanded size
+        )
+        self._alias_chars = 0
 
-    def document(self) -> object:
+    def build_document(self) -> object:
         document = None
         while event := self._parser.get_event():
             if not isinstance(event, yaml.DocumentStartEvent):
@@ -163,10 +165,10 @@ class _YamlValueBuilder:
 
     def _read_value(self, depth: int, *, is_key: bool = False) -> object:
         event = self._parser.get_event()
-        size_before = self._size
+        size_before = self._expanded_chars
         if isinstance(event, yaml.AliasEvent):
             return self._resolve_alias(event)
-        if depth > _MAX_DEPTH:
+        if depth > _MAX_NESTING_DEPTH:
             raise _parse_error_at(event.start_mark, _TOO_DEEP_MESSAGE)
         tag = (event.tag or "").removeprefix(_YAML_CORE_TAG_PREFIX)
         if tag not in {"", "!", "str", "timestamp", "int", "float", "bool", "null", "seq", "map"}:
@@ -174,14 +176,14 @@ class _YamlValueBuilder:
         # YAML reads the leading ! of an unquoted filter expression as a tag, and drops the !.
         if tag == "!" and self._report:
             raise _parse_error_at(event.start_mark, "put quotes around a value that begins with !")
-        self._size += _NODE_OVERHEAD_CHARS
+        self._expanded_chars += _CHARS_PER_YAML_NODE
         value: object
         if isinstance(event, yaml.ScalarEvent):
-            self._size += len(event.value)
+            self._expanded_chars += len(event.value)
             is_text = tag in {"!", "str"} if tag else event.style
             if self._report:
                 start: Any = event.start_mark
-                value = LocatedScalar(event.value, start.line + 1, is_plain=not is_text)
+                value = ScalarWithLine(event.value, start.line + 1, is_plain=not is_text)
             else:
                 value = event.value if is_key or is_text else _parse_scalar(event.value)
         elif isinstance(event, yaml.SequenceStartEvent):
@@ -189,7 +191,7 @@ class _YamlValueBuilder:
         else:
             value = self._read_mapping(depth + 1)
         if event.anchor:
-            self._anchors[event.anchor] = value, self._size - size_before
+            self._anchors[event.anchor] = value, self._expanded_chars - size_before
         return value
 
     def _collection_has_more(self) -> bool:
@@ -202,9 +204,9 @@ class _YamlValueBuilder:
         if event.anchor not in self._anchors:
             raise _parse_error_at(event.start_mark, "this alias has no complete anchor before it")
         value, size = self._anchors[event.anchor]
-        self._size += size
-        self._repeated += size
-        if self._repeated > _MAX_ALIAS_EXPANSION_CHARS:
+        self._expanded_chars += size
+        self._alias_chars += size
+        if self._alias_chars > _MAX_ALIAS_EXPANSION_CHARS:
             fix = "use fewer or smaller ones" if self._report else "use $ref instead"
             raise _parse_error_at(event.start_mark, f"aliases repeat too much; {fix}")
         return value

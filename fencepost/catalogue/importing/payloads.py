@@ -15,7 +15,7 @@ _MAX_SCHEMA_VISITS: Final = 2000
 def constant_field_value(schema: object, field: str) -> str | None:
     """Return the text that a top-level field has in every payload, if there is one."""
     reader = _SchemaReader(schema)
-    for part in reader.parts(reader.properties(schema).get(field)):
+    for part in reader.iter_subschemas(reader.merged_properties(schema).get(field)):
         match part:
             case {"const": str(text)} | {"enum": [str(text)]}:
                 return text
@@ -24,11 +24,11 @@ def constant_field_value(schema: object, field: str) -> str | None:
     return None
 
 
-def given_example(example: object, schema: object) -> object:
+def declared_example(example: object, schema: object) -> object:
     """Return ``example`` or else the schema's example, parsing an object written as a string."""
     keywords = schema if isinstance(schema, dict) else {}
     if example is None:
-        example = _own_example(keywords)
+        example = _example_from_keywords(keywords)
     if isinstance(example, str) and example.startswith("{") and keywords.get("type") != "string":
         with suppress(ValueError):
             return parse_json_or_yaml(example)
@@ -38,11 +38,11 @@ def given_example(example: object, schema: object) -> object:
 def build_example(schema: object) -> object:
     """Build a payload from the examples of a schema's properties, or None if there are none."""
     reader = _SchemaReader(schema)
-    example = reader.example(schema, _MAX_EXAMPLE_DEPTH)
+    example = reader.compose_example(schema, _MAX_EXAMPLE_DEPTH)
     return example if reader.has_examples else None
 
 
-def _own_example(keywords: dict[str, Any]) -> object:
+def _example_from_keywords(keywords: dict[str, Any]) -> object:
     examples = keywords.get("examples")
     return examples[0] if examples and isinstance(examples, list) else keywords.get("example")
 
@@ -54,7 +54,7 @@ class _SchemaReader:
         self._visits = 0
         self.has_examples = False
 
-    def parts(self, schema: object) -> Iterator[dict[str, Any]]:
+    def iter_subschemas(self, schema: object) -> Iterator[dict[str, Any]]:
         """Yield a schema and the subschemas that it includes through ``$ref`` and ``allOf``."""
         pending = [schema]
         while pending and self._visits < _MAX_SCHEMA_VISITS:
@@ -66,26 +66,26 @@ class _SchemaReader:
                 if isinstance(part.get("$ref"), str):
                     pending.append(self._definitions.get(part["$ref"].removeprefix("#/$defs/")))
 
-    def properties(self, schema: object) -> dict[str, dict[str, list[object]]]:
+    def merged_properties(self, schema: object) -> dict[str, dict[str, list[object]]]:
         schemas_by_name: dict[str, dict[str, list[object]]] = {}
-        for part in self.parts(schema):
+        for part in self.iter_subschemas(schema):
             if isinstance(part.get("properties"), dict):
                 for name, value in part["properties"].items():
                     schemas_by_name.setdefault(name, {"allOf": []})["allOf"].append(value)
         return schemas_by_name
 
-    def example(self, schema: object, depth: int) -> object:
-        for part in self.parts(schema):
-            if (example := _own_example(part)) is not None:
+    def compose_example(self, schema: object, depth: int) -> object:
+        for part in self.iter_subschemas(schema):
+            if (example := _example_from_keywords(part)) is not None:
                 self.has_examples = True
                 return example
             match part:
                 case {"const": value} | {"enum": [value]}:
                     return value
-                case {"items": items} if depth and (item := self.example(items, depth - 1)):
+                case {"items": items} if depth and (item := self.compose_example(items, depth - 1)):
                     return [item]
                 case _:
                     pass
-        fields = self.properties(schema) if depth else {}
-        examples = {name: self.example(value, depth - 1) for name, value in fields.items()}
+        fields = self.merged_properties(schema) if depth else {}
+        examples = {name: self.compose_example(value, depth - 1) for name, value in fields.items()}
         return {name: value for name, value in examples.items() if value is not None} or None

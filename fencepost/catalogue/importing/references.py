@@ -16,13 +16,13 @@ from fencepost.catalogue.schema_repairs import SCHEMA_MAP_KEYWORDS, SUBSCHEMA_KE
 from fencepost.errors import InvalidInputError
 from fencepost.text import escape_to_one_line
 
-_MAX_CHAIN_LENGTH: Final = 50
-_MAX_DEFINITIONS: Final = 1000
+_MAX_REF_CHAIN_LENGTH: Final = 50
+_MAX_BUNDLED_SCHEMAS: Final = 1000
 _REF_AND_DOC_KEYWORDS: Final = frozenset({"$ref", "title", "summary", "description"})
 
 
 @dataclass(frozen=True, slots=True)
-class Node:
+class DocumentNode:
     """A value and its path in a document. A missing key gives a node whose value is None."""
 
     value: Any
@@ -35,46 +35,46 @@ class Node:
     def __str__(self) -> str:
         return " > ".join(key[:130] for key in self.path) or "the document"
 
-    def __getitem__(self, key: str) -> Node:
-        return self.child(key, self.mapping().get(key))
+    def __getitem__(self, key: str) -> DocumentNode:
+        return self.child(key, self.as_mapping().get(key))
 
-    def child(self, key: object, value: object) -> Node:
+    def child(self, key: object, value: object) -> DocumentNode:
         """Return the node for one key of this mapping, or one index of this list."""
-        return Node(value, self.document, (*self.path, str(key)))
+        return DocumentNode(value, self.document, (*self.path, str(key)))
 
-    def error(self, problem: object) -> InvalidInputError:
+    def make_error(self, problem: object) -> InvalidInputError:
         """Return an error whose message begins with this node's path."""
         return InvalidInputError("file", escape_to_one_line(f"{self}: {problem}"))
 
-    def mapping(self) -> dict[str, Any]:
+    def as_mapping(self) -> dict[str, Any]:
         """Return the value, which must be a mapping or missing."""
         if self and not isinstance(self.value, dict):
-            raise self.error("must be a mapping")
+            raise self.make_error("must be a mapping")
         return self.value or {}
 
-    def text(self) -> str:
+    def as_text(self) -> str:
         """Return the value, which must be text or missing."""
         if isinstance(self.value, dict) and "$ref" in self.value:
-            raise self.error(
+            raise self.make_error(
                 "is a $ref, which OpenAPI does not allow for text; put the text there, or bundle"
                 " the document first, as `redocly bundle` does"
             )
         if self and not isinstance(self.value, str):
-            raise self.error("must be text; put it in quotes")
+            raise self.make_error("must be text; put it in quotes")
         return (self.value or "").strip()
 
-    def children(self) -> list[Node]:
+    def children(self) -> list[DocumentNode]:
         """Return the members of a mapping or the items of a list."""
         if self and not isinstance(self.value, dict | list):
-            raise self.error("must be a list or a mapping")
-        pairs = enumerate(self.value) if isinstance(self.value, list) else self.mapping().items()
+            raise self.make_error("must be a list or a mapping")
+        pairs = enumerate(self.value) if isinstance(self.value, list) else self.as_mapping().items()
         return [self.child(key, value) for key, value in pairs]
 
-    def first(self) -> Node:
+    def first_child(self) -> DocumentNode:
         """Return the first child."""
         return next(iter(self.children()), self.child(0, None))
 
-    def find(self, ref: str) -> Node | None:
+    def resolve_pointer(self, ref: str) -> DocumentNode | None:
         """Return what a reference such as ``#/a/0`` names, relative to this node."""
         start, *keys = unquote(ref).split("/")
         node = self
@@ -87,20 +87,20 @@ class Node:
                 return None
         return node if start == "#" else None
 
-    def target(self) -> Node:
+    def ref_target(self) -> DocumentNode:
         """Return what this node's ``$ref`` names, in its own file or another."""
-        ref = self["$ref"].text()
+        ref = self["$ref"].as_text()
         address, _, fragment = ref.partition("#")
         document = self.document
         if address:
             try:
-                document = document.files.read(unquote(address), document)
+                document = document.files.read_referenced_file(unquote(address), document)
             except ValueError as error:
-                raise self.error(f"$ref {ref[:200]!r} {error}") from None
+                raise self.make_error(f"$ref {ref[:200]!r} {error}") from None
         top_path: tuple[str, ...] = (document.name,) if document.name else ()
-        top = Node(document.value, document, top_path)
-        if not (target_node := top.find(f"#{fragment}")):
-            raise self.error(f"$ref {ref[:200]!r} points to nothing")
+        top = DocumentNode(document.value, document, top_path)
+        if not (target_node := top.resolve_pointer(f"#{fragment}")):
+            raise self.make_error(f"$ref {ref[:200]!r} points to nothing")
         return target_node
 
     @property
@@ -109,39 +109,39 @@ class Node:
         key = self.path[-1] if self.path else ""
         return PurePath(key).stem if self.path == (self.document.name,) else key
 
-    def followed(self, *, is_schema: bool = False) -> Node:
+    def follow_refs(self, *, is_schema: bool = False) -> DocumentNode:
         """Follow a chain of ``$ref``s. In a schema, stop at a ``$ref`` with sibling rules."""
         node = self
-        for _ in range(_MAX_CHAIN_LENGTH):
+        for _ in range(_MAX_REF_CHAIN_LENGTH):
             keys = set(node.value) if isinstance(node.value, dict) else set()
             if "$ref" not in keys or (is_schema and keys - _REF_AND_DOC_KEYWORDS):
                 return node
-            node = node.target()
-        raise self.error("its $refs form a loop")
+            node = node.ref_target()
+        raise self.make_error("its $refs form a loop")
 
 
-def bundle_schema(schema: Node) -> object:
+def bundle_schema(schema: DocumentNode) -> object:
     """Copy a schema, with all that it uses from elsewhere in the document under ``$defs``."""
-    root = schema.followed(is_schema=True)
+    root = schema.follow_refs(is_schema=True)
     try:
-        return _Bundler(root).run() if isinstance(root.value, dict) else root.value
+        return _SchemaBundler(root).run() if isinstance(root.value, dict) else root.value
     except RecursionError:
-        raise root.error("nested too deeply") from None
+        raise root.make_error("nested too deeply") from None
 
 
-class _Bundler:
+class _SchemaBundler:
     """Makes a schema self-contained, by copying the schemas that it refers to into ``$defs``.
 
     A reference is resolved against its scope (the enclosing schema) first, then the document.
     """
 
-    def __init__(self, root: Node) -> None:
+    def __init__(self, root: DocumentNode) -> None:
         self._root = root
-        self._is_draft_4 = "draft-04" in root["$schema"].text()
+        self._is_draft_4 = "draft-04" in root["$schema"].as_text()
         self._refs = {(root.path, False): "#"}
-        self._names = set(root["$defs"].mapping())
-        self._pending: deque[tuple[str, Node, Node]] = deque()
-        self._ids: dict[str, Node] = {}
+        self._definition_names = set(root["$defs"].as_mapping())
+        self._pending: deque[tuple[str, DocumentNode, DocumentNode]] = deque()
+        self._nodes_by_schema_id: dict[str, DocumentNode] = {}
 
     def run(self) -> object:
         schema = self._copy_schema(self._root, self._root)
@@ -150,14 +150,14 @@ class _Bundler:
             schema["$defs"] = (schema.get("$defs") or {}) | {name: self._copy_schema(node, scope)}
         return schema
 
-    def _copy_schema(self, node: Node, scope: Node) -> Any:  # noqa: ANN401 - any JSON
+    def _copy_schema(self, node: DocumentNode, scope: DocumentNode) -> Any:  # noqa: ANN401 - any JSON
         if isinstance(node.value, list):
             return [self._copy_schema(each, scope) for each in node.children()]
         if not isinstance(node.value, dict):
             return node.value
         schema = dict(node.value)
         self._record_schema_ids(node)
-        if node is not self._root and not node["$id"].text().startswith("#"):
+        if node is not self._root and not node["$id"].as_text().startswith("#"):
             schema.pop("$schema", None)
             scope = node if schema.pop("$id", None) else scope
         for key, value in schema.items():
@@ -171,24 +171,24 @@ class _Bundler:
             return schema
         return _openapi_to_json_schema(self._apply_discriminator(node, schema, scope))
 
-    def _record_schema_ids(self, node: Node) -> None:
+    def _record_schema_ids(self, node: DocumentNode) -> None:
         """Record each ``$id``, so that references to it can be rewritten as JSON pointers."""
         for schema_node in (node, *node["$defs"].children(), *node["definitions"].children()):
             if isinstance(schema_node.value, dict) and schema_node["$id"]:
-                self._ids[schema_node["$id"].text().rstrip("#")] = schema_node
+                self._nodes_by_schema_id[schema_node["$id"].as_text().rstrip("#")] = schema_node
 
     def _apply_discriminator(
-        self, node: Node, schema: dict[str, Any], scope: Node
+        self, node: DocumentNode, schema: dict[str, Any], scope: DocumentNode
     ) -> dict[str, Any]:
         """Turn OpenAPI's ``discriminator`` into if/then rules, since alternatives often overlap."""
         if not (rule := node["discriminator"]):
             return schema
         is_name_only = isinstance(rule.value, str)  # AsyncAPI 2 gives only the property's name
-        field = rule.text() if is_name_only else rule["propertyName"].text()
+        field = rule.as_text() if is_name_only else rule["propertyName"].as_text()
         keyword = "oneOf" if node["oneOf"] else "anyOf"
-        mapped = {} if is_name_only else self._refs_by_value(rule["mapping"], scope)
+        mapped = {} if is_name_only else self._discriminator_mapping(rule["mapping"], scope)
         options = zip(node[keyword].children(), _list_under_keyword(schema, keyword), strict=False)
-        choices, are_all_known = self._alternatives_by_value(options, field, mapped, scope)
+        choices, are_all_known = self._discriminator_choices(options, field, mapped, scope)
         if not (field and choices):
             return schema
 
@@ -211,12 +211,12 @@ class _Bundler:
         del schema["discriminator"]
         return schema
 
-    def _alternatives_by_value(
+    def _discriminator_choices(
         self,
-        options: Iterable[tuple[Node, object]],
+        options: Iterable[tuple[DocumentNode, object]],
         field: str,
         mapped: Mapping[str, object],
-        scope: Node,
+        scope: DocumentNode,
     ) -> tuple[dict[str, list[object]], bool]:
         """Return the schemas for each discriminator value, and whether all values are declared."""
         choices = {value: [target] for value, target in mapped.items()}
@@ -224,7 +224,7 @@ class _Bundler:
         for option, copy in options:
             if not isinstance(copy, dict):
                 continue
-            target = option.followed() if self._has_document_ref(option, scope) else option
+            target = option.follow_refs() if self._refers_to_document(option, scope) else option
             values = _allowed_property_values(target, field)
             if not values and {"$ref": copy.get("$ref")} not in mapped.values():
                 are_all_known = False  # guess the discriminator value from the schema's name
@@ -234,35 +234,39 @@ class _Bundler:
                     choices.setdefault(value, []).append(copy)
         return choices, are_all_known
 
-    def _refs_by_value(self, links: Node, scope: Node) -> dict[str, object]:
+    def _discriminator_mapping(self, links: DocumentNode, scope: DocumentNode) -> dict[str, object]:
         """Resolve a discriminator's ``mapping``, whose entries are ``$ref``s or schema names."""
         mapped = {}
         for link in links.children():
-            is_ref = re.search(r"#|/|\.(json|ya?ml)$", link.text())
-            ref = link.text() if is_ref else f"#/components/schemas/{link.text()}"
+            is_ref = re.search(r"#|/|\.(json|ya?ml)$", link.as_text())
+            ref = link.as_text() if is_ref else f"#/components/schemas/{link.as_text()}"
             with suppress(InvalidInputError):  # skip a mapping entry that points to nothing
                 mapped[link.name] = self._copy_schema(replace(link, value={"$ref": ref}), scope)
         return mapped
 
-    def _has_document_ref(self, node: Node, scope: Node) -> bool:
+    def _refers_to_document(self, node: DocumentNode, scope: DocumentNode) -> bool:
         """Return whether a node has a ``$ref`` that is resolved against its document."""
-        ref = node["$ref"].text()
-        is_inner = ref.partition("#")[0] in self._ids or re.match(r"#[^/]", ref) or scope.find(ref)
+        ref = node["$ref"].as_text()
+        is_inner = (
+            ref.partition("#")[0] in self._nodes_by_schema_id
+            or re.match(r"#[^/]", ref)
+            or scope.resolve_pointer(ref)
+        )
         root_depth = 1 if scope.document.name else 0
         is_scope_whole_file = len(scope.path) <= root_depth
         return bool(ref) and (not is_inner or is_scope_whole_file)
 
-    def _rewrite_ref(self, node: Node, scope: Node) -> str:
-        ref = node["$ref"].text()
+    def _rewrite_ref(self, node: DocumentNode, scope: DocumentNode) -> str:
+        ref = node["$ref"].as_text()
         id_, _, fragment = ref.partition("#")
-        if id_ and id_ in self._ids:
+        if id_ and id_ in self._nodes_by_schema_id:
             ref = f"#{fragment}"
-            scope = self._ids[id_]
-        target = scope.find(ref)
+            scope = self._nodes_by_schema_id[id_]
+        target = scope.resolve_pointer(ref)
         if re.match(r"#[^/]", ref) or (target and scope is self._root):
             return ref  # an anchor, or a pointer into the root schema, is still valid in the copy
         if not target:
-            target = scope = node.target()
+            target = scope = node.ref_target()
         # A schema that extends a base through allOf inherits its rules, but not its discriminator.
         is_base = node.path[-2:-1] == ("allOf",) and _is_polymorphic_base(target)
         if is_base:
@@ -271,18 +275,18 @@ class _Bundler:
             )
         key = (target.path, is_base)
         if key not in self._refs:
-            if len(self._refs) > _MAX_DEFINITIONS:
-                raise self._root.error(f"uses more than {_MAX_DEFINITIONS} other schemas")
+            if len(self._refs) > _MAX_BUNDLED_SCHEMAS:
+                raise self._root.make_error(f"uses more than {_MAX_BUNDLED_SCHEMAS} other schemas")
             name = re.sub(r"[^A-Za-z0-9_.-]", "_", target.name) or "_"
-            while name in self._names:
-                name += f"_{len(self._names)}"
-            self._names.add(name)
+            while name in self._definition_names:
+                name += f"_{len(self._definition_names)}"
+            self._definition_names.add(name)
             self._refs[key] = f"#/$defs/{name}"
             self._pending.append((name, target, scope))
         return self._refs[key]
 
 
-def _is_polymorphic_base(node: Node) -> bool:
+def _is_polymorphic_base(node: DocumentNode) -> bool:
     keys = node.value.keys() if isinstance(node.value, dict) else set()
     return "discriminator" in keys and not keys & {"oneOf", "anyOf"}
 
@@ -291,12 +295,12 @@ def _list_under_keyword(schema: dict[str, Any], keyword: str) -> list[Any]:
     return schema[keyword] if isinstance(schema.get(keyword), list) else []
 
 
-def _allowed_property_values(schema: Node, field: str) -> list[str]:
+def _allowed_property_values(schema: DocumentNode, field: str) -> list[str]:
     """Return the strings that a property's ``const`` or ``enum`` allows. Ignores ``$ref``s."""
     if not isinstance(schema.value, dict):
         return []
     for part in (schema, *schema["allOf"].children()):
-        properties = part.find("#/properties")
+        properties = part.resolve_pointer("#/properties")
         if not properties or not isinstance(properties.value, dict):
             continue
         match properties.value.get(field):

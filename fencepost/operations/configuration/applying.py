@@ -10,17 +10,21 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from fencepost.catalogue.entries import EventType, ImportFileContents, check_fields
+from fencepost.catalogue.entries import EventType, ImportFileContents, check_event_type_fields
 from fencepost.errors import FencepostError, InvalidInputError
 from fencepost.events import EVERY_TENANT, check_tenant
 from fencepost.models import Subscription
-from fencepost.operations.configuration.reading import FIELD_KINDS_BY_SECTION, ConfigFile, Entry
+from fencepost.operations.configuration.reading import (
+    FIELD_KINDS_BY_SECTION,
+    ConfigFile,
+    SectionEntry,
+)
 from fencepost.operations.context import Context
 from fencepost.operations.sources import parse_source_spec as read_source
 from fencepost.operations.subscriptions import insert_validated, save_change, set_secret
 from fencepost.relay.sources import Source, SourceSpec
 from fencepost.store.configuration import event_types, snapshot, subscriptions, tenants
-from fencepost.store.configuration.subscriptions import Secrets
+from fencepost.store.configuration.subscriptions import SubscriptionSecrets
 from fencepost.store.relay import sources
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.conventions import (
@@ -28,22 +32,22 @@ from fencepost.subscriptions.conventions import (
     Conventions,
     check_signature_fields,
 )
-from fencepost.subscriptions.credentials import MASK, ClientCertificate
+from fencepost.subscriptions.credentials import MASKED_VALUE, ClientCertificate
 from fencepost.subscriptions.options import OPTIONS, SubscriptionOptions
 from fencepost.subscriptions.spec import (
     SubscriptionChange,
     SubscriptionSpec,
     check_expressions,
-    read_spec,
+    parse_subscription_spec,
 )
 from fencepost.text import mask_url
 
 _T = TypeVar("_T")
 
-ALERT_EVENT_GLOB: Final = "fencepost.*"
-_NO_LIMITS: Final = dict.fromkeys(("max_in_flight", "rate_limit_per_second"))
+ALERT_EVENT_TYPE_GLOB: Final = "fencepost.*"
+_NO_TENANT_LIMITS: Final = dict.fromkeys(("max_in_flight", "rate_limit_per_second"))
 DEFAULT_TENANT_SETTINGS: Final[Mapping[str, object]] = {
-    **_NO_LIMITS,
+    **_NO_TENANT_LIMITS,
     "contacts": [],
     "features": [],
 }
@@ -51,9 +55,9 @@ DEFAULT_TENANT_SETTINGS: Final[Mapping[str, object]] = {
 
 Stored contacts and features change only if the file lists them, as applications set them by API.
 """
-_STATE_BY_FLAG: Final = {"paused": "paused", "turned_off": "off"}
+_SUBSCRIPTION_STATE_BY_FLAG: Final = {"paused": "paused", "turned_off": "off"}
 """The subscription state that each flag in the file selects."""
-_PRIVACY_FIELDS: Final = ("internal", "feature")
+_TYPE_PRIVACY_FIELDS: Final = ("internal", "feature")
 """The fields that make an event type private. Omitting them never makes a private type public."""
 # Stand-ins for a missing or invalid value, so that an entry's other fields are checked too.
 _INVALID_FIELD_FALLBACKS: Final = {
@@ -64,7 +68,7 @@ _INVALID_FIELD_FALLBACKS: Final = {
 _SECRET_OVERLAP_NOTE: Final = (
     "the old secret signs for another day, unless you run `fencepost subscription revoke-secret`"  # noqa: S105
 )
-_MAX_SHOWN_LENGTH: Final = 300
+_MAX_PLAN_VALUE_LENGTH: Final = 300
 _PRUNE_PRIVATE_TYPE_ERROR: Final = (
     "pruning the private type {name!r} would open its events to every tenant; add it to the file,"
     " or open it first"
@@ -75,7 +79,7 @@ _UNMATCHED_ID_NOTE: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class PlannedChange:
     """A planned ``add``, ``update`` or ``remove`` of one object. ``details`` hold no secrets."""
 
     action: str
@@ -92,7 +96,7 @@ class _MaskedSecret:
     """A secret that is compared by ``value``, but appears in the plan as ``shown``."""
 
     value: object = field(repr=False)
-    shown: str = field(default=MASK, compare=False)
+    shown: str = field(default=MASKED_VALUE, compare=False)
 
 
 def section_for_event_types(patterns: Iterable[str]) -> str:
@@ -119,26 +123,26 @@ class Plan:
     """
 
     def __init__(self, ctx: Context, file: ConfigFile, *, prune: bool, tenant: str | None) -> None:
-        self.changes: list[Change] = []
-        self.unchanged = 0
+        self.changes: list[PlannedChange] = []
+        self.unchanged_count = 0
         # The options of each subscription that the plan adds or updates.
-        self.new_terms: list[SubscriptionOptions] = []
-        self.generated = 0  # the number of signing secrets to generate
-        self.twins: list[tuple[str, Subscription]] = []
+        self.changed_options: list[SubscriptionOptions] = []
+        self.generated_secret_count = 0  # the number of signing secrets to generate
+        self.likely_renames: list[tuple[str, Subscription]] = []
         """Possible renames: a new entry's name, and an unlisted subscription with the same URL."""
         # The names of the subscriptions that the plan adds, by tenant and URL.
-        self._added: dict[tuple[str | None, str], str] = {}
+        self._added_names: dict[tuple[str | None, str], str] = {}
         self._ctx = ctx
         self._conn = ctx.conn
         self._file = file
         self._actor = ctx.caller.name
         self._keyring = ctx.endpoint_keyring
-        self._rules = ctx.settings.endpoint_rules
-        self._named: dict[tuple[str | None, ...], int] = {}
+        self._endpoint_rules = ctx.settings.endpoint_rules
+        self._line_by_entry_key: dict[tuple[str | None, ...], int] = {}
         entries = (*file.sections.get("subscriptions", ()), *file.sections.get("alerts", ()))
-        self._ids = {entry.fields.get("id") for entry in entries}
+        self._ids_in_file = {entry.fields.get("id") for entry in entries}
         snapshot.take_apply_lock(ctx.conn)
-        self._removed = snapshot.removed_tenants(ctx.conn)
+        self._removed_tenants = snapshot.removed_tenants(ctx.conn)
         if "event_types" in file.sections:
             self._plan_event_types(prune=prune and tenant is None)
         if "tenants" in file.sections:
@@ -146,7 +150,7 @@ class Plan:
         self._plan_subscriptions(prune=prune, tenant=tenant)
         if "sources" in file.sections:
             self._plan_sources(prune=prune and tenant is None)
-        file.check()
+        file.raise_if_problems()
 
     def run(self) -> None:
         """Apply the planned changes. The caller commits, or rolls back on an error."""
@@ -154,11 +158,14 @@ class Plan:
             try:
                 change.run()
             except FencepostError as error:
-                self._file.report(change.line, f"{change.name}: {error}")
-                self._file.check()
+                self._file.report_problem(change.line, f"{change.name}: {error}")
+                self._file.raise_if_problems()
 
     def _validate_entry(
-        self, entry: Entry, required_fields: Iterable[str], read: Callable[[dict[str, Any]], _T]
+        self,
+        entry: SectionEntry,
+        required_fields: Iterable[str],
+        read: Callable[[dict[str, Any]], _T],
     ) -> _T | None:
         """Parse an entry with ``read``. Report each invalid field, and retry without that field."""
         fields = dict(entry.fields)
@@ -166,7 +173,7 @@ class Plan:
         for name in required_fields:
             is_null = name in fields and fields[name] is None
             if name not in entry.lines or is_null:
-                self._file.report(entry.line, f"{name} is missing; add it")
+                self._file.report_problem(entry.line, f"{name} is missing; add it")
             if fields.get(name) is None:
                 fields[name] = _INVALID_FIELD_FALLBACKS[name]
         while True:
@@ -177,35 +184,42 @@ class Plan:
                 if name in invalid_fields:
                     return None
                 text = str(error) if str(error).startswith(name) else f"{name}: {error}"
-                self._file.report(entry.lines.get(name, entry.line), text)
+                self._file.report_problem(entry.lines.get(name, entry.line), text)
                 invalid_fields.add(name)
                 fields.pop(name, None)
                 if name in _INVALID_FIELD_FALLBACKS:
                     fields[name] = _INVALID_FIELD_FALLBACKS[name]
 
-    def _claim(
-        self, entry: Entry, kind: str, name: str, tenant: str | None = None, id_: str | None = None
+    def _register_entry_name(
+        self,
+        entry: SectionEntry,
+        kind: str,
+        name: str,
+        tenant: str | None = None,
+        id_: str | None = None,
     ) -> None:
         key = kind, name, tenant, id_
-        if key in self._named and name != _INVALID_FIELD_FALLBACKS["name"]:
-            first_line = self._named[key]
+        if key in self._line_by_entry_key and name != _INVALID_FIELD_FALLBACKS["name"]:
+            first_line = self._line_by_entry_key[key]
             problem = f"the {kind} {name!r} is also on line {first_line}; rename or remove one"
-            self._file.report(entry.line, problem)
-        self._named.setdefault(key, entry.line)
+            self._file.report_problem(entry.line, problem)
+        self._line_by_entry_key.setdefault(key, entry.line)
         owner = name if kind == "tenant" else tenant
-        if owner in self._removed:
+        if owner in self._removed_tenants:
             problem = f"tenant {owner!r} was removed; delete this, or run `fencepost tenant create`"
-            self._file.report(entry.line, problem)
+            self._file.report_problem(entry.line, problem)
 
-    def _add(self, change: Change) -> None:
+    def _add_change(self, change: PlannedChange) -> None:
         if change.action == "update" and not change.details:
-            self.unchanged += 1
+            self.unchanged_count += 1
         else:
             self.changes.append(change)
 
     def _plan_event_types(self, *, prune: bool) -> None:
         def parse_event_type(fields: Mapping[str, Any]) -> EventType:
-            new = EventType(**check_fields({k: v for k, v in fields.items() if v is not None}))
+            new = EventType(
+                **check_event_type_fields({k: v for k, v in fields.items() if v is not None})
+            )
             if new.validation != "off" and new.schema is None:
                 raise InvalidInputError("validation", "validation needs a schema; add one")
             return new
@@ -221,11 +235,13 @@ class Plan:
         for entry in self._file.sections["event_types"]:
             if (new := self._validate_entry(entry, ["name"], parse_event_type)) is None:
                 continue
-            self._claim(entry, "event type", new.name)
+            self._register_entry_name(entry, "event type", new.name)
             old = stored.pop(new.name, None)
             if old and not new.is_private:
                 privacy_fields = {
-                    name: getattr(old, name) for name in _PRIVACY_FIELDS if name not in entry.fields
+                    name: getattr(old, name)
+                    for name in _TYPE_PRIVACY_FIELDS
+                    if name not in entry.fields
                 }
                 new = replace(new, **privacy_fields)
             details = _format_field_diffs(
@@ -234,15 +250,17 @@ class Plan:
             contents = ImportFileContents({new.name: fields_to_diff(new)}, [])
             run = partial(event_types.import_event_types, conn, contents, actor=actor)
             action = "update" if old else "add"
-            self._add(Change(action, "event type", new.name, None, details, entry.line, run))
+            self._add_change(
+                PlannedChange(action, "event type", new.name, None, details, entry.line, run)
+            )
         to_remove = stored if prune else {}
         for name, event_type in to_remove.items():
-            if (name, None) in self._file.left_out:
+            if (name, None) in self._file.not_imported:
                 continue
             if event_type.is_private:
-                self._file.report(1, _PRUNE_PRIVATE_TYPE_ERROR.format(name=name))
+                self._file.report_problem(1, _PRUNE_PRIVATE_TYPE_ERROR.format(name=name))
             remove = partial(event_types.remove_event_type, conn, name, actor=actor)
-            self._add(Change("remove", "event type", name, None, [], 1, remove))
+            self._add_change(PlannedChange("remove", "event type", name, None, [], 1, remove))
 
     def _plan_tenants(self, *, prune: bool) -> None:
         def parse_tenant(fields: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
@@ -253,25 +271,31 @@ class Plan:
             tenant_settings = {
                 name: fields[name] for name in DEFAULT_TENANT_SETTINGS if name in fields
             }
-            return tenant, tenants.validate_settings(_NO_LIMITS | tenant_settings)
+            return tenant, tenants.validate_settings(_NO_TENANT_LIMITS | tenant_settings)
 
         stored = snapshot.all_tenant_settings(self._conn)
         wanted = []
         for entry in self._file.sections["tenants"]:
             if parsed_tenant := self._validate_entry(entry, ["id"], parse_tenant):
-                self._claim(entry, "tenant", parsed_tenant[0])
+                self._register_entry_name(entry, "tenant", parsed_tenant[0])
                 wanted.append((*parsed_tenant, entry.line))
         if prune:
-            unlisted = (each for each in stored if ("tenant", each, None, None) not in self._named)
-            unlisted = (each for each in unlisted if (each, None) not in self._file.left_out)
+            unlisted = (
+                each
+                for each in stored
+                if ("tenant", each, None, None) not in self._line_by_entry_key
+            )
+            unlisted = (each for each in unlisted if (each, None) not in self._file.not_imported)
             wanted += [
-                (each, _NO_LIMITS, 1) for each in unlisted if _has_tenant_limits(stored[each])
+                (each, _NO_TENANT_LIMITS, 1)
+                for each in unlisted
+                if _has_tenant_limits(stored[each])
             ]
         for tenant, limits, line in wanted:
             old = stored.get(tenant, DEFAULT_TENANT_SETTINGS)
             details = _format_field_diffs(old, {**old, **limits})
             run = partial(tenants.update_tenant, self._conn, tenant, limits, actor=self._actor)
-            self._add(Change("update", "tenant", tenant, None, details, line, run))
+            self._add_change(PlannedChange("update", "tenant", tenant, None, details, line, run))
 
     def _plan_sources(self, *, prune: bool) -> None:
         stored = {source.name: source for source in sources.list_sources(self._conn)}
@@ -282,19 +306,19 @@ class Plan:
         for source in stored.values():
             run = partial(sources.remove_source, self._conn, source.name, actor=self._actor)
             details = [f"url: {source.address}"]
-            self._add(Change("remove", "source", source.name, None, details, 1, run))
+            self._add_change(PlannedChange("remove", "source", source.name, None, details, 1, run))
 
-    def _plan_source(self, entry: Entry, old: Source | None) -> None:
+    def _plan_source(self, entry: SectionEntry, old: Source | None) -> None:
         try:
             before = sources.read_source_settings(self._conn, self._keyring, old) if old else None
         except FencepostError as error:
-            self._file.report(entry.line, f"its stored URL cannot be compared: {error}")
+            self._file.report_problem(entry.line, f"its stored URL cannot be compared: {error}")
             return
 
         spec = self._validate_entry(entry, ["name", "url"], partial(_parse_source_entry, before))
         if spec is None:
             return
-        self._claim(entry, "source", spec.name)
+        self._register_entry_name(entry, "source", spec.name)
         details = _format_field_diffs(
             _source_fields_to_diff(before), _source_fields_to_diff(spec), is_new=not old
         )
@@ -310,10 +334,12 @@ class Plan:
             elif spec != before:
                 sources.update_source(conn, self._keyring, old, spec, actor=actor)
             if is_paused is not None:
-                sources.set_paused(conn, spec.name, is_paused=is_paused, actor=actor)
+                sources.set_source_paused(conn, spec.name, is_paused=is_paused, actor=actor)
 
         action = "update" if old else "add"
-        self._add(Change(action, "source", spec.name, None, details, entry.line, save_source))
+        self._add_change(
+            PlannedChange(action, "source", spec.name, None, details, entry.line, save_source)
+        )
 
     def _plan_subscriptions(self, *, prune: bool, tenant: str | None) -> None:
         stored = defaultdict(list)
@@ -330,7 +356,7 @@ class Plan:
         unlisted = []
         for sub in (sub for subs in stored.values() for sub in subs):
             is_covered = sub.tenant in owners if tenant is None else sub.tenant == tenant
-            is_covered &= (sub.name, sub.tenant) not in self._file.left_out
+            is_covered &= (sub.name, sub.tenant) not in self._file.not_imported
             if (
                 prune
                 and is_covered
@@ -340,8 +366,10 @@ class Plan:
                     subscriptions.remove_subscription, self._conn, sub.id, actor=self._actor
                 )
                 details = [f"url: {sub.endpoint_masked}"]
-                self._add(Change("remove", "subscription", sub.name, sub.tenant, details, 1, run))
-            elif self._added and sub.tenant in owners:
+                self._add_change(
+                    PlannedChange("remove", "subscription", sub.name, sub.tenant, details, 1, run)
+                )
+            elif self._added_names and sub.tenant in owners:
                 unlisted.append(sub)
         self._record_likely_renames(unlisted)
 
@@ -349,11 +377,11 @@ class Plan:
         """Record unlisted subscriptions with a new entry's tenant and URL, as likely renames."""
         urls = subscriptions.unseal_urls(self._conn, self._keyring, [sub.id for sub in unlisted])
         for sub in unlisted:
-            if name := self._added.get((sub.tenant, urls.get(sub.id, ""))):
-                self.twins.append((name, sub))
+            if name := self._added_names.get((sub.tenant, urls.get(sub.id, ""))):
+                self.likely_renames.append((name, sub))
 
     def _pop_matching_subscription(
-        self, entry: Entry, namesakes: list[Subscription]
+        self, entry: SectionEntry, namesakes: list[Subscription]
     ) -> Subscription | None:
         """Remove and return the stored subscription that an entry stands for, if there is one.
 
@@ -365,13 +393,13 @@ class Plan:
             urls = subscriptions.unseal_urls(
                 self._conn, self._keyring, [sub.id for sub in namesakes]
             )
-            unclaimed = (sub for sub in reversed(namesakes) if str(sub.id) not in self._ids)
+            unclaimed = (sub for sub in reversed(namesakes) if str(sub.id) not in self._ids_in_file)
             matches = [sub for sub in namesakes if str(sub.id) == id_]
             matches = matches or [
                 sub for sub in unclaimed if urls.get(sub.id) == entry.fields.get("url")
             ]
         elif len(namesakes) > 1:
-            self._file.report(
+            self._file.report_problem(
                 entry.line,
                 f"{len(namesakes)} stored subscriptions are named {namesakes[0].name!r}"
                 f" ({', '.join(str(each.id) for each in namesakes)}); add `id:` to choose one",
@@ -379,68 +407,74 @@ class Plan:
         return namesakes.pop(namesakes.index(matches[0])) if matches else None
 
     def _plan_subscription(
-        self, section: str, entry: Entry, old: Subscription | None, *, has_namesake: bool
+        self, section: str, entry: SectionEntry, old: Subscription | None, *, has_namesake: bool
     ) -> None:
         try:
             secrets = subscriptions.read_secrets(self._conn, self._keyring, old.id) if old else None
         except FencepostError as error:
-            self._file.report(entry.line, f"its stored secrets cannot be compared: {error}")
+            self._file.report_problem(entry.line, f"its stored secrets cannot be compared: {error}")
             return
         spec = self._validate_entry(
-            entry, ["name", "url"], partial(self._read, section, old, secrets)
+            entry, ["name", "url"], partial(self._parse_subscription_entry, section, old, secrets)
         )
         if spec is None:
             return
         terms = spec.terms
-        self._claim(entry, "subscription", terms.name, terms.tenant, entry.fields.get("id"))
+        self._register_entry_name(
+            entry, "subscription", terms.name, terms.tenant, entry.fields.get("id")
+        )
         new_fields = _subscription_diff_fields(terms, spec.endpoint.url, spec)
         old_state = old.shown_state if old else "active"
-        state = _wanted_state(old_state, entry.fields)
+        state = _wanted_subscription_state(old_state, entry.fields)
         run: Callable[[], object]
         if old is None or secrets is None:
             details = _format_field_diffs(_default_options(terms), new_fields, is_new=True)
             if has_namesake:
                 details.append(_UNMATCHED_ID_NOTE)
             run = partial(self._insert_subscription, spec, state)
-            self.generated += spec.secret is None
-            self._added[terms.tenant, spec.endpoint.url] = terms.name
+            self.generated_secret_count += spec.secret is None
+            self._added_names[terms.tenant, spec.endpoint.url] = terms.name
         else:
             secrets = secrets.formatted_for_scheme(terms.signature_scheme)
             details = _describe_changes(old, secrets, spec, new_fields)
             run = partial(self._update_subscription, old, secrets, spec, state)
             schemes = {old.signature_scheme, terms.signature_scheme}
             changes_key_type = "ed25519" in schemes and len(schemes) > 1
-            self.generated += spec.secret is None and changes_key_type
+            self.generated_secret_count += spec.secret is None and changes_key_type
         details += _describe_state_changes(old_state, state)
         if details:
-            self.new_terms.append(terms)
+            self.changed_options.append(terms)
         action = "update" if old else "add"
-        self._add(
-            Change(action, "subscription", terms.name, terms.tenant, details, entry.line, run)
+        self._add_change(
+            PlannedChange(
+                action, "subscription", terms.name, terms.tenant, details, entry.line, run
+            )
         )
 
-    def _read(
+    def _parse_subscription_entry(
         self,
         section: str,
         old: Subscription | None,
-        secrets: Secrets | None,
+        secrets: SubscriptionSecrets | None,
         entry_fields: Mapping[str, Any],
     ) -> SubscriptionSpec:
         """Validate an entry as a new subscription, replacing masked values with the stored ones."""
         fields = {**entry_fields, "secret": entry_fields.get("secret") or None}
         fields.pop("id", None)
-        for flag in _STATE_BY_FLAG:
+        for flag in _SUBSCRIPTION_STATE_BY_FLAG:
             if not isinstance(fields.pop(flag, None), bool | None):
                 raise InvalidInputError(flag, f"{flag} must be true or false")
         if section == "alerts" and fields.get("event_types") is None:
-            fields["event_types"] = [ALERT_EVENT_GLOB]
+            fields["event_types"] = [ALERT_EVENT_TYPE_GLOB]
         fields["url"] = _unmask_url(fields["url"], old, secrets)
         if headers := fields.get("headers"):
             fields["headers"] = _unmask_headers(headers, secrets)
         if oauth2 := fields.get("oauth2"):
             fields["oauth2"] = _unmask_oauth2(oauth2, secrets)
-        stored_certificate = _take_masked_certificate(fields, secrets)
-        spec = read_spec(fields, self._rules, self._defaults_for_entry(old, fields))
+        stored_certificate = _pop_masked_certificate(fields, secrets)
+        spec = parse_subscription_spec(
+            fields, self._endpoint_rules, self._defaults_for_entry(old, fields)
+        )
         if stored_certificate and spec.endpoint.scheme != "https":
             raise InvalidInputError("client_certificate", "client_certificate needs an https URL")
         if section == "alerts" and section_for_event_types(spec.terms.event_types) != section:
@@ -468,7 +502,7 @@ class Plan:
             )
             with suppress(InvalidInputError):
                 signature_fields = {
-                    name: OPTIONS[name].read(fields[name])
+                    name: OPTIONS[name].validate_or_default(fields[name])
                     for name in signing.SIGNATURE_FIELDS
                     if fields.get(name) is not None
                 }
@@ -496,7 +530,7 @@ class Plan:
         if state == sub.shown_state:
             return
         if state == "off":
-            subscriptions.turn_off(conn, sub.id, actor=actor, is_quiet=True)
+            subscriptions.turn_off_subscription(conn, sub.id, actor=actor, is_quiet=True)
             return
         if sub.state == "paused":
             subscriptions.resume_subscription(conn, sub.id, actor=actor)
@@ -504,7 +538,7 @@ class Plan:
             subscriptions.pause_subscription(conn, sub.id, actor=actor, is_new=is_new)
 
     def _update_subscription(
-        self, old: Subscription, secrets: Secrets, spec: SubscriptionSpec, state: str
+        self, old: Subscription, secrets: SubscriptionSecrets, spec: SubscriptionSpec, state: str
     ) -> None:
         certificate = spec.client_certificate
         change = SubscriptionChange(
@@ -514,17 +548,17 @@ class Plan:
             oauth2=... if spec.oauth2 == secrets.oauth2 else spec.oauth2,
             client_certificate=... if certificate == secrets.client_certificate else certificate,
         )
-        if change != SubscriptionChange(terms=old.terms, endpoint=None, headers=None):
+        if change != SubscriptionChange(terms=old.options, endpoint=None, headers=None):
             save_change(self._ctx, old, change)
         if spec.secret is not None and spec.secret != secrets.secret:
             set_secret(self._ctx, old.id, spec.secret)
         self._set_subscription_state(old, state)
 
 
-def _wanted_state(state: str, fields: Mapping[str, Any]) -> str:
+def _wanted_subscription_state(state: str, fields: Mapping[str, Any]) -> str:
     """Return the state that an entry asks for. An omitted flag is unchanged; off beats paused."""
     is_wanted: dict[str, bool] = {}
-    for flag, name in _STATE_BY_FLAG.items():
+    for flag, name in _SUBSCRIPTION_STATE_BY_FLAG.items():
         if fields.get(flag) is None:
             is_wanted[name] = state == name
         else:
@@ -539,8 +573,8 @@ def _parse_source_entry(stored: SourceSpec | None, fields: Mapping[str, Any]) ->
     url = fields["url"]
     if url is _INVALID_FIELD_FALLBACKS["url"]:
         url = "postgresql://placeholder"
-    stored_url = stored.url if stored and url == MASK else None
-    url = _unmask("url", url, stored_url)
+    stored_url = stored.url if stored and url == MASKED_VALUE else None
+    url = _restore_masked_value("url", url, stored_url)
     return read_source({**fields, "url": url})
 
 
@@ -552,12 +586,16 @@ def _source_fields_to_diff(spec: SourceSpec | None) -> dict[str, Any]:
 
 
 def _has_tenant_limits(settings: Mapping[str, object]) -> bool:
-    return any(settings[name] for name in _NO_LIMITS)
+    return any(settings[name] for name in _NO_TENANT_LIMITS)
 
 
-def _unmask(name: str, text: str | None, stored: str | None) -> str | None:
+def _restore_masked_value(name: str, text: str | None, stored: str | None) -> str | None:
     """Return ``stored``, or else ``text``. Raise if ``text`` is masked and nothing is stored."""
-    if stored is None and text and (text == MASK or "/***" in text or text.endswith("?***")):
+    if (
+        stored is None
+        and text
+        and (text == MASKED_VALUE or "/***" in text or text.endswith("?***"))
+    ):
         raise InvalidInputError(
             name,
             f"{name}: a masked value keeps the stored one, but none matches; give it in full,"
@@ -566,49 +604,53 @@ def _unmask(name: str, text: str | None, stored: str | None) -> str | None:
     return text if stored is None else stored
 
 
-def _unmask_url(url: str, old: Subscription | None, secrets: Secrets | None) -> str | None:
+def _unmask_url(
+    url: str, old: Subscription | None, secrets: SubscriptionSecrets | None
+) -> str | None:
     is_unchanged = old and url == old.endpoint_masked
     stored_url = secrets.url if secrets and is_unchanged else None
-    return _unmask("url", url, stored_url)
+    return _restore_masked_value("url", url, stored_url)
 
 
-def _unmask_headers(headers: Mapping[str, str], secrets: Secrets | None) -> dict[str, str | None]:
+def _unmask_headers(
+    headers: Mapping[str, str], secrets: SubscriptionSecrets | None
+) -> dict[str, str | None]:
     stored = {name.lower(): value for name, value in secrets.headers.items()} if secrets else {}
     unmasked: dict[str, str | None] = dict(headers)
     for name, text in headers.items():
-        if text == MASK:
-            unmasked[name] = _unmask("headers", text, stored.get(name.lower()))
+        if text == MASKED_VALUE:
+            unmasked[name] = _restore_masked_value("headers", text, stored.get(name.lower()))
     return unmasked
 
 
-def _unmask_oauth2(oauth2: dict[str, Any], secrets: Secrets | None) -> dict[str, Any]:
+def _unmask_oauth2(oauth2: dict[str, Any], secrets: SubscriptionSecrets | None) -> dict[str, Any]:
     """Restore masked OAuth2 values. The stored client secret is reused only with its token URL."""
     client = secrets and secrets.oauth2
     url = oauth2.get("token_url")
     secret = oauth2.get("client_secret")
-    if client and url in (client.token_url, client.shown["token_url"]):
+    if client and url in (client.token_url, client.masked_fields["token_url"]):
         url = client.token_url
-        if secret == MASK:
+        if secret == MASKED_VALUE:
             secret = client.client_secret
     return oauth2 | {
-        "token_url": _unmask("oauth2", url, None),
-        "client_secret": _unmask("oauth2", secret, None),
+        "token_url": _restore_masked_value("oauth2", url, None),
+        "client_secret": _restore_masked_value("oauth2", secret, None),
     }
 
 
-def _take_masked_certificate(
-    fields: dict[str, Any], secrets: Secrets | None
+def _pop_masked_certificate(
+    fields: dict[str, Any], secrets: SubscriptionSecrets | None
 ) -> ClientCertificate | None:
     """Remove a masked client certificate from ``fields``, and return the stored certificate.
 
     The stored certificate thus skips validation, which would refuse it once it has expired.
     """
-    if fields.get("client_certificate") != MASK:
+    if fields.get("client_certificate") != MASKED_VALUE:
         return None
     certificate = secrets.client_certificate if secrets else None
     mask = fields.pop("client_certificate")
     if not certificate:
-        _unmask("client_certificate", mask, None)  # raises: no certificate is stored
+        _restore_masked_value("client_certificate", mask, None)  # raises: no certificate is stored
     return certificate
 
 
@@ -621,11 +663,13 @@ def _default_options(terms: SubscriptionOptions) -> dict[str, Any]:
 
 
 def _describe_changes(
-    old: Subscription, secrets: Secrets, spec: SubscriptionSpec, new: Mapping[str, Any]
+    old: Subscription, secrets: SubscriptionSecrets, spec: SubscriptionSpec, new: Mapping[str, Any]
 ) -> list[str]:
     """Return the plan's lines that describe the changes to an existing subscription."""
     compared = secrets if spec.secret else replace(secrets, secret="")
-    details = _format_field_diffs(_subscription_diff_fields(old.terms, secrets.url, compared), new)
+    details = _format_field_diffs(
+        _subscription_diff_fields(old.options, secrets.url, compared), new
+    )
     if spec.secret not in (None, secrets.secret) and spec.terms.signs_with_one_secret:
         details.append(_SECRET_OVERLAP_NOTE)
     return details
@@ -634,13 +678,13 @@ def _describe_changes(
 def _describe_state_changes(old_state: str, new_state: str) -> list[str]:
     return [
         f"{flag}: {json.dumps(new_state == state)}"
-        for flag, state in _STATE_BY_FLAG.items()
+        for flag, state in _SUBSCRIPTION_STATE_BY_FLAG.items()
         if (new_state == state) != (old_state == state)
     ]
 
 
 def _subscription_diff_fields(
-    terms: SubscriptionOptions, url: str, secrets: Secrets | SubscriptionSpec
+    terms: SubscriptionOptions, url: str, secrets: SubscriptionSecrets | SubscriptionSpec
 ) -> dict[str, Any]:
     fields: dict[str, Any] = {"url": _MaskedSecret(url, mask_url(url))}
     fields |= {name: getattr(terms, name) for name in OPTIONS}
@@ -650,7 +694,9 @@ def _subscription_diff_fields(
     if client := secrets.oauth2:
         for name, value in client.as_json().items():
             if name != "parameters":
-                fields[f"oauth2.{name}"] = value and _MaskedSecret(value, client.shown[name])
+                fields[f"oauth2.{name}"] = value and _MaskedSecret(
+                    value, client.masked_fields[name]
+                )
         fields |= {f"oauth2.parameters.{name}": text for name, text in client.parameters}
     if certificate := secrets.client_certificate:
         shown = f"{certificate.subject}, expires {certificate.expires_at:%Y-%m-%d}"
@@ -690,4 +736,4 @@ def _format_plan_value(value: object) -> str:
     if isinstance(value, tuple | list):
         return ", ".join(map(str, value))
     text = value if isinstance(value, str) else json.dumps(value).removesuffix(".0")
-    return text if len(text) <= _MAX_SHOWN_LENGTH else f"{text[:_MAX_SHOWN_LENGTH]}…"
+    return text if len(text) <= _MAX_PLAN_VALUE_LENGTH else f"{text[:_MAX_PLAN_VALUE_LENGTH]}…"

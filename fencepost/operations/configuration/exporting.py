@@ -10,11 +10,11 @@ from typing import Any
 import yaml
 
 from fencepost.catalogue.entries import EventType
-from fencepost.catalogue.importing.parsing import LocatedScalar, to_plain_values
-from fencepost.encryption.transfer import Recipient
+from fencepost.catalogue.importing.parsing import ScalarWithLine, strip_line_numbers
+from fencepost.encryption.transfer import RecipientPublicKey
 from fencepost.models import Subscription
 from fencepost.operations.configuration.applying import (
-    ALERT_EVENT_GLOB,
+    ALERT_EVENT_TYPE_GLOB,
     DEFAULT_TENANT_SETTINGS,
     section_for_event_types,
 )
@@ -22,21 +22,21 @@ from fencepost.operations.configuration.reading import FIELD_KINDS_BY_SECTION
 from fencepost.operations.context import Context
 from fencepost.relay.sources import Source
 from fencepost.store.configuration import snapshot
-from fencepost.store.configuration.subscriptions import Secrets, read_secrets
+from fencepost.store.configuration.subscriptions import SubscriptionSecrets, read_secrets
 from fencepost.store.history.audit import log_change
 from fencepost.store.relay import sources
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, Conventions
-from fencepost.subscriptions.credentials import MASK
+from fencepost.subscriptions.credentials import MASKED_VALUE
 from fencepost.subscriptions.options import OPTIONS, SubscriptionOptions
 
 
-def read_sections(
-    ctx: Context, tenant: str | None, recipient: Recipient | None
+def export_sections(
+    ctx: Context, tenant: str | None, recipient: RecipientPublicKey | None
 ) -> dict[str, list[dict[str, Any]]]:
     """Return the file's sections, without default values. Only a ``recipient`` gets secrets."""
     sections: dict[str, list[dict[str, Any]]] = {name: [] for name in FIELD_KINDS_BY_SECTION}
-    for section, fields in _read_subscriptions(ctx, tenant, recipient):
+    for section, fields in _export_subscriptions(ctx, tenant, recipient):
         sections[section].append(fields)
     for id_, limits in snapshot.all_tenant_settings(ctx.conn).items():
         if tenant in (None, id_):
@@ -57,8 +57,8 @@ def read_sections(
     return sections
 
 
-def _read_subscriptions(
-    ctx: Context, tenant: str | None, recipient: Recipient | None
+def _export_subscriptions(
+    ctx: Context, tenant: str | None, recipient: RecipientPublicKey | None
 ) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield each subscription's section and fields, with an id only if its name is not unique."""
     keyring = ctx.endpoint_keyring if recipient else None
@@ -79,10 +79,12 @@ def _read_subscriptions(
         yield section_for_event_types(sub.event_types), fields
 
 
-def _export_source(ctx: Context, source: Source, recipient: Recipient | None) -> dict[str, Any]:
+def _export_source(
+    ctx: Context, source: Source, recipient: RecipientPublicKey | None
+) -> dict[str, Any]:
     fields: dict[str, Any] = {
         "name": source.name,
-        "url": MASK,
+        "url": MASKED_VALUE,
         "schema": source.schema,
         "keep_seconds": source.keep_seconds,
     }
@@ -100,13 +102,13 @@ def _export_subscription(
 ) -> dict[str, Any]:
     defaults = asdict(SubscriptionOptions(name=""))
     if section_for_event_types(sub.event_types) == "alerts":
-        defaults["event_types"] = (ALERT_EVENT_GLOB,)
+        defaults["event_types"] = (ALERT_EVENT_TYPE_GLOB,)
     if sub.retry_preset:
         defaults["max_attempts"] = sub.max_attempts
     terms = {name: getattr(sub, name) for name in OPTIONS} | {"retry_preset": None}
     leading_fields = {"name": sub.name, "tenant": sub.tenant, "url": sub.endpoint_masked}
     fields = _without_defaults(leading_fields | terms, defaults)
-    # read_spec applies the default retry preset unless one of these fields is given.
+    # parse_subscription_spec applies the default retry preset unless one of these fields is given.
     own_retry_fields = fields.keys() & {
         "max_attempts",
         "backoff_base_seconds",
@@ -125,7 +127,7 @@ def _export_subscription(
         flag = "turned_off" if sub.off_at else "paused"
         fields[flag] = True
     if sub.header_names:
-        fields["headers"] = dict.fromkeys(sub.header_names, MASK)
+        fields["headers"] = dict.fromkeys(sub.header_names, MASKED_VALUE)
     if sub.oauth2:
         client = {
             name: sub.oauth2.get(name) for name in FIELD_KINDS_BY_SECTION["subscriptions"]["oauth2"]
@@ -133,7 +135,7 @@ def _export_subscription(
         client["parameters"] = _without_defaults(client["parameters"] or {}, {}) or None
         fields["oauth2"] = _without_defaults(client, {"client_auth": "basic"})
     if sub.certificate_expires_at:
-        fields["client_certificate"] = MASK
+        fields["client_certificate"] = MASKED_VALUE
     return fields
 
 
@@ -144,7 +146,7 @@ def _overrides_of_defaults(
     overrides: dict[str, Any] = {}
     signature_fields = {name: fields[name] for name in signing.SIGNATURE_FIELDS if name in fields}
     if (
-        signing.read_signature(conventions.fill_signature_defaults(signature_fields))
+        signing.signature_from_fields(conventions.fill_signature_defaults(signature_fields))
         != sub.signature
     ):
         overrides["signature_scheme"] = sub.signature_scheme
@@ -161,7 +163,7 @@ def _overrides_of_defaults(
 
 
 def _seal_secret_fields(
-    fields: dict[str, Any], secrets: Secrets, seal: Callable[[str], str]
+    fields: dict[str, Any], secrets: SubscriptionSecrets, seal: Callable[[str], str]
 ) -> None:
     def seal_unless_public(text: str, shown: object = None) -> object:
         return text if text == shown else {"sealed": seal(text)}
@@ -210,16 +212,16 @@ class _YamlDumper(yaml.SafeDumper):
             style = '"'
         elif "\n" in text:
             style = "|"
-        elif to_plain_values(LocatedScalar(text, 0, is_plain=True)) != text:
+        elif strip_line_numbers(ScalarWithLine(text, 0, is_plain=True)) != text:
             style = "'"
         return self.represent_scalar("tag:yaml.org,2002:str", text, style)
 
-    def represent_short_list(self, items: tuple[object, ...]) -> yaml.Node:
+    def represent_inline_list(self, items: tuple[object, ...]) -> yaml.Node:
         return self.represent_sequence("tag:yaml.org,2002:seq", items, flow_style=True)
 
 
 _YamlDumper.add_representer(str, _YamlDumper.represent_text)
-_YamlDumper.add_representer(tuple, _YamlDumper.represent_short_list)
+_YamlDumper.add_representer(tuple, _YamlDumper.represent_inline_list)
 
 
 def dump_yaml(sections: object) -> bytes:

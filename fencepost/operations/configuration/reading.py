@@ -11,16 +11,16 @@ from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from fencepost.catalogue.importing.parsing import (
-    LocatedScalar,
     ParseError,
+    ScalarWithLine,
     decode_unicode,
     parse_with_line_numbers,
-    to_plain_values,
+    strip_line_numbers,
 )
 from fencepost.errors import FencepostError, SettingsError
 from fencepost.files import read_at_most
 from fencepost.settings import table
-from fencepost.subscriptions.credentials import MASK, MAX_CREDENTIAL_FILE_BYTES
+from fencepost.subscriptions.credentials import MASKED_VALUE, MAX_CREDENTIAL_FILE_BYTES
 from fencepost.subscriptions.options import OPTIONS
 from fencepost.subscriptions.spec import WRITABLE_FIELDS
 from fencepost.text import escape_to_one_line
@@ -69,7 +69,7 @@ _NEEDS_QUOTES_PATTERN: Final = re.compile(
     r"""(?<!\S)\#.*|"[^"]*"|'[^']*'"""  # comments and quoted text, which stay unchanged
     r"""|(?P<value>(?<![^\s\[,])(?:\*(?:\.[\w.*-]*)?(?![\w-])|[^\s\[\]{},"']*\$\{[^{}]*\}[^\s\]},]*))"""
 )
-_COMMON_MISTAKES: Final = {
+_ADVICE_BY_YAML_MISTAKE: Final = {
     r"^[ -]*\t": "YAML does not allow tabs here; indent with spaces",
     r"^[ -]*(\w+:)?\xa0": "this line has a no-break space; type an ordinary one",
     r"^```": "remove this line, which belongs to Markdown",
@@ -86,7 +86,7 @@ class _AlreadyReportedError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class SectionEntry:
     """One list item in a section. ``lines`` has each key's line number, even for invalid values."""
 
     line: int
@@ -95,27 +95,27 @@ class Entry:
 
 
 class ConfigFile:
-    """A configuration file. Call ``check`` before relying on its ``sections``.
+    """A configuration file. Call ``raise_if_problems`` before relying on its ``sections``.
 
     References to other files are relative to ``folder``.
     """
 
     def __init__(self, data: bytes, name: str, folder: Path, unseal: Callable[[str], str]) -> None:
-        self.sections: dict[str, list[Entry]] = {}
+        self.sections: dict[str, list[SectionEntry]] = {}
         # The name or id, and the tenant, of each object in the section x-left-out.
-        self.left_out: set[tuple[str, str | None]] = set()
+        self.not_imported: set[tuple[str, str | None]] = set()
         self._name = name
         self._folder = folder
         self._unseal = unseal
         self._problems: set[tuple[int, str]] = set()
         self._lines: list[str] = []
-        self._read(self._parse(data))
+        self._read_sections(self._parse_yaml(data))
 
-    def report(self, line: int, problem: object) -> None:
+    def report_problem(self, line: int, problem: object) -> None:
         """Record a problem on a line of the file, to be raised later with all other problems."""
         self._problems.add((line, escape_to_one_line(str(problem))))
 
-    def check(self) -> None:
+    def raise_if_problems(self) -> None:
         """Raise a SettingsError with every problem so far, if there is any."""
         if self._problems:
             raise self._error_listing_problems()
@@ -128,26 +128,26 @@ class ConfigFile:
         summary = f"{count} {noun}; nothing was changed"
         return SettingsError("\n".join([*lines, summary]))
 
-    def _stop(self, line: int, problem: str) -> NoReturn:
-        self.report(line, problem)
+    def _raise_fatal_problem(self, line: int, problem: str) -> NoReturn:
+        self.report_problem(line, problem)
         raise self._error_listing_problems() from None
 
-    def _refuse(self, line: int, problem: object) -> _AlreadyReportedError:
-        self.report(line, problem)
+    def _report_invalid_value(self, line: int, problem: object) -> _AlreadyReportedError:
+        self.report_problem(line, problem)
         return _AlreadyReportedError()
 
-    def _parse(self, data: bytes) -> object:
+    def _parse_yaml(self, data: bytes) -> object:
         """Parse the file, reporting and repairing common mistakes so as to find later errors."""
         if len(data) > MAX_CONFIG_FILE_BYTES:
-            self._stop(1, "the file is larger than 64 MB; split it into several")
+            self._raise_fatal_problem(1, "the file is larger than 64 MB; split it into several")
         try:
             self._lines = re.split(r"\r\n?|\n", decode_unicode(data))
         except ParseError as error:
-            self._stop(error.line, error.problem)
+            self._raise_fatal_problem(error.line, error.problem)
         repairs: dict[int, str] = {}
         while True:
             try:
-                document = parse_with_line_numbers("\n".join(self._lines), self.report)
+                document = parse_with_line_numbers("\n".join(self._lines), self.report_problem)
             except ParseError as error:
                 line = min(error.line, len(self._lines))
                 is_hopeless = line in repairs or len(repairs) == _MAX_YAML_REPAIRS
@@ -155,7 +155,7 @@ class ConfigFile:
                 if not advice:
                     repairs.pop(line, None)  # repairing this line did not help
                     self._problems.update(repairs.items())
-                    self._stop(*self._explain_yaml_error(line, error.problem))
+                    self._raise_fatal_problem(*self._explain_yaml_error(line, error.problem))
                 repairs[line] = escape_to_one_line(advice)
             else:
                 self._problems.update(repairs.items())
@@ -170,7 +170,9 @@ class ConfigFile:
             opening_brackets = sum(map(expression.count, "{[("))
             closing_brackets = sum(map(expression.count, ")]}"))
             if opening_brackets > closing_brackets:
-                self._stop(line, f"write `{name}: |`, and indent the expression below it")
+                self._raise_fatal_problem(
+                    line, f"write `{name}: |`, and indent the expression below it"
+                )
             fixed = "{}: '{}'".format(name, expression.replace("'", "''"))
             self._lines[line - 1] = indent + fixed
             return f"YAML needs quotes around this expression; write {fixed}"
@@ -185,68 +187,80 @@ class ConfigFile:
         if not problem.startswith("invalid YAML"):
             return line, problem
         for number in (line, max(1, line - 1)):  # the parser may report a mistake a line late
-            for pattern, advice in _COMMON_MISTAKES.items():
+            for pattern, advice in _ADVICE_BY_YAML_MISTAKE.items():
                 if re.search(pattern, self._lines[number - 1]):
                     return number, advice
         return line, f"{problem}; check the indentation, colons and quotes here and just above"
 
-    def _read(self, document: object) -> None:
+    def _read_sections(self, document: object) -> None:
         if not isinstance(document, dict):
             example = "subscriptions: [{name: billing, url: https://example.com/hooks}]"
-            self.report(1, f"expected sections such as {example}")
+            self.report_problem(1, f"expected sections such as {example}")
             return
         for key, items in document.items():
             if key == NOT_IMPORTED_SECTION and isinstance(items, list):
-                self.left_out = {_name_and_tenant(item) for item in items if isinstance(item, dict)}
+                self.not_imported = {
+                    _name_and_tenant(item) for item in items if isinstance(item, dict)
+                }
             if key.startswith("x-"):  # x- sections are ignored, so they can hold YAML anchors
                 continue
             if key not in FIELD_KINDS_BY_SECTION:
-                self.report(key.line, _unknown_key_message("section", key, FIELD_KINDS_BY_SECTION))
+                self.report_problem(
+                    key.line, _unknown_key_message("section", key, FIELD_KINDS_BY_SECTION)
+                )
             elif not isinstance(items, list):
-                self.report(key.line, f"{key} must be a list: begin each item with -, or write []")
+                self.report_problem(
+                    key.line, f"{key} must be a list: begin each item with -, or write []"
+                )
             else:
                 entries = (self._parse_entry(key, item) for item in items)
                 self.sections[str(key)] = [entry for entry in entries if entry]
 
-    def _parse_entry(self, section: LocatedScalar, item: object) -> Entry | None:
+    def _parse_entry(self, section: ScalarWithLine, item: object) -> SectionEntry | None:
         kinds = FIELD_KINDS_BY_SECTION[section]
         identifying_field = next(iter(kinds))
         if not isinstance(item, dict) or not item:
             line = getattr(item, "line", section.line)
-            self.report(
+            self.report_problem(
                 line, f"each item of {section} needs fields, such as `{identifying_field}: …`"
             )
             return None
         lines = {str(key): key.line for key in item}
         line = lines.get(identifying_field, max(lines.values()))
-        return Entry(line, self._fields(item, kinds), lines)
+        return SectionEntry(line, self._parse_fields(item, kinds), lines)
 
-    def _fields(
-        self, raw_fields: Mapping[LocatedScalar, object], kinds: Mapping[str, Any]
+    def _parse_fields(
+        self, raw_fields: Mapping[ScalarWithLine, object], kinds: Mapping[str, Any]
     ) -> dict[str, Any]:
         fields = {}
         for key, value in raw_fields.items():
             try:
                 if key not in kinds:
-                    self.report(key.line, _unknown_key_message("field", key, kinds))
-                elif _is_left_blank(key, self._expand_if_scalar(value, kinds[key]), kinds[key]):
-                    self.report(key.line, f"{key} is blank; give it a value, or remove the field")
+                    self.report_problem(key.line, _unknown_key_message("field", key, kinds))
+                elif _is_left_blank(key, self._expand_env_if_scalar(value, kinds[key]), kinds[key]):
+                    self.report_problem(
+                        key.line, f"{key} is blank; give it a value, or remove the field"
+                    )
                 else:
                     fields[str(key)] = self._parse_value(key, value, kinds[key])
             except _AlreadyReportedError:
                 continue
         return fields
 
-    def _expand_if_scalar(self, value: object, kind: object) -> object:
-        if kind == "json" or not isinstance(value, LocatedScalar):
+    def _expand_env_if_scalar(self, value: object, kind: object) -> object:
+        if kind == "json" or not isinstance(value, ScalarWithLine):
             return value
-        return LocatedScalar(self._expand_env_variables(value), value.line, is_plain=value.is_plain)
+        return ScalarWithLine(
+            self._expand_env_variables(value), value.line, is_plain=value.is_plain
+        )
 
     def _parse_value(
-        self, key: LocatedScalar, value: object, kind: str | Mapping[str, str]
+        self, key: ScalarWithLine, value: object, kind: str | Mapping[str, str]
     ) -> object:
-        if kind == "json" or (isinstance(value, LocatedScalar) and to_plain_values(value) is None):
-            return to_plain_values(value)
+        if kind == "json" or (
+            isinstance(value, ScalarWithLine) and strip_line_numbers(value) is None
+        ):
+            return strip_line_numbers(value)
         if kind == "headers" or not isinstance(kind, str):
             return self._parse_mapping(key, value, kind)
         if kind in {"texts", "numbers"}:
@@ -254,46 +268,50 @@ class ConfigFile:
             return [self._parse_value(key, item, kind.removesuffix("s")) for item in items]
         if reference := _parse_value_reference(value, kind):
             return self._read_from_env_or_file(*reference)
-        if not isinstance(value, LocatedScalar):
+        if not isinstance(value, ScalarWithLine):
             raise self._not_scalar_error(key, kind)
         text = self._expand_env_variables(value)
         if kind == "number":
-            return to_plain_values(LocatedScalar(text, value.line, is_plain=True))
+            return strip_line_numbers(ScalarWithLine(text, value.line, is_plain=True))
         return _BOOLEAN_BY_WORD.get(text.lower(), text or None) if kind == "flag" else text
 
     def _parse_mapping(
-        self, key: LocatedScalar, value: object, kind: str | Mapping[str, str]
+        self, key: ScalarWithLine, value: object, kind: str | Mapping[str, str]
     ) -> object:
-        if key == "client_certificate" and value == MASK:
-            return MASK
+        if key == "client_certificate" and value == MASKED_VALUE:
+            return MASKED_VALUE
         if not isinstance(value, dict):
             names = "names and values" if isinstance(kind, str) else ", ".join(kind)
-            raise self._refuse(key.line, f"{key} must be a mapping of {names}")
+            raise self._report_invalid_value(key.line, f"{key} must be a mapping of {names}")
         kinds = dict.fromkeys(value, "secret") if isinstance(kind, str) else kind
-        fields = self._fields(value, kinds)
+        fields = self._parse_fields(value, kinds)
         if len(fields) < len(value):
             raise _AlreadyReportedError
         return fields
 
-    def _not_scalar_error(self, key: LocatedScalar, kind: str) -> _AlreadyReportedError:
+    def _not_scalar_error(self, key: ScalarWithLine, kind: str) -> _AlreadyReportedError:
         if kind == "secret":
             forms = "text, {file: PATH}, {env: VARIABLE} or {sealed: …}"
-            return self._refuse(key.line, f"{key} must be {forms}")
+            return self._report_invalid_value(key.line, f"{key} must be {forms}")
         if kind != "expression":
-            return self._refuse(key.line, f"{key}: expected a single value, not a list or mapping")
+            return self._report_invalid_value(
+                key.line, f"{key}: expected a single value, not a list or mapping"
+            )
         advice = None
         if _EXPRESSION_LINE_PATTERN.match(self._lines[key.line - 1]):
             advice = self._add_missing_quotes(key.line)
-        return self._refuse(key.line, advice or f"{key} must be text: put it in single quotes")
+        return self._report_invalid_value(
+            key.line, advice or f"{key} must be text: put it in single quotes"
+        )
 
-    def _expand_env_variables(self, text: LocatedScalar) -> str:
+    def _expand_env_variables(self, text: ScalarWithLine) -> str:
         def expand_match(match: re.Match[str]) -> str:
             name, default = match.groups()
             if match[0] == "$${":
                 return "${"
             if name is None:
                 forms = "${NAME} or ${NAME:-default}, or $${ for the characters themselves"
-                raise self._refuse(text.line, f"write a variable as {forms}")
+                raise self._report_invalid_value(text.line, f"write a variable as {forms}")
             if default is not None:
                 return os.environ.get(name) or default
             return self._read_env_variable(name, text.line, f", or give a default: ${{{name}:-…}}")
@@ -304,18 +322,24 @@ class ConfigFile:
         if value := os.environ.get(name):
             return value
         state = "empty" if name in os.environ else "not set"  # CI turns a missing secret into ""
-        raise self._refuse(line, f"the variable {name} is {state}; set it{advice}")
+        raise self._report_invalid_value(line, f"the variable {name} is {state}; set it{advice}")
 
-    def _read_from_env_or_file(self, source: str, value: LocatedScalar) -> str:
+    def _read_from_env_or_file(self, source: str, value: ScalarWithLine) -> str:
         if source == "env":
             if not re.fullmatch(r"[A-Za-z_]\w*", value):
-                raise self._refuse(value.line, "env takes a variable's name, without $ or braces")
+                raise self._report_invalid_value(
+                    value.line, "env takes a variable's name, without $ or braces"
+                )
             return self._read_env_variable(value, value.line).strip()
         text = self._expand_env_variables(value)
         try:
-            return self._unseal(text) if source == "sealed" else read_text(self._folder / text)
+            return (
+                self._unseal(text)
+                if source == "sealed"
+                else read_referenced_file(self._folder / text)
+            )
         except (ValueError, FencepostError) as error:
-            raise self._refuse(value.line, error) from None
+            raise self._report_invalid_value(value.line, error) from None
 
 
 def _is_left_blank(key: str, value: object, kind: object) -> bool:
@@ -323,12 +347,12 @@ def _is_left_blank(key: str, value: object, kind: object) -> bool:
 
     Using the default instead would send too much: other tenants' events, all types, or unfiltered.
     """
-    if not isinstance(value, LocatedScalar) or value.strip() or key in _FIELDS_ALLOWING_BLANK:
+    if not isinstance(value, ScalarWithLine) or value.strip() or key in _FIELDS_ALLOWING_BLANK:
         return False
     return value.is_plain or kind in ("expression", "number", "flag")
 
 
-def read_text(path: Path) -> str:
+def read_referenced_file(path: Path) -> str:
     """Read a secret or an expression from a file in any supported encoding, or raise ValueError."""
     try:
         with path.open("rb") as file:
@@ -355,12 +379,12 @@ def _unknown_key_message(noun: str, key: str, known_keys: Iterable[str]) -> str:
     return f"there is no {noun} {key[:40]!r}; {fix}"
 
 
-def _parse_value_reference(value: object, kind: str) -> tuple[str, LocatedScalar] | None:
+def _parse_value_reference(value: object, kind: str) -> tuple[str, ScalarWithLine] | None:
     """Return the key and value of a reference such as ``{file: PATH}``, if ``kind`` allows one."""
     if kind not in {"secret", "expression", "document"} or not isinstance(value, dict):
         return None
     allowed_sources = ("file", "env", "sealed") if kind == "secret" else ("file",)
     for source in allowed_sources:
-        if value.keys() == {source} and isinstance(value[source], LocatedScalar):
+        if value.keys() == {source} and isinstance(value[source], ScalarWithLine):
             return source, value[source]
     return None

@@ -24,14 +24,14 @@ _KEY_VALUE_LIST_PATTERN: Final = re.compile(
 )
 _LIST_OR_MAP_SYNTAX_PATTERN: Final = re.compile(r"""[][{}"'=]|^---""")
 _NULL_SPELLINGS: Final = frozenset({"", "~", "null", "NULL", "nil", "None"})
-_MAX_YAML_LENGTH: Final = 100_000
+_MAX_YAML_CELL_LENGTH: Final = 100_000
 
 
 class AmbiguousCellError(ValueError):
     """A cell is ambiguous. The message quotes no secret."""
 
 
-class _TextLoader(yaml.BaseLoader):
+class _StringOnlyYamlLoader(yaml.BaseLoader):
     """A YAML loader that reads every scalar as a string, except null."""
 
     def construct_scalar(self, node: yaml.ScalarNode) -> Any:  # noqa: ANN401
@@ -109,7 +109,7 @@ def _parse_cell(text: str) -> object:
         return {name: value.strip('"') for name, value in re.findall(_KEY_VALUE_PATTERN, text)}
     if _LIST_PATTERN.fullmatch(text) and not re.search(r": |=>|[\"']:", text):
         return list(map(_parse_list_item, re.findall(_LIST_ITEM_PATTERN, text[1:-1])))
-    if text.startswith(("---", "{")) and len(text) <= _MAX_YAML_LENGTH:
+    if text.startswith(("---", "{")) and len(text) <= _MAX_YAML_CELL_LENGTH:
         with suppress(yaml.YAMLError, RecursionError):
-            return yaml.load(text, _TextLoader)  # noqa: S506 - this loader builds no objects
+            return yaml.load(text, _StringOnlyYamlLoader)  # noqa: S506 - this loader builds no objects
     return text

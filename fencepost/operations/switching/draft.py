@@ -11,17 +11,17 @@ from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import unquote_to_bytes, urlsplit
 
-from fencepost.catalogue.entries import check_fields
+from fencepost.catalogue.entries import check_event_type_fields
 from fencepost.errors import InvalidInputError
 from fencepost.events import JSON_CONTENT_TYPE, check_tenant
 from fencepost.operations.configuration.exporting import dump_yaml
 from fencepost.operations.configuration.reading import NOT_IMPORTED_SECTION
-from fencepost.operations.subscriptions import host_of
+from fencepost.operations.subscriptions import host_of_url
 from fencepost.settings import Settings
-from fencepost.subscriptions.credentials import MASK
-from fencepost.subscriptions.options import MAX_NAME_LENGTH
-from fencepost.subscriptions.signing import Signature
-from fencepost.subscriptions.spec import read_spec
+from fencepost.subscriptions.credentials import MASKED_VALUE
+from fencepost.subscriptions.options import MAX_SUBSCRIPTION_NAME_LENGTH
+from fencepost.subscriptions.signing import SignatureFormat
+from fencepost.subscriptions.spec import parse_subscription_spec
 
 _FILE_HEADER_COMMENT: Final = """\
 # Made by `fencepost import`, for `fencepost apply`. Keep it like a password: it has secrets.
@@ -29,16 +29,16 @@ _FILE_HEADER_COMMENT: Final = """\
 # delete `from` and `why`, and put it in its section.
 """
 _INACTIVE_STATE_FIELDS: Final = ("paused", "turned_off")
-_NOW_PAUSED_NOTE: Final = (
+_IMPORTED_AS_PAUSED_NOTE: Final = (
     "disabled endpoints, now paused (a pause keeps events, and sends them on resuming; to keep"
     " none, pass --disabled-as-off)"
 )
-_ENTRIES_PER_DUMP: Final = 200  # write YAML in batches: PyYAML holds a whole dump in memory
+_ENTRIES_PER_YAML_DUMP: Final = 200  # write YAML in batches: PyYAML holds a whole dump in memory
 
-Entry = dict[str, Any]
+ConfigEntry = dict[str, Any]
 
 
-class Draft:
+class ConfigFileDraft:
     """A configuration file being built. Each entry is checked as ``apply`` will check it.
 
     Attributes:
@@ -50,22 +50,24 @@ class Draft:
     def __init__(self, settings: Settings, *, disabled_as_off: bool = False) -> None:
         self._disabled_as_off = disabled_as_off
         names = (NOT_IMPORTED_SECTION, "event_types", "subscriptions")
-        self.sections: dict[str, list[Entry]] = {name: [] for name in names}
+        self.sections: dict[str, list[ConfigEntry]] = {name: [] for name in names}
         self.notes: Counter[str] = Counter()
-        self.signatures: Counter[Signature] = Counter()
-        self._rules = settings.endpoint_rules
+        self.signatures: Counter[SignatureFormat] = Counter()
+        self._endpoint_rules = settings.endpoint_rules
         self._conventions = settings.conventions
-        self._names: Counter[tuple[str | None, str]] = Counter()
+        self._name_counts: Counter[tuple[str | None, str]] = Counter()
 
-    def leave_out(self, source: str, why: str, fields: Mapping[str, Any]) -> None:
+    def record_not_imported(self, source: str, why: str, fields: Mapping[str, Any]) -> None:
         """List an item that cannot be imported, with the reason."""
         self.sections[NOT_IMPORTED_SECTION].append({"from": source, "why": why, **fields})
 
-    def add_event_type(self, source: str, fields: Entry) -> None:
+    def add_event_type(self, source: str, fields: ConfigEntry) -> None:
         """Add an event type's description."""
-        self._add("event_types", source, fields, lambda: check_fields(fields))
+        self._add_if_valid("event_types", source, fields, lambda: check_event_type_fields(fields))
 
-    def add_endpoint(self, source: str, fields: Entry, *, obstacle: str | None = None) -> None:
+    def add_endpoint(
+        self, source: str, fields: ConfigEntry, *, obstacle: str | None = None
+    ) -> None:
         """Add a subscription, or list it as left out if it is invalid or ``obstacle`` is given."""
         set_fields = _move_to_dedicated_fields(
             {name: value for name, value in fields.items() if value is not None}
@@ -73,7 +75,7 @@ class Draft:
         if self._disabled_as_off and "paused" in set_fields:
             set_fields |= {"turned_off": set_fields["paused"], "paused": False}
         entry = {
-            "name": self._name(set_fields),
+            "name": self._make_unique_name(set_fields),
             **{k: v for k, v in set_fields.items() if k != "name"},
         }
 
@@ -84,28 +86,30 @@ class Draft:
                 name: value for name, value in entry.items() if name not in _INACTIVE_STATE_FIELDS
             }
             self.signatures[
-                read_spec(spec_fields, self._rules, self._conventions).terms.signature
+                parse_subscription_spec(
+                    spec_fields, self._endpoint_rules, self._conventions
+                ).terms.signature
             ] += 1
 
         if obstacle:
-            self.leave_out(source, obstacle, entry)
-        elif not self._add("subscriptions", source, entry, validate_entry):
+            self.record_not_imported(source, obstacle, entry)
+        elif not self._add_if_valid("subscriptions", source, entry, validate_entry):
             self.notes["disabled endpoints, now turned off"] += bool(entry.get("turned_off"))
-            self.notes[_NOW_PAUSED_NOTE] += bool(entry.get("paused"))
+            self.notes[_IMPORTED_AS_PAUSED_NOTE] += bool(entry.get("paused"))
 
-    def _add(
-        self, section: str, source: str, fields: Entry, check: Callable[[], object]
+    def _add_if_valid(
+        self, section: str, source: str, fields: ConfigEntry, check: Callable[[], object]
     ) -> str | None:
         try:
             check()
         except InvalidInputError as error:
             why = str(error) if error.field in str(error) else f"{error.field}: {error}"
-            self.leave_out(source, why, fields)
+            self.record_not_imported(source, why, fields)
             return why
         self.sections[section].append(fields)
         return None
 
-    def _name(self, fields: Entry) -> str:
+    def _make_unique_name(self, fields: ConfigEntry) -> str:
         """Name a subscription: its given name or else its host, followed by a digest of its URL.
 
         ``apply`` matches by name. So that another import finds the same subscription, the name
@@ -114,32 +118,32 @@ class Draft:
         url = str(fields.get("url"))
         printable = (char if char.isprintable() else " " for char in fields.get("name", ""))
         words = "".join(printable).split()
-        label = (" ".join(words) or host_of(url))[: MAX_NAME_LENGTH - 20].strip()
+        label = (" ".join(words) or host_of_url(url))[: MAX_SUBSCRIPTION_NAME_LENGTH - 20].strip()
         digest = hashlib.sha256(url.encode(errors="replace")).hexdigest()[:6]
         base_name = name = f"{label} {digest}"
         tenant = fields.get("tenant")
-        while self._names[tenant, name]:
-            self._names[tenant, base_name] += 1
-            name = f"{base_name} ({self._names[tenant, base_name]})"
-        self._names[tenant, name] = 1
+        while self._name_counts[tenant, name]:
+            self._name_counts[tenant, base_name] += 1
+            name = f"{base_name} ({self._name_counts[tenant, base_name]})"
+        self._name_counts[tenant, name] = 1
         return name
 
-    def write(self, seal: Callable[[str], str] | None = None) -> Iterator[bytes]:
+    def yaml_chunks(self, seal: Callable[[str], str] | None = None) -> Iterator[bytes]:
         """Yield the configuration file in chunks. With ``seal``, its secrets are encrypted."""
         yield _FILE_HEADER_COMMENT.encode()
         for name, entries in self.sections.items():
             # Omit an empty section: with --prune, it would remove every object of its kind.
             if entries:
                 yield f"\n{name}:\n".encode()
-            for start in range(0, len(entries), _ENTRIES_PER_DUMP):
+            for start in range(0, len(entries), _ENTRIES_PER_YAML_DUMP):
                 batch = [
                     _format_entry_for_file(entry, seal)
-                    for entry in entries[start : start + _ENTRIES_PER_DUMP]
+                    for entry in entries[start : start + _ENTRIES_PER_YAML_DUMP]
                 ]
                 yield textwrap.indent(dump_yaml(batch).decode(), "  ").encode()
 
 
-def _move_to_dedicated_fields(fields: Entry) -> Entry:
+def _move_to_dedicated_fields(fields: ConfigEntry) -> ConfigEntry:
     """Move a URL's credentials and reserved headers to the fields that Fencepost has for them."""
     headers = dict(fields.pop("headers", {}))
     with suppress(ValueError):  # an invalid URL is reported later, by validation
@@ -160,9 +164,9 @@ def _move_to_dedicated_fields(fields: Entry) -> Entry:
     return fields
 
 
-def _format_entry_for_file(entry: Entry, seal: Callable[[str], str] | None) -> Entry:
+def _format_entry_for_file(entry: ConfigEntry, seal: Callable[[str], str] | None) -> ConfigEntry:
     def format_value(value: object, *, is_secret: bool = False) -> object:
-        if isinstance(value, str) and is_secret and seal and value != MASK:
+        if isinstance(value, str) and is_secret and seal and value != MASKED_VALUE:
             return {"sealed": seal(value)}
         if isinstance(value, list):
             return tuple(map(format_value, value))

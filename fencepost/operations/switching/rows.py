@@ -19,7 +19,7 @@ _NEEDLESSLY_QUOTED_CELL_PATTERN: Final = re.compile(r'(^|\t)"[^\s",;]+"(\t|\r?$)
 _BACKSLASH_ESCAPE_PATTERN: Final = re.compile(r"\\(.)", re.DOTALL)
 
 
-def read_text(data: bytes) -> str:
+def decode_table_file(data: bytes) -> str:
     """Return a file's text, or raise SettingsError."""
     try:
         return decode_unicode(data)
@@ -29,7 +29,7 @@ def read_text(data: bytes) -> str:
         raise SettingsError(str(error)) from None
 
 
-def read_rows(
+def read_delimited_rows(
     text: str, delimiter: str, *, is_strict: bool = False
 ) -> Iterator[tuple[int, list[str]]]:
     """Yield each row's first line number and its raw cells."""
@@ -72,7 +72,7 @@ def _without_padding(cell: str, continues: bool) -> str:  # noqa: FBT001
 
 
 def split_lines(text: str) -> list[str]:
-    """Split text into lines, so that the line numbers agree with those of ``read_rows``."""
+    """Split text into lines, with the same line numbers as ``read_delimited_rows``."""
     return re.split(r"\r\n?|\n", text)
 
 
@@ -112,7 +112,7 @@ def has_literal_quotes(text: str) -> bool:
     it, or all text.
     """
     try:
-        rows = list(read_rows(text, "\t", is_strict=True))
+        rows = list(read_delimited_rows(text, "\t", is_strict=True))
     except SettingsError:
         return True
     # Quotes in two different rows would make one cell of everything between them.

@@ -10,11 +10,11 @@ from http import HTTPStatus
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
-from fencepost.client.svix import CONNECTIONS, Svix, SvixError
-from fencepost.operations.switching.draft import Draft
-from fencepost.subscriptions.credentials import MASK
+from fencepost.client.svix import MAX_HTTP_CONNECTIONS, SvixClient, SvixError
+from fencepost.operations.switching.draft import ConfigFileDraft
+from fencepost.subscriptions.credentials import MASKED_VALUE
 
-_Object = dict[str, Any]
+_JsonObject = dict[str, Any]
 
 _SVIX_COMPATIBLE_OPTIONS: Final = {
     "signature_scheme": "svix",
@@ -29,13 +29,13 @@ _NO_SUCH_ROUTE_STATUSES: Final = (
     HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED,
 )  # fmt: skip
 _ACCESS_DENIED_STATUSES: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
-_HIDDEN_WARNING_TEMPLATE: Final = (
+_HIDDEN_BY_SVIX_TEMPLATE: Final = (
     "warning: unless this is Svix's open source server, which has none, check in Svix the {}"
 )
-_HIDDEN_CREDENTIALS_WARNING: Final = _HIDDEN_WARNING_TEMPLATE.format(
+_HIDDEN_CREDENTIALS_WARNING: Final = _HIDDEN_BY_SVIX_TEMPLATE.format(
     "endpoints of which it hides any OAuth, mTLS or CA"
 )
-_HIDDEN_SINKS_WARNING: Final = _HIDDEN_WARNING_TEMPLATE.format(
+_HIDDEN_SINKS_WARNING: Final = _HIDDEN_BY_SVIX_TEMPLATE.format(
     "applications of which it hides any FIFO or polling endpoint"
 )
 _SKIP_REASON_BY_SINK_TYPE: Final = {
@@ -43,11 +43,11 @@ _SKIP_REASON_BY_SINK_TYPE: Final = {
     " event in each request",
     "pollingEndpoint": "it is a polling endpoint; its customer needs a URL to send to",
 }
-_HARMLESS_FIELDS: Final = frozenset(
+_COMMON_KNOWN_FIELDS: Final = frozenset(
     {"id", "uid", "metadata", "createdAt", "updatedAt", "throttleRate", "rateLimit"}
 )
-_KNOWN_APP_FIELDS: Final = _HARMLESS_FIELDS | {"name"}
-_KNOWN_ENDPOINT_FIELDS: Final = _HARMLESS_FIELDS | {
+_KNOWN_APP_FIELDS: Final = _COMMON_KNOWN_FIELDS | {"name"}
+_KNOWN_ENDPOINT_FIELDS: Final = _COMMON_KNOWN_FIELDS | {
     "url", "description", "disabled", "eventTypes", "filterTypes", "channels", "version",
 }  # fmt: skip
 """The Svix fields that the import understands. Any other field makes it leave an endpoint out."""
@@ -75,28 +75,32 @@ class _Endpoint(NamedTuple):
         credentials: whether it has each type of authentication, or None if Svix does not say.
     """
 
-    app: _Object
-    listed: _Object
+    app: _JsonObject
+    listed: _JsonObject
     secret: str
-    headers: _Object
+    headers: _JsonObject
     has_code: bool
     credentials: Mapping[str, bool | None]
 
 
-def read_svix(
-    svix: Svix, draft: Draft, options: ImportOptions, *, on_progress: Callable[[int], None]
+def import_from_svix(
+    svix: SvixClient,
+    draft: ConfigFileDraft,
+    options: ImportOptions,
+    *,
+    on_progress: Callable[[int], None],
 ) -> None:
     """Add Svix's event types and endpoints to the draft, or raise SvixError.
 
     ``on_progress`` is called with the number of endpoints read so far.
     """
-    pool = ThreadPoolExecutor(CONNECTIONS)
+    pool = ThreadPoolExecutor(MAX_HTTP_CONNECTIONS)
     count = 0
     try:
-        types = svix.pages("event-type", with_content="true", include_archived="true")
+        types = svix.iter_list_pages("event-type", with_content="true", include_archived="true")
         for event_type in chain.from_iterable(types):
             _add_event_type(draft, event_type)
-        for apps in svix.pages("app"):
+        for apps in svix.iter_list_pages("app"):
             for endpoint in _read_endpoints(svix, pool, apps):
                 _add_endpoint(draft, endpoint, options)
                 count += 1
@@ -112,16 +116,20 @@ def read_svix(
 
 
 def _read_endpoints(
-    svix: Svix, pool: ThreadPoolExecutor, apps: list[_Object]
+    svix: SvixClient, pool: ThreadPoolExecutor, apps: list[_JsonObject]
 ) -> Iterator[_Endpoint]:
-    def list_app_endpoints(app: _Object) -> list[tuple[_Object, _Object]]:
+    def list_app_endpoints(app: _JsonObject) -> list[tuple[_JsonObject, _JsonObject]]:
         try:
-            return [(app, one) for page in svix.pages("app", app["id"], "endpoint") for one in page]
+            return [
+                (app, one)
+                for page in svix.iter_list_pages("app", app["id"], "endpoint")
+                for one in page
+            ]
         except SvixError as error:
             _raise_unless_deleted(error)
             return []
 
-    def read_endpoint_details(pair: tuple[_Object, _Object]) -> _Endpoint | None:
+    def read_endpoint_details(pair: tuple[_JsonObject, _JsonObject]) -> _Endpoint | None:
         path = ("app", pair[0]["id"], "endpoint", pair[1]["id"])
         try:
             # Request the transformation first: its 404 may also mean that the endpoint was just
@@ -143,7 +151,7 @@ def _read_endpoints(
     )
 
 
-def _has_credentials(svix: Svix, path: tuple[str, ...]) -> bool | None:
+def _has_credentials(svix: SvixClient, path: tuple[str, ...]) -> bool | None:
     """Return whether an endpoint has OAuth or mTLS, or None if unknown. The API is undocumented."""
     try:
         response = svix.get(*path)
@@ -157,10 +165,10 @@ def _has_credentials(svix: Svix, path: tuple[str, ...]) -> bool | None:
     return bool(response)
 
 
-def _read_sinks(svix: Svix, app: _Object) -> list[_Object] | None:
+def _read_sinks(svix: SvixClient, app: _JsonObject) -> list[_JsonObject] | None:
     """Return an application's FIFO, polling and other destinations. None means unknown."""
     try:
-        return list(chain.from_iterable(svix.pages("app", app["id"], "destination")))
+        return list(chain.from_iterable(svix.iter_list_pages("app", app["id"], "destination")))
     except SvixError as error:
         if error.code == "not_found" or "feature" in error.code:
             return []
@@ -169,13 +177,15 @@ def _read_sinks(svix: Svix, app: _Object) -> list[_Object] | None:
         raise
 
 
-def _record_skipped_sinks(draft: Draft, app: _Object, sinks: list[_Object] | None) -> None:
+def _record_skipped_sinks(
+    draft: ConfigFileDraft, app: _JsonObject, sinks: list[_JsonObject] | None
+) -> None:
     draft.notes[_HIDDEN_SINKS_WARNING] += sinks is None
     for sink in sinks or ():
         why = _SKIP_REASON_BY_SINK_TYPE.get(
             sink["type"], f"it is a destination of the type {sink['type']}"
         )
-        draft.leave_out(f"destination {sink['id']}", why, {"tenant": _tenant_of(app)})
+        draft.record_not_imported(f"destination {sink['id']}", why, {"tenant": _tenant_of_app(app)})
 
 
 def _raise_unless_deleted(error: SvixError) -> None:
@@ -184,7 +194,7 @@ def _raise_unless_deleted(error: SvixError) -> None:
         raise error
 
 
-def _has_transformation(svix: Svix, path: tuple[str, ...]) -> bool:
+def _has_transformation(svix: SvixClient, path: tuple[str, ...]) -> bool:
     """Return whether an endpoint has an enabled transformation. Open source Svix has none."""
     try:
         response = svix.get(*path, "transformation")
@@ -195,7 +205,7 @@ def _has_transformation(svix: Svix, path: tuple[str, ...]) -> bool:
     return bool(response.get("enabled") and response.get("code"))
 
 
-def _add_event_type(draft: Draft, svix_type: _Object) -> None:
+def _add_event_type(draft: ConfigFileDraft, svix_type: _JsonObject) -> None:
     versions = svix_type.get("schemas") or {}
     newest = max(versions, key=lambda version: (len(version), version), default=None)
     fields = {
@@ -212,18 +222,18 @@ def _add_event_type(draft: Draft, svix_type: _Object) -> None:
             "its feature flag hides only the description, but a feature here also withholds the"
             " events; without a description they are still sent"
         )
-        draft.leave_out(source, why, fields)
+        draft.record_not_imported(source, why, fields)
         return
     draft.add_event_type(source, fields)
     draft.notes["archived event types, now deprecated"] += bool(svix_type.get("archived"))
     draft.notes["event types with several schemas, of which the newest moved"] += len(versions) > 1
 
 
-def _tenant_of(app: _Object) -> str:
+def _tenant_of_app(app: _JsonObject) -> str:
     return str(app.get("uid") or app["id"])
 
 
-def _rate_limit_of(svix_object: _Object) -> object:
+def _rate_limit_of(svix_object: _JsonObject) -> object:
     """Return a Svix object's rate limit: ``throttleRate``, or the older field ``rateLimit``."""
     return svix_object.get("throttleRate") or svix_object.get("rateLimit")
 
@@ -240,7 +250,7 @@ def _unknown_fields(endpoint: _Endpoint, ignored: Collection[str]) -> list[str]:
     ]
 
 
-def _add_endpoint(draft: Draft, endpoint: _Endpoint, options: ImportOptions) -> None:
+def _add_endpoint(draft: ConfigFileDraft, endpoint: _Endpoint, options: ImportOptions) -> None:
     endpoint_fields = endpoint.listed
     hidden_headers = endpoint.headers["sensitive"]
     # The field is eventTypes in Svix's SDK 2.x, and filterTypes in 1.x.
@@ -251,12 +261,12 @@ def _add_endpoint(draft: Draft, endpoint: _Endpoint, options: ImportOptions) -> 
         channel_filter = _CHANNEL_FILTER_TEMPLATE.format(json.dumps(sorted(channels)))
     fields = {
         "name": endpoint_fields.get("description") or endpoint_fields.get("uid"),
-        "tenant": _tenant_of(endpoint.app),
+        "tenant": _tenant_of_app(endpoint.app),
         "url": endpoint_fields["url"],
         "secret": endpoint.secret,
         "event_types": types if types is None else sorted(types),
         "filter": channel_filter,
-        "headers": endpoint.headers["headers"] | dict.fromkeys(hidden_headers, MASK),
+        "headers": endpoint.headers["headers"] | dict.fromkeys(hidden_headers, MASKED_VALUE),
         "rate_limit_per_second": _rate_limit_of(endpoint_fields)
         or _rate_limit_of(endpoint.app)
         or None,

@@ -10,16 +10,16 @@ from typing import Any, Final, NamedTuple
 
 from fencepost.errors import SettingsError
 from fencepost.operations.switching import cells as structured
-from fencepost.operations.switching.draft import Draft
+from fencepost.operations.switching.draft import ConfigFileDraft
 from fencepost.operations.switching.rows import (
     clean_cell,
     convert_mariadb_to_csv,
+    decode_table_file,
     escape_literal_quotes,
     has_literal_quotes,
     is_psql_aligned,
+    read_delimited_rows,
     read_psql_aligned_rows,
-    read_rows,
-    read_text,
     split_lines,
 )
 from fencepost.subscriptions.signing import option_applies_to_scheme
@@ -39,7 +39,7 @@ HEADING_PATTERN_BY_FIELD: Final = {
 }
 """For each field, a pattern for its column headings, in lower case and without punctuation."""
 
-_HARMLESS_COLUMN_PATTERN: Final = re.compile(
+_IGNORABLE_COLUMN_PATTERN: Final = re.compile(
     r"(uu)?id|name|description|lockversion|(created|inserted|updated|modified)(at|on|by|byid)?"
     r"|last[a-z]+(at|on)"
 )
@@ -53,13 +53,13 @@ _ACTIVATION_COLUMN_PATTERN: Final = re.compile(
 )
 
 _DELIMITERS: Final = ",;\t|"
-_MAX_TITLE_ROWS: Final = 20
+_HEADING_SEARCH_ROWS: Final = 20
 # Matches psql's line of dashes under the headings, and its footer such as "(3 rows)".
 _DIVIDER_OR_FOOTER_PATTERN: Final = re.compile(r"[-+]*|\(\d+ rows?\)")
 _TRIMMED_SECRETS_WARNING: Final = (
     "warning: aligned output hides a space at the end of a secret, so --csv is safer for these rows"
 )
-_DAMAGE_REASON_BY_PATTERN: Final = {
+_ADVICE_BY_MANGLED_VALUE: Final = {
     r"\d([.,]\d+)?E\+\d+": "a spreadsheet has rounded it; save that column as text",
     r"\d+[.,]0+": "it was saved as a fraction, as pandas does beside a blank; export it as text",
     r"#(NAME\?|VALUE!|REF!|N/A)": "a spreadsheet took it for a formula; save that column as text",
@@ -83,7 +83,7 @@ class ImportOptions(NamedTuple):
     ignored: Collection[str] = ()
 
 
-class _EscapeWarning(NamedTuple):
+class _EscapeSequenceWarning(NamedTuple):
     """A pattern for escape sequences that the exporting program may have added, and a warning."""
 
     pattern: str
@@ -101,11 +101,11 @@ class _Endpoint:
     unread: dict[str, None] = field(default_factory=dict)
 
 
-def read_table(data: bytes, draft: Draft, options: ImportOptions) -> None:
+def import_from_table(data: bytes, draft: ConfigFileDraft, options: ImportOptions) -> None:
     """Add each row to the draft, or raise SettingsError if the file cannot be understood."""
-    text = read_text(data)
+    text = decode_table_file(data)
     delimiter, start, headings = _find_headings(text, options)
-    column_by_field = _find_columns(headings, options)
+    column_by_field = _column_index_by_field(headings, options)
     other_columns = {
         at: each for at, each in enumerate(headings) if at not in column_by_field.values()
     }
@@ -114,14 +114,14 @@ def read_table(data: bytes, draft: Draft, options: ImportOptions) -> None:
     draft.notes[f"columns that were not read ({', '.join(skipped)})"] = len(skipped)
     csv_text, escapes = _convert_to_csv(text, delimiter)
     rows = _read_data_rows(csv_text, delimiter, start, headings, column_by_field)
-    endpoints = _merge_rows(rows, column_by_field, unknown)
+    endpoints = _merge_rows_into_endpoints(rows, column_by_field, unknown)
     may_trim_secrets = is_psql_aligned(text) and "secret" in column_by_field
     draft.notes[_TRIMMED_SECRETS_WARNING] = len(endpoints) if may_trim_secrets else 0
     for endpoint in endpoints:
         _add_endpoint_to_draft(draft, endpoint, options, escapes=escapes)
 
 
-def _merge_rows(
+def _merge_rows_into_endpoints(
     rows: Iterable[tuple[int, list[str]]],
     column_by_field: Mapping[str, int],
     unknown: Mapping[int, str],
@@ -143,20 +143,20 @@ def _merge_rows(
     return list(endpoints.values())
 
 
-def _convert_to_csv(text: str, delimiter: str) -> tuple[str, list[_EscapeWarning]]:
+def _convert_to_csv(text: str, delimiter: str) -> tuple[str, list[_EscapeSequenceWarning]]:
     """Return the text with CSV's quoting, and the warnings for values that stay ambiguous."""
     if converted := convert_mariadb_to_csv(text, delimiter):
         return converted, []
     if is_psql_aligned(text):
         why = "psql may have rewritten it to align it; export with --csv"
-        return text, [_EscapeWarning(r"\\[rx]|\S {2,}\S", why)]
+        return text, [_EscapeSequenceWarning(r"\\[rx]|\S {2,}\S", why)]
     why = "its backslash may be an escape of COPY or INTO OUTFILE; if the file is CSV, it is right"
     if delimiter != "\t":
-        return text, [_EscapeWarning(r"\\\\", why)]
-    warnings = [_EscapeWarning(r"\\", why)]
+        return text, [_EscapeSequenceWarning(r"\\\\", why)]
+    warnings = [_EscapeSequenceWarning(r"\\", why)]
     if has_literal_quotes(text):
         why = "its quotes may or may not belong to the value; export as CSV"
-        warnings.append(_EscapeWarning(r'^"([^"]|"")*"$', why))
+        warnings.append(_EscapeSequenceWarning(r'^"([^"]|"")*"$', why))
         text = escape_literal_quotes(text)
     return text, warnings
 
@@ -168,7 +168,11 @@ def _read_data_rows(
     lines = split_lines(text)
     aligned = is_psql_aligned(text)
     is_padded = any(each != each.strip() for each in lines[start - 1].split(delimiter))
-    rows = read_psql_aligned_rows(text) if aligned else read_rows(text, delimiter, is_strict=True)
+    rows = (
+        read_psql_aligned_rows(text)
+        if aligned
+        else read_delimited_rows(text, delimiter, is_strict=True)
+    )
     for line, raw in rows:
         cells = list(map(clean_cell, raw))
         if (
@@ -242,7 +246,9 @@ def _find_headings(text: str, options: ImportOptions) -> tuple[str, int, list[st
             cells,
         )
         for delimiter in _DELIMITERS
-        for line, cells in islice(read_rows(text[:100_000], delimiter), _MAX_TITLE_ROWS)
+        for line, cells in islice(
+            read_delimited_rows(text[:100_000], delimiter), _HEADING_SEARCH_ROWS
+        )
         if _find_matching_columns("url", cells, options)
     ]
     if not candidates:
@@ -255,7 +261,7 @@ def _find_headings(text: str, options: ImportOptions) -> tuple[str, int, list[st
     return delimiter, -line, list(map(clean_cell, cells))
 
 
-def _find_columns(headings: list[str], options: ImportOptions) -> dict[str, int]:
+def _column_index_by_field(headings: list[str], options: ImportOptions) -> dict[str, int]:
     """Return each field's column index. Raise if a column is ambiguous, or needed and missing."""
     column_by_field = {}
     for name in HEADING_PATTERN_BY_FIELD:
@@ -289,7 +295,7 @@ def _find_unknown_columns(
             raise SettingsError(f"there is no column {heading!r} to ignore")
     # If the user has named a field's column, ignore other columns with that field's usual headings.
     ignored = [
-        _HARMLESS_COLUMN_PATTERN.pattern,
+        _IGNORABLE_COLUMN_PATTERN.pattern,
         *(HEADING_PATTERN_BY_FIELD[name] for name in options.columns),
     ]
     ignored += [re.escape(_normalize_heading(heading)) for heading in options.ignored]
@@ -315,7 +321,11 @@ def _adapt_fields_to_scheme(fields: Mapping[str, Any], scheme: str) -> Mapping[s
 
 
 def _add_endpoint_to_draft(
-    draft: Draft, endpoint: _Endpoint, options: ImportOptions, *, escapes: Sequence[_EscapeWarning]
+    draft: ConfigFileDraft,
+    endpoint: _Endpoint,
+    options: ImportOptions,
+    *,
+    escapes: Sequence[_EscapeSequenceWarning],
 ) -> None:
     row = endpoint.cells
     fields = {
@@ -369,7 +379,7 @@ def _read_is_disabled(row: Mapping[str, str]) -> bool | None:
 
 
 def _reasons_to_distrust_row(
-    endpoint: _Endpoint, escapes: Sequence[_EscapeWarning]
+    endpoint: _Endpoint, escapes: Sequence[_EscapeSequenceWarning]
 ) -> Iterator[str]:
     """Yield the reasons to doubt that a row matches what the old sender really uses."""
     for heading in endpoint.unread:
@@ -381,7 +391,7 @@ def _reasons_to_distrust_row(
     if secret != secret.strip():
         yield "its secret begins or ends with a space; keep that if the receiver has it"
     for name, value in (endpoint.cells | {"event_types": "".join(endpoint.type_cells)}).items():
-        damaged = _DAMAGE_REASON_BY_PATTERN.items() if name in {"tenant", "secret"} else ()
+        damaged = _ADVICE_BY_MANGLED_VALUE.items() if name in {"tenant", "secret"} else ()
         reasons = [why for pattern, why in damaged if re.fullmatch(pattern, value)]
         if name != "name":
             reasons += [why for pattern, why in escapes if re.search(pattern, value)]

@@ -22,15 +22,15 @@ from psycopg import Connection, sql
 from fencepost.access.accounts import (
     CUSTOMER_ROLE,
     CUSTOMER_SCOPES,
-    MAX_HOST_NAME_LENGTH,
+    DEFAULT_PORTAL_LINK_SECONDS,
     MAX_NAME_LENGTH,
-    MAX_TOKEN_DAYS,
-    PORTAL_LINK_SECONDS,
+    MAX_PORTAL_NAME_LENGTH,
+    MAX_TOKEN_LIFETIME_DAYS,
     ROLES,
-    SESSION_SECONDS,
+    SESSION_LIFETIME_SECONDS,
     TOKEN_ROLES,
     TOKEN_SCOPES,
-    check_name,
+    check_user_name,
     normalize_user_name,
 )
 from fencepost.deliveries.retry import escape_and_truncate
@@ -46,7 +46,7 @@ from fencepost.store.access.logins import (
 from fencepost.store.history.audit import log_action, log_change, require_transaction
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, read_database_time
 from fencepost.store.queries import load_sql_file
-from fencepost.text import check_line
+from fencepost.text import check_single_line_text
 
 _SQL = load_sql_file("access/accounts.sql")
 _USER_COLUMNS = sql.SQL(_SQL.user_columns)
@@ -58,7 +58,7 @@ _SSO_ACTOR: Final = "single sign-on"  # the audit log's actor for changes from S
 INVITATION_LIFETIME: Final = timedelta(days=1)
 
 _TOKEN_PATTERN: Final = re.compile(r"fp_([0-9a-f]{32})_([A-Za-z0-9_-]{43})")
-_MAX_TOKEN_LIFE: Final = timedelta(days=MAX_TOKEN_DAYS)
+_MAX_TOKEN_LIFETIME: Final = timedelta(days=MAX_TOKEN_LIFETIME_DAYS)
 
 
 def check_role(role: object, allowed_roles: Collection[str] = ROLES) -> str:
@@ -77,7 +77,7 @@ def add_user(
     user.
     """
     require_transaction(conn)
-    name = check_name(name)
+    name = check_user_name(name)
     role = check_role(role)
     params = {"name": name, "name_key": normalize_user_name(name), "password_hash": password_hash}
     added = _fetch_user(conn, _SQL.add_user, params | {"role": role})
@@ -168,7 +168,7 @@ def sync_sso_user(
     """
     require_transaction(conn)
     identity = {"issuer": issuer, "subject": subject}
-    names = _candidate_names(name)
+    names = _candidate_user_names(name)
     while (user := _fetch_user(conn, _SQL.lock_identity, identity)) is None:
         if role is None:
             return None
@@ -184,7 +184,7 @@ def sync_sso_user(
     return user
 
 
-def _candidate_names(name: str) -> Iterator[str]:
+def _candidate_user_names(name: str) -> Iterator[str]:
     """Yield valid user names for any text: ``dana``, ``dana (2)``, ``dana (3)`` and so on."""
     line = " ".join(unicodedata.normalize("NFKC", name).split()) or "user"
     for number in count(1):
@@ -258,7 +258,7 @@ def create_token(
     token ``parent`` has at most its scopes, and does not outlive it.
     """
     require_transaction(conn)
-    _check_lifetime(life)
+    _check_token_lifetime(life)
     if role == CUSTOMER_ROLE and tenant is None:
         raise InvalidInputError("tenant", f"the role {CUSTOMER_ROLE} needs a tenant")
     scopes = _check_scopes(scopes, parent)
@@ -268,7 +268,7 @@ def create_token(
         _check_lifetime_within_parent(life, parent.expires_at - read_database_time(conn))
     secret = secrets.token_urlsafe(32)
     params = {
-        "name": check_line(name, field="name", max_length=MAX_NAME_LENGTH),
+        "name": check_single_line_text(name, field="name", max_length=MAX_NAME_LENGTH),
         "role": check_role(role, TOKEN_ROLES),
         "scopes": scopes,
         "secret_hash": _hash_secret(secret, role),
@@ -298,9 +298,11 @@ def _check_customer_scopes(scopes: Collection[str]) -> None:
         raise InvalidInputError("scopes", message)
 
 
-def _check_lifetime(life: timedelta | None) -> None:
-    if life is not None and not timedelta(0) < life <= _MAX_TOKEN_LIFE:
-        raise InvalidInputError("life", f"life must be above 0 and at most {MAX_TOKEN_DAYS} days")
+def _check_token_lifetime(life: timedelta | None) -> None:
+    if life is not None and not timedelta(0) < life <= _MAX_TOKEN_LIFETIME:
+        raise InvalidInputError(
+            "life", f"life must be above 0 and at most {MAX_TOKEN_LIFETIME_DAYS} days"
+        )
 
 
 def _check_lifetime_within_parent(life: timedelta, parent_time_left: timedelta) -> None:
@@ -309,7 +311,7 @@ def _check_lifetime_within_parent(life: timedelta, parent_time_left: timedelta) 
         raise InvalidInputError("life", f"your token expires sooner; give at most {days} d")
 
 
-def read_token(conn: Connection[Any], text: str) -> ApiToken | None:
+def authenticate_token(conn: Connection[Any], text: str) -> ApiToken | None:
     """Return the record of a bearer token, or None if it is unknown, revoked or expired.
 
     The lookup is by hash, so its timing reveals nothing about the secret. ``last_used_at`` is
@@ -424,8 +426,8 @@ def make_portal_link(
     *,
     base_url: str,
     read_only: bool = False,
-    expires_in: int = PORTAL_LINK_SECONDS,
-    session_expires_in: int = SESSION_SECONDS,
+    expires_in: int = DEFAULT_PORTAL_LINK_SECONDS,
+    session_expires_in: int = SESSION_LIFETIME_SECONDS,
     user: str | None = None,
     user_name: str | None = None,
     tenant_name: str | None = None,
@@ -441,7 +443,7 @@ def make_portal_link(
     """
     require_transaction(conn)
     token = secrets.token_urlsafe(32)
-    names = _check_portal_names(user=user, user_name=user_name, tenant_name=tenant_name)
+    names = _check_portal_link_names(user=user, user_name=user_name, tenant_name=tenant_name)
     if user_name is not None and user is None:
         raise InvalidInputError("user", "user_name needs user, your id for that person")
     if return_url is not None and not is_url_in_origins(return_url, origins):
@@ -478,7 +480,7 @@ def end_portal_sessions(
 ) -> int:
     """End the sessions and unused links of a tenant or one of its users. Return their number."""
     require_transaction(conn)
-    user_params = _check_portal_names(user=user)
+    user_params = _check_portal_link_names(user=user)
     ended_count = conn.execute(
         _SQL.end_portal_sessions, {"tenant": check_tenant(tenant), **user_params}
     ).rowcount
@@ -490,12 +492,12 @@ def end_portal_sessions(
     return ended_count
 
 
-def _check_portal_names(**names: str | None) -> dict[str, str | None]:
+def _check_portal_link_names(**names: str | None) -> dict[str, str | None]:
     checked = dict(names)
     for field_name, text in names.items():
         if text is not None:
-            checked[field_name] = check_line(
-                text, field=field_name, max_length=MAX_HOST_NAME_LENGTH
+            checked[field_name] = check_single_line_text(
+                text, field=field_name, max_length=MAX_PORTAL_NAME_LENGTH
             )
     return checked
 

@@ -20,7 +20,7 @@ def refuse_duplicate_token(conn: Connection[Any], new: ApiToken) -> None:
     conn.execute("SELECT pg_advisory_xact_lock(hashtextextended(%s, 0))", (f"token {new.name}",))
     for old in list_tokens(conn, tenant=new.tenant):
         is_recent = old.revoked_at is None and new.created_at - old.created_at < _DUPLICATE_WINDOW
-        if old.id != new.id and is_recent and _compared_fields(old) == _compared_fields(new):
+        if old.id != new.id and is_recent and _duplicate_key(old) == _duplicate_key(new):
             raise InvalidInputError(
                 "name",
                 f"a token {new.name!r} with these rights was created within the last hour;"
@@ -28,5 +28,5 @@ def refuse_duplicate_token(conn: Connection[Any], new: ApiToken) -> None:
             )
 
 
-def _compared_fields(token: ApiToken) -> tuple[object, ...]:
+def _duplicate_key(token: ApiToken) -> tuple[object, ...]:
     return token.name, token.tenant, token.role, token.scopes

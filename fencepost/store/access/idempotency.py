@@ -31,25 +31,28 @@ class Key:
         return hashlib.sha256(self.text.encode()).digest()
 
     @property
-    def params(self) -> dict[str, object]:
+    def sql_params(self) -> dict[str, object]:
         """The query parameters that identify the key's row."""
         return {"tenant": self.tenant or "", "key_hash": self.key_hash, "life": KEY_LIFETIME}
 
     @property
-    def context(self) -> tuple[str, ...]:
+    def encryption_context(self) -> tuple[str, ...]:
         """The encryption context of the response. Key rotation rebuilds it from the row."""
         return "answer", self.tenant or "", self.key_hash.hex()
 
 
-def claim(conn: Connection[Any], key: Key) -> bool:
+def claim_key(conn: Connection[Any], key: Key) -> bool:
     """Claim a key for this transaction. Return False if another request has already used it."""
     require_transaction(conn)
-    return conn.execute(_SQL.claim, key.params).rowcount == 1
+    return conn.execute(_SQL.claim, key.sql_params).rowcount == 1
 
 
 def save_response(conn: Connection[Any], keyring: Keyring, key: Key, response: bytes) -> None:
     """Store the response to the request that claimed a key."""
-    conn.execute(_SQL.save, key.params | {"answer": keyring.seal(response, context=key.context)})
+    conn.execute(
+        _SQL.save,
+        key.sql_params | {"answer": keyring.seal(response, context=key.encryption_context)},
+    )
 
 
 def read_response(
@@ -59,8 +62,8 @@ def read_response(
 
     Raises KeyUnavailableError or UndecryptableError if the response cannot be decrypted.
     """
-    sealed, age = conn.execute(_SQL.read, key.params).fetchone() or (None, timedelta(0))
-    response = sealed and keyring.open(sealed, context=key.context)
+    sealed, age = conn.execute(_SQL.read, key.sql_params).fetchone() or (None, timedelta(0))
+    response = sealed and keyring.unseal(sealed, context=key.encryption_context)
     return response, age
 
 

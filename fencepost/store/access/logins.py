@@ -21,7 +21,11 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import dict_row
 
-from fencepost.access.accounts import SESSION_SECONDS, normalize_user_name, password_matches
+from fencepost.access.accounts import (
+    SESSION_LIFETIME_SECONDS,
+    normalize_user_name,
+    password_matches,
+)
 from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.errors import NotFoundError
 from fencepost.models import Session, User
@@ -34,19 +38,19 @@ _USER_COLUMNS = sql.SQL(load_sql_file("access/accounts.sql").user_columns)
 _SESSION_SQL_FRAGMENTS: Final = {"columns": _USER_COLUMNS, "is_open": sql.SQL(_SQL.is_open)}
 
 SESSION_IDLE_TIMEOUT: Final = timedelta(minutes=30)
-MAX_SESSION_LIFE: Final = timedelta(seconds=SESSION_SECONDS)
-_SESSION_TIMEOUT_PARAMS: Final = {"idle": SESSION_IDLE_TIMEOUT, "longest": MAX_SESSION_LIFE}
+MAX_SESSION_LIFETIME: Final = timedelta(seconds=SESSION_LIFETIME_SECONDS)
+_SESSION_TIMEOUT_PARAMS: Final = {"idle": SESSION_IDLE_TIMEOUT, "longest": MAX_SESSION_LIFETIME}
 _MAX_USER_AGENT_LENGTH: Final = 200
 
 LOGIN_LINK_LIFETIME: Final = timedelta(minutes=15)
 
-_FREE_TRIES_PER_NAME: Final = 5
-_FREE_TRIES_PER_NETWORK: Final = 20
+_UNTHROTTLED_TRIES_PER_NAME: Final = 5
+_UNTHROTTLED_TRIES_PER_NETWORK: Final = 20
 _MAX_NAME_LOCKOUT_SECONDS: Final = 60.0
 _MAX_NETWORK_LOCKOUT_SECONDS: Final = 600.0
 _FAILED_LOGIN_RETENTION: Final = timedelta(hours=1)
 
-Transactions = Callable[[], AbstractContextManager[Connection[Any]]]
+TransactionFactory = Callable[[], AbstractContextManager[Connection[Any]]]
 """Opens a new transaction, which commits if its block succeeds."""
 
 
@@ -108,7 +112,7 @@ def open_session(
 def read_session(conn: Connection[Any], token: str) -> User | None:
     """Return the session's user with their current role, or None if it is unknown or has ended.
 
-    It ends after ``SESSION_IDLE_TIMEOUT`` without use, after ``MAX_SESSION_LIFE`` in total, and
+    It ends after ``SESSION_IDLE_TIMEOUT`` without use, after ``MAX_SESSION_LIFETIME`` in total, and
     when the user is disabled or their role or password changes.
     """
     query = sql.SQL(_SQL.read_session).format(**_SESSION_SQL_FRAGMENTS)
@@ -119,7 +123,10 @@ def read_session(conn: Connection[Any], token: str) -> User | None:
 def read_guest_session(conn: Connection[Any], token: str) -> PortalGuest | None:
     """Return a portal session's guest. The session has a fixed lifetime and no idle timeout."""
     return fetch_one(
-        conn, PortalGuest, _guest_query(_SQL.read_guest), {"token_hash": hash_session_token(token)}
+        conn,
+        PortalGuest,
+        _compose_guest_query(_SQL.read_guest),
+        {"token_hash": hash_session_token(token)},
     )
 
 
@@ -153,7 +160,9 @@ def log_out(conn: Connection[Any], token: str) -> None:
     row = conn.execute(_SQL.end_own_session, params).fetchone()
     if row is not None:
         log_action(conn, actor=f"user {row[1]}", action="user.logout", target=str(row[0]))
-    elif guest := fetch_one(conn, PortalGuest, _guest_query(_SQL.end_guest_session), params):
+    elif guest := fetch_one(
+        conn, PortalGuest, _compose_guest_query(_SQL.end_guest_session), params
+    ):
         _audit_guest(conn, guest, "guest.logout")
 
 
@@ -226,7 +235,7 @@ class LoginResult:
 
 
 def log_in(
-    transactions: Transactions,
+    transactions: TransactionFactory,
     name: str,
     password: str,
     *,
@@ -247,7 +256,7 @@ def log_in(
 
 
 def check_login(
-    transactions: Transactions,
+    transactions: TransactionFactory,
     name: str,
     password: str,
     *,
@@ -266,17 +275,19 @@ def check_login(
         require_transaction(conn)
         user, password_hash = _find_account(conn, name)
         if device is not None and user is not None and device.user_id == user.id:
-            limits = [(f"device {device.id[:64]}", _FREE_TRIES_PER_NAME, _MAX_NAME_LOCKOUT_SECONDS)]
+            limits = [
+                (f"device {device.id[:64]}", _UNTHROTTLED_TRIES_PER_NAME, _MAX_NAME_LOCKOUT_SECONDS)
+            ]
         else:
             limits = [
                 (
                     f"network {_subnet_of(client.address)}",
-                    _FREE_TRIES_PER_NETWORK,
+                    _UNTHROTTLED_TRIES_PER_NETWORK,
                     _MAX_NETWORK_LOCKOUT_SECONDS,
                 ),
                 (
                     f"name {normalize_user_name(name)[:200]}",
-                    _FREE_TRIES_PER_NAME,
+                    _UNTHROTTLED_TRIES_PER_NAME,
                     _MAX_NAME_LOCKOUT_SECONDS,
                 ),
             ]
@@ -304,7 +315,7 @@ def make_login_link(
     return token
 
 
-def use_login_link(
+def redeem_login_link(
     conn: Connection[Any], token: str, *, client: ClientInfo = UNKNOWN_CLIENT
 ) -> LoginResult:
     """Redeem a link and open a session. An unknown, used or expired link yields no session."""
@@ -319,12 +330,12 @@ def is_portal_link_usable(conn: Connection[Any], token: str) -> bool:
     return bool(fetch_column(conn, _SQL.find_portal_link, {"link_hash": hash_session_token(token)}))
 
 
-def use_portal_link(conn: Connection[Any], token: str) -> LoginResult:
+def redeem_portal_link(conn: Connection[Any], token: str) -> LoginResult:
     """Redeem a portal link and open a guest session. An invalid link yields no session."""
     require_transaction(conn)
     session = secrets.token_urlsafe(32)
     params = {"link_hash": hash_session_token(token), "token_hash": hash_session_token(session)}
-    guest = fetch_one(conn, PortalGuest, _guest_query(_SQL.use_portal_link), params)
+    guest = fetch_one(conn, PortalGuest, _compose_guest_query(_SQL.use_portal_link), params)
     if guest is None:
         return LoginResult()
     _audit_guest(conn, guest, "guest.login")
@@ -333,7 +344,7 @@ def use_portal_link(conn: Connection[Any], token: str) -> LoginResult:
     )
 
 
-def _guest_query(query: str) -> sql.Composed:
+def _compose_guest_query(query: str) -> sql.Composed:
     return sql.SQL(query).format(guest=sql.SQL(_SQL.guest))
 
 

@@ -15,18 +15,18 @@ from psycopg.errors import UntranslatableCharacter
 from psycopg.rows import class_row
 
 from fencepost.catalogue.entries import (
-    MAX_MISMATCHES_COUNTED,
-    Entry,
+    MAX_SCHEMA_MISMATCHES_COUNTED,
     EventType,
+    EventTypeWithUsage,
     ImportFileContents,
     ImportResult,
-    check_fields,
+    check_event_type_fields,
 )
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import EVENT_TYPE_PATTERN, MAX_EVENT_TYPE_LENGTH
 from fencepost.store.each_node import (
     EachNodeReader,
-    latest,
+    latest_time,
     merge_by_key,
     sequential_node_reader,
     sum_capped_counts,
@@ -36,7 +36,7 @@ from fencepost.store.history.events import list_schema_findings
 from fencepost.store.queries import load_sql_file, text_array
 
 _SQL = load_sql_file("configuration/event_types.sql")
-_MAX_SCHEMA_FINDINGS: Final = 10
+_MAX_SCHEMA_MISMATCHES_LISTED: Final = 10
 
 
 def list_event_types(conn: Connection[Any]) -> list[EventType]:
@@ -64,42 +64,52 @@ def read_type_labels(conn: Connection[Any], names: Iterable[str]) -> dict[str, s
     return dict(conn.execute(_SQL.read_labels, {"names": text_array(names)}).fetchall())
 
 
-def list_entries(conn: Connection[Any], name: str | None = None) -> list[Entry]:
+def list_catalogue_entries(
+    conn: Connection[Any], name: str | None = None
+) -> list[EventTypeWithUsage]:
     """List the catalogue's types, then the most recently published types that are not in it.
 
     A connection that is bound to a tenant sees no published types.
     """
-    cursor = conn.cursor(row_factory=class_row(Entry))
+    cursor = conn.cursor(row_factory=class_row(EventTypeWithUsage))
     return cursor.execute(
-        _SQL.list_entries, {"name": name, "maximum": MAX_MISMATCHES_COUNTED}
+        _SQL.list_entries, {"name": name, "maximum": MAX_SCHEMA_MISMATCHES_COUNTED}
     ).fetchall()
 
 
-def merge_entries(parts: Sequence[Sequence[Entry]]) -> list[Entry]:
-    """Merge the nodes' ``list_entries``. The descriptions are taken from the first node."""
+def merge_catalogue_entries(
+    parts: Sequence[Sequence[EventTypeWithUsage]],
+) -> list[EventTypeWithUsage]:
+    """Merge the nodes' ``list_catalogue_entries``. Descriptions come from the first node."""
     described = {entry.name for entry in parts[0] if entry.described}
-    entries = merge_by_key(_merge_entry, ({entry.name: entry for entry in part} for part in parts))
+    entries = merge_by_key(
+        _merge_node_entries, ({entry.name: entry for entry in part} for part in parts)
+    )
     uncatalogued = [
-        Entry(name, described=False, last_published_at=entry.last_published_at)
+        EventTypeWithUsage(name, described=False, last_published_at=entry.last_published_at)
         for name, entry in entries.items()
         if name not in described and entry.last_published_at
     ]
-    newest = nlargest(MAX_MISMATCHES_COUNTED, uncatalogued, key=attrgetter("last_published_at"))
+    newest = nlargest(
+        MAX_SCHEMA_MISMATCHES_COUNTED, uncatalogued, key=attrgetter("last_published_at")
+    )
     catalogued = [entry for name, entry in entries.items() if name in described]
     return catalogued + sorted(newest, key=attrgetter("name"))
 
 
-def _merge_entry(node_entries: Sequence[Entry]) -> Entry:
+def _merge_node_entries(node_entries: Sequence[EventTypeWithUsage]) -> EventTypeWithUsage:
     return replace(
         node_entries[0],
-        last_published_at=latest(each.last_published_at for each in node_entries),
+        last_published_at=latest_time(each.last_published_at for each in node_entries),
         mismatches=sum_capped_counts(
-            (each.mismatches for each in node_entries), MAX_MISMATCHES_COUNTED
+            (each.mismatches for each in node_entries), MAX_SCHEMA_MISMATCHES_COUNTED
         ),
     )
 
 
-def get_entry(conn: Connection[Any], name: str, nodes: EachNodeReader | None = None) -> Entry:
+def get_catalogue_entry(
+    conn: Connection[Any], name: str, nodes: EachNodeReader | None = None
+) -> EventTypeWithUsage:
     """Return a catalogued or published type with all details, or raise NotFoundError.
 
     In a fleet, its events are counted on all ``nodes``.
@@ -108,41 +118,43 @@ def get_entry(conn: Connection[Any], name: str, nodes: EachNodeReader | None = N
         raise _unknown_type_error(name)
     parts = (nodes or sequential_node_reader(conn))(
         lambda node: (
-            list_entries(node, name),
-            list_schema_findings(node, name, limit=_MAX_SCHEMA_FINDINGS),
+            list_catalogue_entries(node, name),
+            list_schema_findings(node, name, limit=_MAX_SCHEMA_MISMATCHES_LISTED),
         )
     )
-    if not (merged := merge_entries([entries for entries, _ in parts])):
+    if not (merged := merge_catalogue_entries([entries for entries, _ in parts])):
         raise _unknown_type_error(name)
     findings = {
         finding.event_id: finding for _, node_findings in parts for finding in node_findings
     }
     (event_type,) = get_event_types(conn, [name]) or [EventType(name)]
-    newest = [findings[id_] for id_ in nlargest(_MAX_SCHEMA_FINDINGS, findings)]
+    newest = [findings[id_] for id_ in nlargest(_MAX_SCHEMA_MISMATCHES_LISTED, findings)]
     return replace(merged[0], example=event_type.example, schema=event_type.schema, findings=newest)
 
 
-def add_event_type(conn: Connection[Any], fields: Mapping[str, object], *, actor: str) -> Entry:
+def add_event_type(
+    conn: Connection[Any], fields: Mapping[str, object], *, actor: str
+) -> EventTypeWithUsage:
     """Add a type to the catalogue, or raise ConflictError if it is there already."""
-    new = EventType(**check_fields(fields))
+    new = EventType(**check_event_type_fields(fields))
     _lock_catalogue(conn)
     if get_event_types(conn, [new.name]):
         raise ConflictError(f"{new.name} is already in the catalogue; edit it instead.")
     _save_type_if_changed(conn, None, new, "event_type.add", actor)
-    return get_entry(conn, new.name)
+    return get_catalogue_entry(conn, new.name)
 
 
 def update_event_type(
     conn: Connection[Any], name: str, fields: Mapping[str, object], *, actor: str
-) -> Entry:
+) -> EventTypeWithUsage:
     """Change the given fields of an event type. Its name cannot be changed."""
-    checked_fields = check_fields(fields)
+    checked_fields = check_event_type_fields(fields)
     _lock_catalogue(conn)
     old = get_event_type(conn, name)
     _save_type_if_changed(
         conn, old, replace(old, name=name, **checked_fields), "event_type.update", actor
     )
-    return get_entry(conn, name)
+    return get_catalogue_entry(conn, name)
 
 
 def check_removable(event_type: EventType) -> None:

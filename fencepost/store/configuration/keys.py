@@ -16,11 +16,11 @@ from psycopg.rows import class_row
 
 from fencepost.encryption import sealing
 from fencepost.encryption.keyring import Keyring, mac_key_id
-from fencepost.encryption.kms import Purpose, WrappedKey
+from fencepost.encryption.kms import KeyPurpose, WrappedKey
 from fencepost.errors import DatabaseUnavailableError, KeyUnavailableError, UndecryptableError
 from fencepost.relay.rows import refused_row_seal_context
 from fencepost.settings import Settings
-from fencepost.store.connections import Role, connect, translate_database_errors
+from fencepost.store.connections import DatabaseRole, connect, translate_database_errors
 from fencepost.store.fleet import Node, read_fleet, wait_for_replication, write_replication_mark
 from fencepost.store.lists import fetch_value
 from fencepost.store.queries import load_sql_file
@@ -33,7 +33,7 @@ _KEYS_ENV_VAR: Final = "FENCEPOST_KEYS"
 _ENDPOINT_KEYS_ENV_VAR: Final = "FENCEPOST_ENDPOINT_KEYS"
 _LOWEST_UUID: Final = UUID(int=0)
 _REWRAP_BATCH_SIZE: Final = 200
-_COUNTING_BATCH_SIZE: Final = 5_000
+_ROW_COUNT_BATCH_SIZE: Final = 5_000
 _REPLICATION_WAIT_SECONDS: Final = 5.0
 
 
@@ -54,17 +54,19 @@ class DatabaseKeyStore:
     caller's transaction. The producer role has no access.
     """
 
-    def __init__(self, settings: Settings, role: Role, *, is_read_only: bool = False) -> None:
+    def __init__(
+        self, settings: Settings, role: DatabaseRole, *, is_read_only: bool = False
+    ) -> None:
         self._settings = settings
-        self._role: Role = role
-        self._is_for_looking = is_read_only
+        self._role: DatabaseRole = role
+        self._is_read_only = is_read_only
 
-    def read(self, purpose: Purpose) -> Sequence[WrappedKey]:
+    def read(self, purpose: KeyPurpose) -> Sequence[WrappedKey]:
         """Return the keys for a purpose, newest first, or raise DatabaseUnavailableError."""
         with self._open_connection() as conn, conn.cursor(row_factory=class_row(WrappedKey)) as cur:
             return cur.execute(_SQL.read_wrapped_keys, {"purpose": purpose}).fetchall()
 
-    def add(self, purpose: Purpose, key: WrappedKey) -> bool:
+    def add(self, purpose: KeyPurpose, key: WrappedKey) -> bool:
         """Add a key. Return False if another process has added a key with the same number.
 
         In a fleet the key is stored on the owner, and this waits until it is replicated here.
@@ -73,11 +75,11 @@ class DatabaseKeyStore:
             DatabaseUnavailableError: the database is unreachable or read-only.
             KeyUnavailableError: this instance is read-only.
         """
-        if self._is_for_looking:
+        if self._is_read_only:
             raise KeyUnavailableError("no key was made yet: start a worker, which makes one")
         with self._open_connection() as conn:
             fleet = read_fleet(conn)
-            if not fleet or fleet.here.is_owner:
+            if not fleet or fleet.this_node.is_owner:
                 return _add_wrapped_key(conn, purpose, key)
             with self._open_connection(fleet.owner) as owner:
                 is_added = _add_wrapped_key(owner, purpose, key)
@@ -103,7 +105,7 @@ class DatabaseKeyStore:
                 raise DatabaseUnavailableError("the database is read-only right now") from error
 
 
-def _add_wrapped_key(conn: Connection[Any], purpose: Purpose, key: WrappedKey) -> bool:
+def _add_wrapped_key(conn: Connection[Any], purpose: KeyPurpose, key: WrappedKey) -> bool:
     with conn.transaction():
         # Other transactions will commit data sealed with this key, so the key must survive a crash.
         conn.execute("SET LOCAL synchronous_commit = on")
@@ -166,7 +168,7 @@ def _read_and_rewrap_sql(
     return _SQL.read_column.format(**names), _SQL.rewrap_column.format(**names)
 
 
-FINGERPRINT_DATA_KIND: Final = SealedDataKind(
+IDEMPOTENCY_MAC_DATA_KIND: Final = SealedDataKind(
     "idempotency keys", _KEYS_ENV_VAR, _SQL.read_fingerprints, key_id_of=mac_key_id, first=""
 )
 
@@ -278,12 +280,12 @@ def count_rows_by_key(
 ) -> Counter[str | None]:
     """Count all rows by key id. Damaged rows and unknown formats count under None."""
     counts: Counter[str | None] = Counter()
-    for rows in _read_sealed_batches(conn, kind, _COUNTING_BATCH_SIZE):
+    for rows in _read_sealed_batches(conn, kind, _ROW_COUNT_BATCH_SIZE):
         counts.update(_key_id_of_row(kind, ring, row) for row in rows)
     return counts
 
 
-def count_newest_payloads(
+def count_newest_payloads_by_key(
     conn: Connection[Any], ring: Keyring, maximum: int
 ) -> Counter[str | None]:
     """Like ``count_rows_by_key``, for the newest payloads only."""
@@ -292,7 +294,7 @@ def count_newest_payloads(
     return Counter(_key_id_of_row(REWRAPPABLE_DATA_KINDS[0], ring, row) for row in rows)
 
 
-def rewrap(
+def rewrap_in_batches(
     conn: Connection[Any], ring: Keyring, kind: SealedDataKind, *, batch: int = _REWRAP_BATCH_SIZE
 ) -> Iterator[RewrapBatchResult]:
     """Rewrap all data of a kind with the ring's first key, yielding each batch's result.
@@ -303,7 +305,7 @@ def rewrap(
     """
     if kind.write is None:
         raise ValueError(f"{kind.name} cannot be rewrapped")
-    current_id = ring.sealing_id
+    current_id = ring.sealing_key_id
     write = partial(_write_rewrapped_headers, conn, kind.write)
     for rows in _read_sealed_batches(conn, kind, batch):
         failures: Counter[str] = Counter()

@@ -35,30 +35,35 @@ from fencepost.store.history.audit import log_change, require_transaction
 from fencepost.store.lists import fetch_column, fetch_page, fetch_value
 from fencepost.store.queries import load_sql_file
 from fencepost.store.schema import head_revision
-from fencepost.store.sending.workers import keyring_for_workers
+from fencepost.store.sending.workers import keyring_with_shared_key
 from fencepost.subscriptions import signing, templates
-from fencepost.subscriptions.credentials import MASK, ClientCertificate, OAuth2Client
+from fencepost.subscriptions.credentials import MASKED_VALUE, ClientCertificate, OAuth2Client
 from fencepost.subscriptions.headers import check_headers
 from fencepost.subscriptions.options import (
-    MAX_NAME_LENGTH,
+    MAX_SUBSCRIPTION_NAME_LENGTH,
     SubscriptionOptions,
     required_worker_revision,
 )
 from fencepost.subscriptions.spec import (
     SubscriptionChange,
     SubscriptionSpec,
-    read_tenant,
+    parse_tenant,
 )
 from fencepost.subscriptions.urls import Endpoint
-from fencepost.text import MAX_REASON_LENGTH, check_line, escape_to_one_line, format_timestamp
+from fencepost.text import (
+    MAX_REASON_TEXT_LENGTH,
+    check_single_line_text,
+    escape_to_one_line,
+    format_timestamp,
+)
 
 _SQL = load_sql_file("configuration/subscriptions.sql")
 _OPTION_FIELD_NAMES = [each.name for each in fields(SubscriptionOptions)]
 _OPTION_COLUMNS_SQL = sql.SQL(", ").join(map(sql.Identifier, _OPTION_FIELD_NAMES))
 _OPTION_PLACEHOLDERS_SQL = sql.SQL(", ").join(map(sql.Placeholder, _OPTION_FIELD_NAMES))
 _COLUMNS = sql.SQL(_SQL.columns).format(terms=_OPTION_COLUMNS_SQL)
-_MAX_NAME_MATCHES = 5
-_CONFLICT_CONSTRAINTS = frozenset({"tenant_is_not_removed", "earlier_deliveries_keep_url"})
+_MAX_NAME_MATCHES_SHOWN = 5
+_CONFLICT_ERROR_CONSTRAINTS = frozenset({"tenant_is_not_removed", "earlier_deliveries_keep_url"})
 
 
 def add_subscription(
@@ -66,7 +71,7 @@ def add_subscription(
 ) -> tuple[Subscription, str]:
     """Add a subscription, which gets future events. Return it and its secret or public key."""
     require_transaction(conn)
-    endpoint_keyring = keyring_for_workers(conn, endpoint_keyring, "endpoints")
+    endpoint_keyring = keyring_with_shared_key(conn, endpoint_keyring, "endpoints")
     with conn.cursor(row_factory=dict_row) as cur:
         ids = cur.execute(_SQL.make_ids).fetchone() or {}
     scheme = spec.terms.signature_scheme
@@ -79,7 +84,7 @@ def add_subscription(
         **seal_headers(endpoint_keyring, ids["id"], spec.headers),
         **_seal_oauth2(endpoint_keyring, ids["id"], spec.oauth2),
         **_seal_certificate(endpoint_keyring, ids["id"], spec.client_certificate),
-        "secret_sealed": seal_secret(endpoint_keyring, ids["id"], ids["secret_id"], secret),
+        "secret_sealed": seal_signing_secret(endpoint_keyring, ids["id"], ids["secret_id"], secret),
         "public_key": signing.public_key(secret) if scheme == "ed25519" else None,
     }
     added = _require_subscription(
@@ -164,7 +169,7 @@ def find_subscription(conn: Connection[Any], text: str, *tenants: str | None) ->
     Raises:
         ConflictError: the name is ambiguous.
     """
-    tenant_ids = [read_tenant(tenant) for tenant in tenants if tenant is not None]
+    tenant_ids = [parse_tenant(tenant) for tenant in tenants if tenant is not None]
     subscription_id = parse_id(text)
     if subscription_id is not None:
         sub = get_subscription(conn, subscription_id)
@@ -172,12 +177,18 @@ def find_subscription(conn: Connection[Any], text: str, *tenants: str | None) ->
             raise NotFoundError(f"This tenant has no subscription {subscription_id}.")
         return sub
     try:
-        name = check_line(text, field="subscription", max_length=MAX_NAME_LENGTH)
+        name = check_single_line_text(
+            text, field="subscription", max_length=MAX_SUBSCRIPTION_NAME_LENGTH
+        )
     except InvalidInputError as error:
         raise NotFoundError(f"There is no subscription named {text!r}.") from error
     query = sql.SQL(_SQL.find_by_name).format(columns=_COLUMNS)
     with conn.cursor(row_factory=kwargs_row(_subscription_from_row)) as cur:
-        params = {"name": name, "tenants": tenant_ids or None, "maximum": _MAX_NAME_MATCHES + 1}
+        params = {
+            "name": name,
+            "tenants": tenant_ids or None,
+            "maximum": _MAX_NAME_MATCHES_SHOWN + 1,
+        }
         matches = cur.execute(query, params).fetchall()
     if not matches:
         raise NotFoundError(f"There is no subscription named {text!r}.")
@@ -192,9 +203,9 @@ def find_subscription(conn: Connection[Any], text: str, *tenants: str | None) ->
 def _ambiguous_name_error(name: str, matches: Sequence[Subscription]) -> ConflictError:
     match_list = ", ".join(
         f"{sub.id} (tenant {sub.tenant})" if sub.tenant else f"{sub.id} (no tenant)"
-        for sub in matches[:_MAX_NAME_MATCHES]
+        for sub in matches[:_MAX_NAME_MATCHES_SHOWN]
     )
-    more = " and others" if matches[_MAX_NAME_MATCHES:] else ""
+    more = " and others" if matches[_MAX_NAME_MATCHES_SHOWN:] else ""
     hint = ", or its tenant" if len({sub.tenant for sub in matches}) > 1 else ""
     return ConflictError(
         f"Several subscriptions are named {name!r}: {match_list}{more}. Give the id of one{hint}."
@@ -215,7 +226,7 @@ def list_subscriptions(
     return fetch_page(
         conn,
         sql.SQL(_SQL.list_subscriptions),
-        {"with_removed": with_removed, "tenant": read_tenant(tenant)},
+        {"with_removed": with_removed, "tenant": parse_tenant(tenant)},
         row_factory=kwargs_row(_subscription_from_row),
         position=lambda row: KeysetPosition(row.id),
         limit=limit,
@@ -226,7 +237,7 @@ def list_subscriptions(
 
 
 def lock_subscription(conn: Connection[Any], subscription_id: UUID) -> Subscription:
-    """Lock and return a subscription. Do this before validating a change with ``read_change``."""
+    """Lock and return a subscription. Do this before ``parse_subscription_change``."""
     require_transaction(conn)
     return _require_subscription(
         _fetch_subscription(conn, _SQL.lock_subscription, {"id": subscription_id}), subscription_id
@@ -241,7 +252,7 @@ def update_subscription(
     *,
     actor: str,
 ) -> Subscription:
-    """Apply a change from ``read_change``. It affects every request built from now on.
+    """Apply a parsed change. It affects every request built from now on.
 
     Changing the scheme to or from ``ed25519`` rotates the secret. The old secret stays valid for
     the usual overlap only if its scheme was ``standard``, whose header can hold both signatures.
@@ -257,7 +268,7 @@ def update_subscription(
     certificate = change.client_certificate
     changes_sealed_value = (change.endpoint, headers, oauth2, certificate) != (None, None, ..., ...)
     if changes_sealed_value:
-        endpoint_keyring = keyring_for_workers(conn, endpoint_keyring, "endpoints")
+        endpoint_keyring = keyring_with_shared_key(conn, endpoint_keyring, "endpoints")
     old_scheme = previous.signature_scheme
     scheme = change.terms.signature_scheme
     needs_new_secret = scheme != old_scheme and "ed25519" in (scheme, old_scheme)
@@ -265,13 +276,15 @@ def update_subscription(
         _check_secrets_fit_scheme(
             _unseal_signing_secrets(conn, endpoint_keyring, previous.id), previous, scheme
         )
-    _check_secrets_for_headers(conn, endpoint_keyring, previous.id, change.terms)
-    if headers and MASK in headers.values():
+    _check_secrets_fit_headers(conn, endpoint_keyring, previous.id, change.terms)
+    if headers and MASKED_VALUE in headers.values():
         ((_, stored, _, _),) = conn.execute(_SQL.get_sealed, {"id": subscription_id})
         headers = restore_masked_headers(endpoint_keyring, subscription_id, headers, stored)
-    if isinstance(oauth2, OAuth2Client) and oauth2.is_masked(previous.oauth2):
+    if isinstance(oauth2, OAuth2Client) and oauth2.has_masked_values(previous.oauth2):
         ((_, _, stored, _),) = conn.execute(_SQL.get_sealed, {"id": subscription_id})
-        oauth2 = oauth2.unmasked(unseal_oauth2(endpoint_keyring, subscription_id, stored))
+        oauth2 = oauth2.with_stored_secrets(
+            unseal_oauth2(endpoint_keyring, subscription_id, stored)
+        )
     params = {
         "id": subscription_id,
         "revision": head_revision(),
@@ -332,7 +345,9 @@ def pause_subscription(
     With ``is_new`` it counts as created paused, which causes no alert and no notice.
     """
     previous = lock_subscription(conn, subscription_id)
-    why = check_line(reason or f"paused by {actor}", field="reason", max_length=MAX_REASON_LENGTH)
+    why = check_single_line_text(
+        reason or f"paused by {actor}", field="reason", max_length=MAX_REASON_TEXT_LENGTH
+    )
     paused = _fetch_subscription(
         conn, _SQL.pause_subscription, {"id": subscription_id, "reason": why, "is_new": is_new}
     )
@@ -343,7 +358,7 @@ def pause_subscription(
     return replace(paused, paused_reason=why)
 
 
-def turn_off(
+def turn_off_subscription(
     conn: Connection[Any],
     subscription_id: UUID,
     *,
@@ -356,8 +371,8 @@ def turn_off(
     With ``is_quiet`` its customer gets no notice.
     """
     previous = lock_subscription(conn, subscription_id)
-    why = check_line(
-        reason or f"turned off by {actor}", field="reason", max_length=MAX_REASON_LENGTH
+    why = check_single_line_text(
+        reason or f"turned off by {actor}", field="reason", max_length=MAX_REASON_TEXT_LENGTH
     )
     turned_off = _fetch_subscription(
         conn, _SQL.turn_off, {"id": subscription_id, "reason": why, "is_quiet": is_quiet}
@@ -400,7 +415,7 @@ def _options_as_sql_params(terms: SubscriptionOptions) -> dict[str, Any]:
 
 def _subscription_from_row(**columns: Any) -> Subscription:  # noqa: ANN401 - a row
     if columns["oauth2"]:
-        columns["oauth2"] = columns["oauth2"] | {"client_secret": MASK}
+        columns["oauth2"] = columns["oauth2"] | {"client_secret": MASKED_VALUE}
     columns |= {name: tuple(value) for name, value in columns.items() if isinstance(value, list)}
     return Subscription(**columns)
 
@@ -420,7 +435,7 @@ def _fetch_subscription(
         try:
             return cur.execute(composed, params).fetchone()
         except CheckViolation as error:
-            if error.diag.constraint_name in _CONFLICT_CONSTRAINTS:
+            if error.diag.constraint_name in _CONFLICT_ERROR_CONSTRAINTS:
                 raise ConflictError(error.diag.message_primary) from None
             raise
 
@@ -475,7 +490,7 @@ def restore_masked_headers(
     }
     headers = dict(new_headers)
     for name, value in new_headers.items():
-        if value == MASK:
+        if value == MASKED_VALUE:
             headers[name] = stored_values[name.lower()]
     check_headers(headers)
     return headers
@@ -489,7 +504,7 @@ def _seal_oauth2(
     text = json.dumps(client.as_json()).encode()
     return {
         "keeps_oauth2": False,
-        "oauth2": Jsonb(_without_masked_secret(client.shown)),
+        "oauth2": Jsonb(_without_masked_secret(client.masked_fields)),
         "oauth2_sealed": keyring.seal(text, context=("oauth2", str(subscription_id))),
     }
 
@@ -511,23 +526,23 @@ def _seal_certificate(
 
 def unseal_headers(keyring: Keyring, subscription_id: UUID, sealed: bytes) -> dict[str, str]:
     """Decrypt custom headers."""
-    return dict(json.loads(keyring.open(sealed, context=("headers", str(subscription_id)))))
+    return dict(json.loads(keyring.unseal(sealed, context=("headers", str(subscription_id)))))
 
 
 def unseal_oauth2(keyring: Keyring, subscription_id: UUID, sealed: bytes) -> OAuth2Client:
     """Decrypt an OAuth2 client."""
-    text = keyring.open(sealed, context=("oauth2", str(subscription_id)))
+    text = keyring.unseal(sealed, context=("oauth2", str(subscription_id)))
     return OAuth2Client.from_json(json.loads(text))
 
 
 def unseal_certificate(keyring: Keyring, subscription_id: UUID, sealed: bytes) -> ClientCertificate:
     """Decrypt a client certificate and its key."""
-    text = keyring.open(sealed, context=("certificate", str(subscription_id)))
+    text = keyring.unseal(sealed, context=("certificate", str(subscription_id)))
     return ClientCertificate(**json.loads(text))
 
 
 @dataclass(frozen=True, slots=True)
-class Secrets:
+class SubscriptionSecrets:
     """A subscription's decrypted values. ``secret`` is the current signing secret or key."""
 
     url: str = field(repr=False)
@@ -536,7 +551,7 @@ class Secrets:
     oauth2: OAuth2Client | None
     client_certificate: ClientCertificate | None
 
-    def formatted_for_scheme(self, scheme: str) -> Secrets:
+    def formatted_for_scheme(self, scheme: str) -> SubscriptionSecrets:
         """Return a copy whose signing secret is in the format that this scheme uses in a file."""
         return replace(self, secret=signing.secret_in_scheme_format(self.secret, scheme))
 
@@ -549,21 +564,25 @@ def read_secret_fingerprints(conn: Connection[Any], subscription_id: UUID) -> di
     return {name: (blob or b"")[-16:].hex() for name, blob in zip(names, row, strict=True)}
 
 
-def read_secrets(conn: Connection[Any], keyring: Keyring, subscription_id: UUID) -> Secrets:
-    """Decrypt a subscription's secrets, or raise like ``Keyring.open``. This audits nothing."""
+def read_secrets(
+    conn: Connection[Any], keyring: Keyring, subscription_id: UUID
+) -> SubscriptionSecrets:
+    """Decrypt a subscription's secrets, or raise like ``Keyring.unseal``. This audits nothing."""
     id_ = subscription_id
     ((url, headers, oauth2, certificate),) = conn.execute(_SQL.get_sealed, {"id": id_})
     ((secret_id, secret),) = conn.execute(_SQL.get_current_secret, {"id": id_})
-    return Secrets(
-        url=keyring.open(url, context=("endpoint", str(id_))).decode(),
+    return SubscriptionSecrets(
+        url=keyring.unseal(url, context=("endpoint", str(id_))).decode(),
         headers=unseal_headers(keyring, id_, headers) if headers else {},
-        secret=keyring.open(secret, context=_secret_seal_context(id_, secret_id)).decode(),
+        secret=keyring.unseal(secret, context=_secret_seal_context(id_, secret_id)).decode(),
         oauth2=unseal_oauth2(keyring, id_, oauth2) if oauth2 else None,
         client_certificate=unseal_certificate(keyring, id_, certificate) if certificate else None,
     )
 
 
-def seal_secret(keyring: Keyring, subscription_id: UUID, secret_id: UUID, text: str) -> bytes:
+def seal_signing_secret(
+    keyring: Keyring, subscription_id: UUID, secret_id: UUID, text: str
+) -> bytes:
     """Seal a signing secret."""
     return keyring.seal(text.encode(), context=_secret_seal_context(subscription_id, secret_id))
 
@@ -574,12 +593,12 @@ def _secret_seal_context(subscription_id: UUID, secret_id: UUID) -> tuple[str, .
 
 def _unseal_signing_secrets(conn: Connection[Any], keyring: Keyring, id_: UUID) -> list[str]:
     return [
-        keyring.open(sealed, context=_secret_seal_context(id_, secret_id)).decode()
+        keyring.unseal(sealed, context=_secret_seal_context(id_, secret_id)).decode()
         for secret_id, sealed in conn.execute(_SQL.list_secrets, {"id": id_})
     ]
 
 
-def _check_secrets_for_headers(
+def _check_secrets_fit_headers(
     conn: Connection[Any], keyring: Keyring, id_: UUID, terms: SubscriptionOptions
 ) -> None:
     if templates.sends_plain_secret(terms.header_templates):
@@ -598,7 +617,7 @@ def _check_secrets_fit_scheme(secrets: Iterable[str], sub: Subscription, scheme:
         return
     if all(
         secret == signing.to_standard_secret(secret)
-        and not signing.has_unusual_length(secret, scheme)
+        and not signing.has_nonstandard_key_size(secret, scheme)
         for secret in secrets
     ):
         return
@@ -631,7 +650,7 @@ def rotate_secret(
         raise InvalidInputError(
             "overlap_seconds", f"overlap_seconds must be from 0 to {max_seconds}"
         )
-    endpoint_keyring = keyring_for_workers(conn, endpoint_keyring, "endpoints")
+    endpoint_keyring = keyring_with_shared_key(conn, endpoint_keyring, "endpoints")
     sub = lock_subscription(conn, subscription_id)
     ((_, secret_id),) = conn.execute(_SQL.make_ids)
     scheme = sub.signature_scheme
@@ -641,7 +660,7 @@ def rotate_secret(
     params = {
         "id": subscription_id,
         "secret_id": secret_id,
-        "secret_sealed": seal_secret(endpoint_keyring, subscription_id, secret_id, secret),
+        "secret_sealed": seal_signing_secret(endpoint_keyring, subscription_id, secret_id, secret),
         "public_key": signing.public_key(secret) if scheme == "ed25519" else None,
         "overlap": overlap,
     }
@@ -657,7 +676,7 @@ def reveal_secret(
     sub = lock_subscription(conn, subscription_id)
     ((secret_id, sealed),) = conn.execute(_SQL.get_current_secret, {"id": sub.id})
     try:
-        secret = endpoint_keyring.open(sealed, context=_secret_seal_context(sub.id, secret_id))
+        secret = endpoint_keyring.unseal(sealed, context=_secret_seal_context(sub.id, secret_id))
     except (KeyUnavailableError, UndecryptableError) as error:
         raise ConflictError("The secret cannot be decrypted. Try later, or rotate it.") from error
     log_change(conn, actor, "subscription.reveal_secret", sub.id, {})
@@ -696,7 +715,7 @@ def unseal_urls(
     urls = {}
     for id_, sealed in conn.execute(_SQL.list_endpoints, {"ids": list(ids)}):
         try:
-            url = endpoint_keyring.open(sealed, context=("endpoint", str(id_)))
+            url = endpoint_keyring.unseal(sealed, context=("endpoint", str(id_)))
         except (KeyUnavailableError, UndecryptableError):
             continue  # callers fall back to the masked URL
         urls[id_] = url.decode()

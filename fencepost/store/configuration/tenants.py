@@ -19,21 +19,21 @@ from fencepost.deliveries.filters import KeysetPosition, Page
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import check_tenant
 from fencepost.models import (
-    MAX_CONTACTS,
     MAX_ROWS_COUNTED,
+    MAX_TENANT_CONTACTS,
     MAX_TENANT_FEATURES,
     Tenant,
     TenantActivity,
 )
 from fencepost.store.access import accounts
 from fencepost.store.fleet import read_fleet
-from fencepost.store.history.audit import check_reason, log_action, require_transaction
+from fencepost.store.history.audit import log_action, require_transaction, validate_action_reason
 from fencepost.store.lists import fetch_all, fetch_one, fetch_page, fetch_value
 from fencepost.store.queries import load_sql_file
 from fencepost.store.relay import refusals
-from fencepost.store.sending.refused_rows import is_transient
+from fencepost.store.sending.refused_rows import is_transient_error
 from fencepost.store.statistics.backlog import Backlog, read_backlog
-from fencepost.subscriptions.spec import read_tenant_limits
+from fencepost.subscriptions.spec import parse_tenant_limits
 from fencepost.text import check_email_address
 
 _SQL = load_sql_file("configuration/tenants.sql")
@@ -45,10 +45,10 @@ ERASE_BATCH_SIZE: Final = 500
 def validate_settings(settings: Mapping[str, object]) -> dict[str, Any]:
     """Validate those of a tenant's limits, contacts and features that are given."""
     list_rules = {
-        "contacts": (check_email_address, MAX_CONTACTS),
+        "contacts": (check_email_address, MAX_TENANT_CONTACTS),
         "features": (check_feature_name, MAX_TENANT_FEATURES),
     }
-    checked: dict[str, Any] = read_tenant_limits(
+    checked: dict[str, Any] = parse_tenant_limits(
         {k: v for k, v in settings.items() if k not in list_rules}
     )
     for name in list_rules.keys() & settings.keys():
@@ -93,10 +93,10 @@ def list_tenants(
     )
 
 
-def find_tenants(
+def search_tenants_by_id(
     conn: Connection[Any], id_substring: str, *, first: Sequence[str] = (), limit: int
 ) -> Sequence[Tenant]:
-    """Return the tenants whose id contains ``id_substring``: those in ``first``, then the others by id."""
+    """Return the tenants that match ``id_substring``: those in ``first``, then the rest by id."""
     query = sql.SQL(_SQL.find_tenants).format(columns=_COLUMNS)
     return fetch_all(
         conn, Tenant, query, {"part": id_substring, "first": list(first), "limit": limit}
@@ -187,7 +187,7 @@ def pause_tenant(
 ) -> Tenant:
     """Hold a tenant's own deliveries until it is resumed. Does nothing if already paused."""
     # The tenant sees the reason, so the default does not name the operator.
-    why = check_reason(reason) or "paused by an operator"
+    why = validate_action_reason(reason) or "paused by an operator"
     current = _lock_unremoved_tenant(conn, tenant)
     if current.paused_reason is not None:
         return current
@@ -246,7 +246,7 @@ def erase_batch(conn: Connection[Any], tenant: str, *, maximum: int = ERASE_BATC
         with conn.transaction():
             return bool(fetch_value(conn, _SQL.erase_batch, {"id": tenant, "maximum": maximum}))
     except psycopg.Error as error:
-        if is_transient(error):
+        if is_transient_error(error):
             return False
         raise
 
@@ -254,7 +254,7 @@ def erase_batch(conn: Connection[Any], tenant: str, *, maximum: int = ERASE_BATC
 def _place_tenant_on_node(conn: Connection[Any], tenant: str, node: str) -> Tenant:
     require_transaction(conn)
     try:
-        read_fleet(conn).named(node)
+        read_fleet(conn).get_node(node)
         with conn.transaction():
             current = _register_and_lock_tenant(conn, check_tenant(tenant), node)
     except NotFoundError as error:

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.store.configuration.event_types import list_entries
+from fencepost.store.configuration.event_types import list_catalogue_entries
 
 # Limit the "Did you mean" hints, because each compares a pattern with every known event type.
 _MAX_SUGGESTIONS: Final = 3
@@ -24,7 +24,7 @@ def unknown_type_warnings(conn: Connection[Any], patterns: Iterable[str]) -> dic
         pattern for pattern in patterns if pattern != "*" and not pattern.startswith("fencepost.")
     ]
     # A connection that is bound to a tenant sees only the event types that are described.
-    entries = list_entries(conn) if checked_patterns else []
+    entries = list_catalogue_entries(conn) if checked_patterns else []
     if not any(pattern.described for pattern in entries):
         return {}
     names = [pattern.name for pattern in entries]

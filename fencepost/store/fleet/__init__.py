@@ -23,10 +23,10 @@ from fencepost.store.queries import load_sql_file
 
 _SQL: Final = load_sql_file("fleet/fleet.sql")
 _ADDRESS_CONNINFO_KEYS: Final = ("host", "hostaddr", "port", "dbname", "target_session_attrs")
-_POLL_SECONDS: Final = 0.005
+_REPLICATION_POLL_SECONDS: Final = 0.005
 REPLICATION_WAIT_SECONDS: Final = 2.0
 """How long an edit waits to be replicated to the other nodes."""
-MAX_CHANGE_REPORTS: Final = 200
+MAX_REPORTS_PER_BATCH: Final = 200
 REPLICATION_MARK_INTERVAL: Final = timedelta(seconds=10)
 
 
@@ -63,11 +63,11 @@ class Fleet:
         return self.nodes[0]
 
     @property
-    def here(self) -> Node:
+    def this_node(self) -> Node:
         """The node that this fleet was read from."""
         return next(node for node in self if node.is_here)
 
-    def named(self, name: str | None) -> Node:
+    def get_node(self, name: str | None) -> Node:
         """Return the node with this name, or the owner if it is None. Raises NotFoundError."""
         for node in self:
             if name in {None, node.name}:
@@ -86,7 +86,7 @@ def read_fleet(conn: Connection[Any]) -> Fleet:
 def nodes_of_tenant(conn: Connection[Any], fleet: Fleet, tenant: str) -> list[Node]:
     """Return the node where a tenant lives, followed by those where it lived before."""
     name, former = conn.execute(_SQL.read_place, {"tenant": tenant}).fetchone() or (None, [])
-    home = fleet.named(name)
+    home = fleet.get_node(name)
     return [home, *(node for node in fleet if node.name in former and node != home)]
 
 
@@ -132,7 +132,7 @@ def wait_for_replication(conn: Connection[Any], mark: int, *, seconds: float) ->
     while read_replication_mark(conn) < mark:
         if time.monotonic() > deadline:
             return False
-        threading.Event().wait(_POLL_SECONDS)
+        threading.Event().wait(_REPLICATION_POLL_SECONDS)
     return True
 
 
@@ -151,7 +151,7 @@ def report_changes_to_owner(conn: Connection[Any], owner: Connection[Any]) -> in
     if write_replication_mark(owner) is None:
         raise DatabaseUnavailableError("its address leads to another database")
     with conn.cursor(row_factory=dict_row) as cur:
-        reports = cur.execute(_SQL.list_reports, {"maximum": MAX_CHANGE_REPORTS}).fetchall()
+        reports = cur.execute(_SQL.list_reports, {"maximum": MAX_REPORTS_PER_BATCH}).fetchall()
     for report in reports:
         owner.execute(_SQL.take_report, report)
         conn.execute(_SQL.forget_report, report)

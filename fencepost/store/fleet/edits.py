@@ -28,10 +28,10 @@ from fencepost.store.queries import load_sql_file
 log = logging.getLogger(__name__)
 
 _SQL: Final = load_sql_file("fleet/edits.sql")
-_HOLD_AFTER_SECONDS: Final = 0.1
+_WAIT_BEFORE_HOLD_SECONDS: Final = 0.1
 """How long to wait for an edit to replicate before the node is told to hold the affected work."""
 
-Lend: TypeAlias = Callable[[Node], AbstractContextManager[Connection[Any]]]
+NodeConnector: TypeAlias = Callable[[Node], AbstractContextManager[Connection[Any]]]
 """Yields a connection to a node, not bound to a tenant. Raises if the node is unreachable."""
 
 
@@ -58,7 +58,7 @@ class EditKind(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class PropagationResult:
+class EditPropagationResult:
     """The nodes that lack an edit (``behind``), and those of them where it has no effect yet."""
 
     behind: Sequence[str] = ()
@@ -73,14 +73,14 @@ class _NodeLag:
     ignores: Collection[EditKind] = frozenset(EditKind) - {EditKind.GRANT}
 
 
-def list_edited_subjects(conn: Connection[Any]) -> list[str]:
+def list_edited_ids(conn: Connection[Any]) -> list[str]:
     """Return the ids of what this transaction edited. Call it before writing a replication mark."""
     return fetch_column(conn, _SQL.list_own)
 
 
 def enforce_edits_on_nodes(
-    fleet: Fleet, connect: Lend, *, mark: int, subjects: Sequence[str], seconds: float
-) -> PropagationResult:
+    fleet: Fleet, connect: NodeConnector, *, mark: int, subjects: Sequence[str], seconds: float
+) -> EditPropagationResult:
     """Make nodes that lack an edit hold the affected work, and wait ``seconds`` for replication.
 
     The result covers the edits of ``subjects`` or, if that is empty, all edits that a node lacks.
@@ -100,11 +100,11 @@ def enforce_edits_on_nodes(
         for node in lags
         if _node_ignores_edits(connect, fleet.owner, node, lags[node], subjects)
     ]
-    return PropagationResult(behind, not_in_force)
+    return EditPropagationResult(behind, not_in_force)
 
 
 def _send_missing_edits(
-    connect: Lend, owner: Node, node: Node, *, mark: int, seconds: float
+    connect: NodeConnector, owner: Node, node: Node, *, mark: int, seconds: float
 ) -> _NodeLag | None:
     """Tell a node which edits it lacks. Return its lag, or None once it has durably caught up.
 
@@ -112,11 +112,11 @@ def _send_missing_edits(
     """
     try:
         with connect(node) as conn:
-            if _is_durably_replicated(conn, mark, min(seconds, _HOLD_AFTER_SECONDS)):
+            if _is_durably_replicated(conn, mark, min(seconds, _WAIT_BEFORE_HOLD_SECONDS)):
                 return None
             node_mark = read_replication_mark(conn)
         with connect(owner) as conn:
-            missing_edits = _read_edits_after(conn, node_mark)
+            missing_edits = _read_edits_after_mark(conn, node_mark)
         with connect(node) as conn:
             _record_missing_edits(conn, missing_edits)
             if _is_durably_replicated(conn, mark, seconds):
@@ -134,7 +134,7 @@ def _is_durably_replicated(conn: Connection[Any], mark: int, seconds: float) -> 
 
 
 def _node_ignores_edits(
-    connect: Lend, owner: Node, node: Node, lag: _NodeLag, subjects: Sequence[str]
+    connect: NodeConnector, owner: Node, node: Node, lag: _NodeLag, subjects: Sequence[str]
 ) -> bool:
     params = {"after": lag.mark, "subjects": list(subjects) or None, "node": node.name}
     try:
@@ -146,11 +146,11 @@ def _node_ignores_edits(
 
 def hold_work_for_missing_edits(conn: Connection[Any], owner: Connection[Any]) -> None:
     """Ask the owner which edits this node lacks, and hold the work that they affect."""
-    if missing_edits := _read_edits_after(owner, read_replication_mark(conn)):
+    if missing_edits := _read_edits_after_mark(owner, read_replication_mark(conn)):
         _record_missing_edits(conn, missing_edits)
 
 
-def _read_edits_after(owner: Connection[Any], mark: int) -> str | None:
+def _read_edits_after_mark(owner: Connection[Any], mark: int) -> str | None:
     return fetch_value(owner, _SQL.read_after, {"after": mark})
 
 
@@ -159,7 +159,7 @@ def _record_missing_edits(conn: Connection[Any], edits: str | None) -> None:
     conn.commit()
 
 
-def lacks_access_edit(conn: Connection[Any], *subjects: str) -> bool:
+def lacks_token_or_session_edit(conn: Connection[Any], *subjects: str) -> bool:
     """Return whether this node lacks an edit of a token, or of a user's or tenant's sessions."""
     return bool(fetch_value(conn, _SQL.is_access_held, {"subjects": list(subjects)}))
 

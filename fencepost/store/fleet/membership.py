@@ -42,9 +42,9 @@ from fencepost.store.queries import load_sql_file
 _SQL: Final = load_sql_file("fleet/membership.sql")
 _NODE_NAME_PATTERN: Final = re.compile(r"[a-z][a-z0-9-]{0,29}")
 # The advisory lock for joining and leaving; "fleet" in ASCII.
-_ADVISORY_LOCK_KEY: Final = 0x666C656574
+_MEMBERSHIP_LOCK_KEY: Final = 0x666C656574
 _REPLICATION_WAIT_SECONDS: Final = 30
-_OWNER_URL_COMMENT: Final = "Made by fencepost node join, without --replication-url"
+_DEFAULT_URL_PG_COMMENT: Final = "Made by fencepost node join, without --replication-url"
 DEFAULT_OWNER_NODE_NAME: Final = "main"
 
 REPLICATED_TABLES: Final[Mapping[str, tuple[str, ...]]] = {
@@ -74,7 +74,7 @@ EDIT_TRACKED_TABLES: Final = tuple(
 Login links are used only on the owner. Code that changes nodes or keys waits for replication.
 """
 
-_UPSERTED_TABLES: Final = frozenset({"webhook_tenants", "webhook_subscriptions"})
+_TABLES_COPIED_BY_UPSERT: Final = frozenset({"webhook_tenants", "webhook_subscriptions"})
 """Tables that are copied by upsert, not by delete and insert.
 
 Their rows are never deleted, and a node's own tables depend on how those rows change.
@@ -96,7 +96,7 @@ class JoiningNode:
     """The addresses at which programs reach the node and the owner, if not those in the URLs."""
 
 
-def join(new: JoiningNode, *, in_schema: str, actor: str) -> bool:
+def join_fleet(new: JoiningNode, *, in_schema: str, actor: str) -> bool:
     """Add a node, or recreate an existing node's copies and replication slot. Safe to rerun.
 
     Return whether the owner would retain unlimited WAL for a node that is unreachable.
@@ -145,7 +145,7 @@ def _undo_join(
             return
     with _reconnected_if_needed(owner, new.owner_url, in_schema, is_owner=True) as conn:
         _take_membership_lock(conn)
-        _unregister_node(conn, read_fleet(conn).named(new.name))
+        _unregister_node(conn, read_fleet(conn).get_node(new.name))
         ddl.run_with_lock_retries(conn, partial(_end_fleet_if_alone, conn))
 
 
@@ -166,7 +166,7 @@ def _reconnected_if_needed(
         yield fresh
 
 
-def leave(
+def leave_fleet(
     name: str, *, owner_url: str, url: str | None, in_schema: str, actor: str, is_lost: bool = False
 ) -> list[str]:
     """Remove a node that has no tenants and nothing left to send. It then refuses all events.
@@ -177,8 +177,8 @@ def leave(
     with _connect_as_admin(owner_url, in_schema, is_owner=True) as owner:
         _take_membership_lock(owner)
         fleet = read_fleet(owner)
-        leaving = fleet.named(name)
-        _require_owner(fleet)
+        leaving = fleet.get_node(name)
+        _require_owner_node(fleet)
         # If only the owner is left, the last node's leave was interrupted. Finish dissolving the
         # fleet.
         if leaving.is_owner and len(fleet) == 1:
@@ -188,14 +188,15 @@ def leave(
             raise ConflictError("the owner cannot leave; the fleet ends when the last other does")
         if is_lost:
             with closing(TenantMover(owner_url, in_schema=in_schema, actor=actor)) as mover:
-                mover.give_up(name)
+                mover.cancel_moves_of_lost_node(name)
         with owner.transaction():
             owner.execute(_SQL.lock_node, {"name": name})
             if not is_lost and (
                 moving_tenant := fetch_value(owner, _SQL.find_move, {"name": name})
             ):
                 raise ConflictError(
-                    f"tenant {moving_tenant!r} is being moved; finish that with: fencepost tenant move"
+                    f"tenant {moving_tenant!r} is being moved; finish that with: fencepost tenant"
+                    " move"
                 )
             tenants = fetch_column(owner, _SQL.list_tenants, {"name": name})
             if tenants and not is_lost:
@@ -218,7 +219,7 @@ def leave(
 
 def revert_to_single_database(owner: Connection[Any]) -> None:
     """Make the owner, or a copy of it, a single database. No other node is contacted."""
-    _drop_triggers(owner)
+    _drop_fleet_triggers(owner)
     owner.execute(_SQL.forget_fleet)
 
 
@@ -248,7 +249,7 @@ def _connect_as_admin(url: str, in_schema: str, *, is_owner: bool) -> Iterator[C
             )
         connections.prepare_for_migration(conn)
         _format_and_execute_sql(
-            conn, "SET search_path = {}, pg_temp; SET lock_timeout = 0", _name(in_schema)
+            conn, "SET search_path = {}, pg_temp; SET lock_timeout = 0", _identifier(in_schema)
         )
         with _explain_missing_rights(conn, url, is_owner=is_owner):
             # Read the revision only to raise InsufficientPrivilege, which check_revision does not.
@@ -282,7 +283,7 @@ def _error_first_line(error: psycopg.Error) -> str:
 
 def _try_membership_lock(conn: Connection[Any]) -> bool:
     return bool(
-        fetch_value(conn, "SELECT pg_try_advisory_lock(%(key)s)", {"key": _ADVISORY_LOCK_KEY})
+        fetch_value(conn, "SELECT pg_try_advisory_lock(%(key)s)", {"key": _MEMBERSHIP_LOCK_KEY})
     )
 
 
@@ -291,10 +292,10 @@ def _take_membership_lock(owner: Connection[Any]) -> None:
         raise ConflictError("another node is joining or leaving; try again when it has finished")
 
 
-def _require_owner(fleet: Fleet) -> None:
-    if fleet and not fleet.here.is_owner:
+def _require_owner_node(fleet: Fleet) -> None:
+    if fleet and not fleet.this_node.is_owner:
         raise ConflictError(
-            f"FENCEPOST_DATABASE_URL is node {fleet.here.name}; set it to the owner,"
+            f"FENCEPOST_DATABASE_URL is node {fleet.this_node.name}; set it to the owner,"
             f" node {fleet.owner.name} ({fleet.owner.address})"
         )
 
@@ -317,7 +318,7 @@ def _check_login_privileges(owner_url: str, owner: Connection[Any], node: Connec
 def _check_can_join(new: JoiningNode, owner: Connection[Any], node: Connection[Any]) -> None:
     """Raise unless the two databases can be joined. Nothing is changed."""
     fleet = read_fleet(owner)
-    _require_owner(fleet)
+    _require_owner_node(fleet)
     if fetch_value(owner, "SHOW wal_level") != "logical":
         raise SettingsError(
             "the owner needs logical replication; run there: ALTER SYSTEM SET wal_level = logical,"
@@ -332,10 +333,10 @@ def _check_can_join(new: JoiningNode, owner: Connection[Any], node: Connection[A
         raise ConflictError(f"{new.name} is the owner's name; choose another")
     listed_id = next((each.id for each in fleet if each.name == new.name), None)
     node_fleet = read_fleet(node)
-    if node_fleet and node_fleet.here.id != listed_id:
+    if node_fleet and node_fleet.this_node.id != listed_id:
         raise ConflictError(
-            f"that database is node {node_fleet.here.name} of a fleet, or was given up as lost;"
-            " a new node must be empty"
+            f"that database is node {node_fleet.this_node.name} of a fleet, or was given up as"
+            " lost; a new node must be empty"
         )
     if listed_id and not node_fleet:
         raise ConflictError(
@@ -364,16 +365,16 @@ def _register_node(new: JoiningNode, owner: Connection[Any]) -> None:
         owner_id = _insert_node_row(owner, name, new.owner_address or new.owner_url, is_owner=True)
         fleet_id = fetch_value(owner, _SQL.read_fleet_id) or owner_id
         owner.execute(_SQL.name_this_node, {"name": name, "fleet": fleet_id})
-        _drop_triggers(owner)
+        _drop_fleet_triggers(owner)
     owner.execute(_SQL.on_every_node)
     for table in EDIT_TRACKED_TABLES:
-        _format_and_execute_sql(owner, _SQL.note, table=_name(table))
+        _format_and_execute_sql(owner, _SQL.note, table=_identifier(table))
     owner.execute(_SQL.settle_tenants, {"name": name, "owner": name})
     _insert_node_row(owner, new.name, new.address or new.url, is_owner=False)
     _format_and_execute_sql(
         owner,
         statement,
-        _name(_publication_name(read_fleet(owner))),
+        _identifier(_publication_name(read_fleet(owner))),
         _sql_identifier_list(REPLICATED_TABLES),
     )
 
@@ -390,7 +391,7 @@ def _start_replication(
 
     PostgreSQL's built-in initial copy needs empty tables, so it could not repair an existing node.
     """
-    slot = replication_slot_name(fleet.named(new.name))
+    slot = replication_slot_name(fleet.get_node(new.name))
     publication = _publication_name(fleet)
     url = new.replication_url or _current_replication_url(node, fleet) or new.owner_url
     source_url = sql.Literal(url)
@@ -398,15 +399,15 @@ def _start_replication(
         _format_and_execute_sql,
         node,
         _SQL.subscribe,
-        slot=_name(slot),
+        slot=_identifier(slot),
         source=source_url,
-        of=_name(publication),
+        of=_identifier(publication),
     )
     node.execute(_SQL.stop_logging)
     try:
         # Try subscribing and roll back, to find any error before the old slot is dropped.
         with node.transaction(force_rollback=True):
-            subscribe(name=_name(f"{slot}_trial"))
+            subscribe(name=_identifier(f"{slot}_trial"))
     except psycopg.errors.ConnectionFailure as error:
         raise SettingsError(
             f"the server of node {new.name} cannot reach the owner; give it a login with"
@@ -420,7 +421,7 @@ def _start_replication(
     is_member = bool(read_fleet(node))
     if is_member:
         # Commit the triggers now, so that their table locks do not block producers during the copy.
-        ddl.run_with_lock_retries(node, partial(_add_triggers, node))
+        ddl.run_with_lock_retries(node, partial(_add_fleet_triggers, node))
     _stop_replication(node, fleet, _SQL.disable)
     _drop_slot(owner, slot)
     with _create_slot_with_snapshot(new.owner_url, slot) as source, node.transaction():
@@ -428,19 +429,22 @@ def _start_replication(
         if not is_member:
             fleet_id = fetch_value(owner, _SQL.read_fleet_id)
             node.execute(_SQL.name_this_node, {"name": new.name, "fleet": fleet_id})
-            _drop_triggers(node)
-            _add_triggers(node)
+            _drop_fleet_triggers(node)
+            _add_fleet_triggers(node)
         node.execute(_SQL.as_replica)
         for table in REPLICATED_TABLES:
-            _copy_table(source, node, in_schema, table)
+            _copy_table_from_owner(source, node, in_schema, table)
         node.execute(_SQL.forget_unknown)
         if not is_member:
             node.execute(_SQL.forget_lateness)
         node.execute(_SQL.settle_tenants, {"name": new.name, "owner": fleet.owner.name})
-        subscribe(name=_name(slot))
+        subscribe(name=_identifier(slot))
         if url == new.owner_url:
             _format_and_execute_sql(
-                node, _SQL.describe, name=_name(slot), comment=sql.Literal(_OWNER_URL_COMMENT)
+                node,
+                _SQL.describe,
+                name=_identifier(slot),
+                comment=sql.Literal(_DEFAULT_URL_PG_COMMENT),
             )
 
 
@@ -450,7 +454,7 @@ def _current_replication_url(node: Connection[Any], fleet: Fleet) -> str | None:
         try:
             return fetch_value(node, _SQL.read_source, {"name": name})
         except psycopg.errors.InsufficientPrivilege:
-            if comment != _OWNER_URL_COMMENT:
+            if comment != _DEFAULT_URL_PG_COMMENT:
                 raise SettingsError(
                     "give --replication-url again: only a superuser can read the earlier one"
                 ) from None
@@ -469,37 +473,44 @@ def _create_slot_with_snapshot(owner_url: str, slot: str) -> Iterator[Connection
     with _replication_connection(owner_url) as source:
         source.execute(_SQL.prepare_source)
         source.execute("BEGIN READ ONLY ISOLATION LEVEL REPEATABLE READ")
-        _format_and_execute_sql(source, _SQL.create_slot, _name(slot))
+        _format_and_execute_sql(source, _SQL.create_slot, _identifier(slot))
         yield source
 
 
-def _add_triggers(node: Connection[Any]) -> None:
+def _add_fleet_triggers(node: Connection[Any]) -> None:
     node.execute(_SQL.on_every_node)
     node.execute(_SQL.on_copies)
     for table, reported_columns in REPLICATED_TABLES.items():
         arguments = sql.SQL(", ").join(map(sql.Literal, reported_columns))
-        _format_and_execute_sql(node, _SQL.guard, table=_name(table), learned=arguments)
+        _format_and_execute_sql(node, _SQL.guard, table=_identifier(table), learned=arguments)
 
 
-def _copy_table(source: Connection[Any], node: Connection[Any], in_schema: str, table: str) -> None:
+def _copy_table_from_owner(
+    source: Connection[Any], node: Connection[Any], in_schema: str, table: str
+) -> None:
     names = list_columns(node, table)
     columns = _sql_identifier_list(names)
-    if table in _UPSERTED_TABLES:
-        target = _name(f"copied_{table}")
+    if table in _TABLES_COPIED_BY_UPSERT:
+        target = _identifier(f"copied_{table}")
         _format_and_execute_sql(
-            node, "CREATE TEMPORARY TABLE {} (LIKE {}) ON COMMIT DROP", target, _name(table)
+            node, "CREATE TEMPORARY TABLE {} (LIKE {}) ON COMMIT DROP", target, _identifier(table)
         )
     else:
-        target = _name(table)
+        target = _identifier(table)
         _format_and_execute_sql(node, "DELETE FROM {}", target)
-    copy_out = sql.SQL("COPY {} ({}) TO STDOUT").format(_name(in_schema, table), columns)
+    copy_out = sql.SQL("COPY {} ({}) TO STDOUT").format(_identifier(in_schema, table), columns)
     copy_in = sql.SQL("COPY {} ({}) FROM STDIN").format(target, columns)
     with source.cursor().copy(copy_out) as reader, node.cursor().copy(copy_in) as writer:
         for rows in reader:
             writer.write(rows)
-    if table in _UPSERTED_TABLES:
-        excluded = sql.SQL(", ").join(_name("excluded", name) for name in names)
-        parts = {"table": _name(table), "copied": target, "columns": columns, "excluded": excluded}
+    if table in _TABLES_COPIED_BY_UPSERT:
+        excluded = sql.SQL(", ").join(_identifier("excluded", name) for name in names)
+        parts = {
+            "table": _identifier(table),
+            "copied": target,
+            "columns": columns,
+            "excluded": excluded,
+        }
         _format_and_execute_sql(node, _SQL.merge_rows, **parts)
 
 
@@ -508,12 +519,12 @@ def _close_leaving_node(node: Connection[Any], fleet: Fleet, leaving: Node) -> N
     node_fleet = read_fleet(node)
     if not node_fleet and fetch_value(node, _SQL.read_name) == leaving.name:
         return  # the node has already left the fleet
-    if not node_fleet or node_fleet.here.id != leaving.id:
+    if not node_fleet or node_fleet.this_node.id != leaving.id:
         raise ConflictError(
             f"that database is not node {leaving.name} of this fleet; if the node is gone, or"
             " never finished joining, add --lost"
         )
-    _drop_triggers(node)
+    _drop_fleet_triggers(node)
     name = sql.Literal(fleet.owner.name)
     address = sql.Literal(fleet.owner.address)
     # Add the triggers that refuse new events. Creating them waits for producers' open transactions.
@@ -540,7 +551,7 @@ def _unregister_node(owner: Connection[Any], node: Node) -> None:
 def _end_fleet_if_alone(owner: Connection[Any]) -> None:
     """Make the owner a single database again if no other node is left."""
     if len(fleet := read_fleet(owner)) == 1:
-        _format_and_execute_sql(owner, "DROP PUBLICATION {}", _name(_publication_name(fleet)))
+        _format_and_execute_sql(owner, "DROP PUBLICATION {}", _identifier(_publication_name(fleet)))
         revert_to_single_database(owner)
 
 
@@ -548,7 +559,7 @@ def _stop_replication(
     node: Connection[Any], fleet: Fleet, statement: LiteralString = _SQL.unsubscribe
 ) -> None:
     for name in _read_pg_subscriptions(node, fleet):
-        _format_and_execute_sql(node, statement, name=_name(name))
+        _format_and_execute_sql(node, statement, name=_identifier(name))
 
 
 def _read_pg_subscriptions(node: Connection[Any], fleet: Fleet) -> dict[str, str | None]:
@@ -575,9 +586,11 @@ def _drop_slot(owner: Connection[Any], slot: str) -> None:
         threading.Event().wait(0.05)
 
 
-def _drop_triggers(conn: Connection[Any]) -> None:
+def _drop_fleet_triggers(conn: Connection[Any]) -> None:
     for trigger, table in conn.execute(_SQL.list_triggers).fetchall():
-        _format_and_execute_sql(conn, "DROP TRIGGER {} ON {}", _name(trigger), _name(table))
+        _format_and_execute_sql(
+            conn, "DROP TRIGGER {} ON {}", _identifier(trigger), _identifier(table)
+        )
 
 
 def _format_and_execute_sql(
@@ -586,8 +599,8 @@ def _format_and_execute_sql(
     conn.execute(sql.SQL(text).format(*args, **parts))
 
 
-_name: Final = sql.Identifier
+_identifier: Final = sql.Identifier
 
 
 def _sql_identifier_list(names: Mapping[str, object] | list[str]) -> sql.Composed:
-    return sql.SQL(", ").join(map(_name, names))
+    return sql.SQL(", ").join(map(_identifier, names))

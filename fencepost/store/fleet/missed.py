@@ -14,7 +14,7 @@ from fencepost.store.queries import load_sql_file
 log = logging.getLogger(__name__)
 
 _SQL: Final = load_sql_file("fleet/missed.sql")
-BATCH_SIZE: Final = 1000
+EVENTS_PER_BATCH: Final = 1000
 
 
 def create_missed_deliveries(conn: Connection[Any], tenant: str | None = None) -> bool:
@@ -32,7 +32,7 @@ def create_missed_deliveries(conn: Connection[Any], tenant: str | None = None) -
             return False
         # Do not prepare the statement: the right index depends on the tenant.
         ((created_count,),) = conn.execute(
-            _SQL.make_up, late_subscription | {"maximum": BATCH_SIZE}, prepare=False
+            _SQL.make_up, late_subscription | {"maximum": EVENTS_PER_BATCH}, prepare=False
         )
     if created_count:
         log.warning(

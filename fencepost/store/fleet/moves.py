@@ -37,7 +37,7 @@ from fencepost.store.configuration.tenants import erase_batch, get_tenant, is_er
 from fencepost.store.fleet import missed, read_fleet, wait_for_replication, write_replication_mark
 from fencepost.store.health.tracking import mark_incidents_unsettled
 from fencepost.store.history.audit import log_action
-from fencepost.store.history.verify import GRACE_PERIOD
+from fencepost.store.history.verify import EDIT_GRACE_PERIOD
 from fencepost.store.lists import fetch_all, fetch_column, fetch_value
 from fencepost.store.queries import load_sql_file, uuid_array
 from fencepost.store.sending import bulk, leases
@@ -51,11 +51,11 @@ _LIST_BACKLOG_SQL: Final = _SQL.list_backlog.format(
 CUTOVER_WAIT_TIMEOUT: Final = timedelta(seconds=3)
 """The timeout for a move's waits while the tenant cannot publish."""
 
-_BACKGROUND_WAIT_TIMEOUT: Final = timedelta(seconds=20)
+_NON_CUTOVER_WAIT_TIMEOUT: Final = timedelta(seconds=20)
 """The timeout for a move's waits while the tenant can still publish."""
 
-_BATCH_SIZE: Final = 1000
-_POLL_SECONDS: Final = 0.05
+_EVENTS_PER_BATCH: Final = 1000
+_BUSY_RETRY_SECONDS: Final = 0.05
 # A worker that has sent no heartbeat for this long counts as dead.
 _WORKER_HEARTBEAT_TIMEOUT: Final = timedelta(minutes=1)
 _LOCK_ERRORS: Final = (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected)
@@ -73,13 +73,13 @@ class _TableMoveRule:
 _EVENT_IDS_CONDITION: Final = "event_id = ANY (%(events)s::uuid[])"
 _DELIVERY_IDS_CONDITION: Final = "delivery_id = ANY (%(deliveries)s::uuid[])"
 # Clear a moved row's transaction id, so that the target's readers of new rows skip the row.
-_ALREADY_PROCESSED_VALUES: Final[Mapping[str, LiteralString]] = {"written_in": "NULL"}
+_CLEAR_WRITER_XID: Final[Mapping[str, LiteralString]] = {"written_in": "NULL"}
 _ON_CONFLICT_DO_NOTHING: Final = "ON CONFLICT DO NOTHING"
 _IDEMPOTENCY_KEYS_TABLE: Final = "webhook_tenant_idempotency_keys"
 _TRAIL_TABLE: Final = "webhook_delivery_attempts"
 
-EVENT_TABLE_RULES: Final[Mapping[str, _TableMoveRule]] = {
-    "webhook_events": _TableMoveRule("id = ANY (%(events)s::uuid[])", _ALREADY_PROCESSED_VALUES),
+EVENT_TABLE_MOVE_RULES: Final[Mapping[str, _TableMoveRule]] = {
+    "webhook_events": _TableMoveRule("id = ANY (%(events)s::uuid[])", _CLEAR_WRITER_XID),
     "webhook_payloads": _TableMoveRule(_EVENT_IDS_CONDITION),
     "webhook_references": _TableMoveRule(_EVENT_IDS_CONDITION),
     "webhook_reference_hashes": _TableMoveRule(_EVENT_IDS_CONDITION),
@@ -106,11 +106,11 @@ EVENT_TABLE_RULES: Final[Mapping[str, _TableMoveRule]] = {
     ),
     # Ignore duplicates: if the tenant lived on the target before, its older trail rows are there.
     _TRAIL_TABLE: _TableMoveRule(
-        _DELIVERY_IDS_CONDITION, _ALREADY_PROCESSED_VALUES, _ON_CONFLICT_DO_NOTHING
+        _DELIVERY_IDS_CONDITION, _CLEAR_WRITER_XID, _ON_CONFLICT_DO_NOTHING
     ),
     "webhook_responses": _TableMoveRule(_DELIVERY_IDS_CONDITION),
     "webhook_fenced_writes": _TableMoveRule(
-        _DELIVERY_IDS_CONDITION, _ALREADY_PROCESSED_VALUES, _ON_CONFLICT_DO_NOTHING
+        _DELIVERY_IDS_CONDITION, _CLEAR_WRITER_XID, _ON_CONFLICT_DO_NOTHING
     ),
     "webhook_keyless_deliveries": _TableMoveRule(
         _DELIVERY_IDS_CONDITION, ending=_ON_CONFLICT_DO_NOTHING
@@ -118,7 +118,7 @@ EVENT_TABLE_RULES: Final[Mapping[str, _TableMoveRule]] = {
 }
 """The tables whose rows move with an event. They are inserted in this order, deleted in reverse."""
 
-_ENDPOINT_TABLE_RULES: Final[Mapping[str, _TableMoveRule]] = {
+_HEALTH_TABLE_MOVE_RULES: Final[Mapping[str, _TableMoveRule]] = {
     "webhook_notices": _TableMoveRule(_SQL.of_subscriptions, ending=_ON_CONFLICT_DO_NOTHING),
     "webhook_incidents": _TableMoveRule(_SQL.of_subscriptions, ending=_ON_CONFLICT_DO_NOTHING),
     "webhook_incident_steps": _TableMoveRule(_SQL.of_incidents, ending=_ON_CONFLICT_DO_NOTHING),
@@ -126,13 +126,17 @@ _ENDPOINT_TABLE_RULES: Final[Mapping[str, _TableMoveRule]] = {
         _SQL.of_subscriptions + " AND closed_at IS NULL", ending=_ON_CONFLICT_DO_NOTHING
     ),
 }
-_SHARED_TABLE_RULES: Final[Mapping[str, _TableMoveRule]] = {
+_SHARED_TABLE_MOVE_RULES: Final[Mapping[str, _TableMoveRule]] = {
     "webhook_reference_keys": _TableMoveRule("true", ending=_ON_CONFLICT_DO_NOTHING)
 }
-_MOVE_RULE_BY_TABLE: Final = {**EVENT_TABLE_RULES, **_ENDPOINT_TABLE_RULES, **_SHARED_TABLE_RULES}
+_MOVE_RULE_BY_TABLE: Final = {
+    **EVENT_TABLE_MOVE_RULES,
+    **_HEALTH_TABLE_MOVE_RULES,
+    **_SHARED_TABLE_MOVE_RULES,
+}
 
 
-class Phase(StrEnum):
+class MovePhase(StrEnum):
     """What a move is doing."""
 
     PREPARING = "copying its idempotency keys"
@@ -164,7 +168,9 @@ class UnfinishedMove:
         )
 
 
-def list_moves(owner: Connection[Any], tenant: str | None = None) -> Sequence[UnfinishedMove]:
+def list_unfinished_moves(
+    owner: Connection[Any], tenant: str | None = None
+) -> Sequence[UnfinishedMove]:
     """Return the unfinished moves of all tenants, or of one."""
     return fetch_all(owner, UnfinishedMove, _SQL.list_moves, {"tenant": tenant})
 
@@ -182,10 +188,10 @@ class TenantMover:
         self._schema = in_schema
         self._actor = actor
         self._connections: dict[tuple[str, str], Connection[Any]] = {}
-        self._tidied: set[str] = set()
+        self._cleaned_source_nodes: set[str] = set()
         with connections.translate_database_errors(), self._connect(url) as conn:
             self.fleet = read_fleet(conn)
-        self.fleet.named(None)  # raises NotFoundError if the database is not in a fleet
+        self.fleet.get_node(None)  # raises NotFoundError if the database is not in a fleet
 
     def close(self) -> None:
         """Close the connections."""
@@ -193,17 +199,17 @@ class TenantMover:
             self._connections.popitem()[1].close()
 
     @property
-    def owner(self) -> Connection[Any]:
+    def owner_connection(self) -> Connection[Any]:
         """A connection to the owner."""
-        return self.at(self.fleet.owner.name)
+        return self.connection_to(self.fleet.owner.name)
 
-    def at(self, name: str, purpose: str = "") -> Connection[Any]:
+    def connection_to(self, name: str, purpose: str = "") -> Connection[Any]:
         """Return a cached connection to a node. Each ``purpose`` has a separate connection."""
         conn = self._connections.get((name, purpose))
         if conn is not None and conn.info.transaction_status == TransactionStatus.ACTIVE:
             conn.close()  # a signal interrupted the connection's last statement, so reconnect
         if conn is None or conn.closed:
-            node = self.fleet.named(name)
+            node = self.fleet.get_node(name)
             try:
                 url = self._url if node.is_here else node.url(self._url)
                 conn = self._connect(url)
@@ -221,7 +227,7 @@ class TenantMover:
             stack.pop_all()
         return conn
 
-    def move(self, tenant: str, target: str) -> Iterator[TenantTransfer]:
+    def move_tenant(self, tenant: str, target: str) -> Iterator[TenantTransfer]:
         """Finish the tenant's interrupted move, if any, and take it to a node.
 
         Yields the transfer after each step, and nothing if the tenant is there already.
@@ -231,20 +237,20 @@ class TenantMover:
             ConflictError: the move is blocked; the message says by what.
             DatabaseUnavailableError: a node is unreachable, or its replication lags.
         """
-        self.fleet.named(target)
+        self.fleet.get_node(target)
         with self._hold_move_lock(tenant):
-            for unfinished in list_moves(self.owner, tenant):
+            for unfinished in list_unfinished_moves(self.owner_connection, tenant):
                 yield from self._finish_or_undo_move(unfinished)
             home = self._home_node_name(tenant)
             if home != target:
                 transfer = TenantTransfer(self, tenant, home, target)
-                transfer.check()
-                yield from self._run(transfer)
+                transfer.check_can_move()
+                yield from self._run_transfer(transfer)
 
     def resolve_interrupted_move(self, tenant: str) -> Iterator[TenantTransfer]:
         """Finish or undo the tenant's interrupted move, if any. Yields after each step."""
         with self._hold_move_lock(tenant):
-            for unfinished in list_moves(self.owner, tenant):
+            for unfinished in list_unfinished_moves(self.owner_connection, tenant):
                 yield from self._finish_or_undo_move(unfinished)
 
     def check_lock_still_held(self) -> None:
@@ -253,32 +259,32 @@ class TenantMover:
 
     @contextmanager
     def _hold_move_lock(self, tenant: str) -> Iterator[None]:
-        lock = self.at(self.fleet.owner.name, "lock")
+        lock = self.connection_to(self.fleet.owner.name, "lock")
         with _translate_database_errors(), lock.transaction():
             if not fetch_value(lock, _SQL.lock_move, {"tenant": tenant}):
                 raise ConflictError(f"another command, or a worker, is moving tenant {tenant!r}")
             lock.execute(_SQL.limit_lock)
             yield
 
-    def give_up(self, lost_node: str) -> None:
+    def cancel_moves_of_lost_node(self, lost_node: str) -> None:
         """Cancel the moves between the owner and a lost node, as the fleet may end with it."""
         owner = self.fleet.owner.name
-        for move in list_moves(self.owner):
+        for move in list_unfinished_moves(self.owner_connection):
             if {move.source, move.target} == {owner, lost_node}:
                 TenantTransfer(self, move.tenant, owner, owner).reopen_source()
-                self.owner.execute(_SQL.forget_move, {"tenant": move.tenant})
+                self.owner_connection.execute(_SQL.forget_move, {"tenant": move.tenant})
 
     def _home_node_name(self, tenant: str) -> str:
-        return get_tenant(self.owner, tenant).node or self.fleet.owner.name
+        return get_tenant(self.owner_connection, tenant).node or self.fleet.owner.name
 
     def _finish_or_undo_move(self, move: UnfinishedMove) -> Iterator[TenantTransfer]:
         home = self._home_node_name(move.tenant)
         if move.source and move.target:
             transfer = TenantTransfer(self, move.tenant, move.source, move.target)
-            if home == move.source and not transfer.is_source_closed():
+            if home == move.source and not transfer.is_source_refusing_events():
                 transfer.undo()
                 params = {"from": move.source, "to": move.target, "undone": True}
-                self._log(self.owner, move.tenant, params, affected=0)
+                self._write_audit_entry(self.owner_connection, move.tenant, params, affected=0)
                 return
         else:
             # One of the move's two nodes was lost. The survivor keeps the tenant's rows if it is
@@ -287,30 +293,30 @@ class TenantMover:
             transfer = TenantTransfer(self, move.tenant, survivor, home)
             transfer.reopen_source()
             if transfer.source == home:
-                self.owner.execute(_SQL.forget_move, transfer.params)
+                self.owner_connection.execute(_SQL.forget_move, transfer.params)
                 return
         transfer.may_undo = home == transfer.source
-        yield from self._run(transfer)
+        yield from self._run_transfer(transfer)
 
-    def _run(self, transfer: TenantTransfer) -> Iterator[TenantTransfer]:
-        self.owner.execute(_SQL.record_move, transfer.params)
-        for phase in transfer.steps(self.check_lock_still_held):
+    def _run_transfer(self, transfer: TenantTransfer) -> Iterator[TenantTransfer]:
+        self.owner_connection.execute(_SQL.record_move, transfer.params)
+        for phase in transfer.run_steps(self.check_lock_still_held):
             transfer.phase = phase
             yield transfer
             # Do not abort while switching nodes: neither node would accept the tenant's events.
-            if phase is not Phase.SWITCHING:
+            if phase is not MovePhase.SWITCHING:
                 self.check_lock_still_held()
-        if transfer.source not in self._tidied:
-            self._tidied.add(transfer.source)
-            with _move_step_transaction(self.at(transfer.source)) as source:
+        if transfer.source not in self._cleaned_source_nodes:
+            self._cleaned_source_nodes.add(transfer.source)
+            with _move_step_transaction(self.connection_to(transfer.source)) as source:
                 source.execute(_SQL.forget_departures)
-        with _move_step_transaction(self.owner) as owner:
+        with _move_step_transaction(self.owner_connection) as owner:
             owner.execute(_SQL.forget_move, transfer.params)
             params = {"from": transfer.source, "to": transfer.target}
-            self._log(owner, transfer.tenant, params, affected=1)
+            self._write_audit_entry(owner, transfer.tenant, params, affected=1)
         yield transfer
 
-    def _log(
+    def _write_audit_entry(
         self, owner: Connection[Any], tenant: str, params: Mapping[str, object], *, affected: int
     ) -> None:
         action = "tenant.move"
@@ -335,25 +341,25 @@ class TenantTransfer:
         self.source = source
         self.target = target
         self.params = {"tenant": tenant, "source": source, "target": target}
-        self.phase = Phase.PREPARING
+        self.phase = MovePhase.PREPARING
         self.may_undo = True
         self.events = 0
         self.refused_seconds: float | None = None
-        self._columns: dict[str, list[str]] = {}
+        self._columns_by_table: dict[str, list[str]] = {}
 
     @property
     def _source_connection(self) -> Connection[Any]:
-        return self._mover.at(self.source)
+        return self._mover.connection_to(self.source)
 
     @property
-    def _to(self) -> Connection[Any]:
-        return self._mover.at(self.target)
+    def _target_connection(self) -> Connection[Any]:
+        return self._mover.connection_to(self.target)
 
-    def check(self) -> None:
+    def check_can_move(self) -> None:
         """Register the tenant on both nodes, and raise if it cannot move now."""
-        owner = self._mover.owner
+        owner = self._mover.owner_connection
         source_revision = fetch_value(self._source_connection, _SQL.read_revision)
-        target_revision = fetch_value(self._to, _SQL.read_revision)
+        target_revision = fetch_value(self._target_connection, _SQL.read_revision)
         if source_revision != target_revision:
             raise SchemaError("the two nodes have different schemas; run fencepost migrate on both")
         owner.execute(_SQL.register, self.params)
@@ -365,60 +371,64 @@ class TenantTransfer:
             raise ConflictError(f"tenant {self.tenant!r} cannot move yet: {obstacle}")
         # If the tenant was removed once, let the target finish scanning for its events to erase.
         # Otherwise that scan would erase the events that this move brings.
-        erase_batch(self._to, self.tenant)
-        if is_erasure_scan_running(self._to, self.tenant):
+        erase_batch(self._target_connection, self.tenant)
+        if is_erasure_scan_running(self._target_connection, self.tenant):
             raise ConflictError(f"node {self.target} is erasing tenant {self.tenant!r}; try again")
         if self.source == self._mover.fleet.owner.name:
-            for is_timed_out in _poll_with_deadline(_BACKGROUND_WAIT_TIMEOUT):
+            for is_timed_out in _poll_with_deadline(_NON_CUTOVER_WAIT_TIMEOUT):
                 old_transaction = fetch_value(owner, _SQL.find_unseen_producer, self.params)
                 if not old_transaction:
                     break
                 if is_timed_out:
                     raise ConflictError(
-                        f"a transaction on node {self.source} ({old_transaction}) is older than tenant"
-                        f" {self.tenant!r} and may publish for it; try again when it has ended"
+                        f"a transaction on node {self.source} ({old_transaction}) is older than"
+                        f" tenant {self.tenant!r} and may publish for it; try again when it has"
+                        " ended"
                     )
 
     def _wait_for_replication(self) -> None:
-        mark = write_replication_mark(self._mover.owner) or 0
+        mark = write_replication_mark(self._mover.owner_connection) or 0
         for name in (self.source, self.target):
             if not wait_for_replication(
-                self._mover.at(name), mark, seconds=_BACKGROUND_WAIT_TIMEOUT.seconds
+                self._mover.connection_to(name), mark, seconds=_NON_CUTOVER_WAIT_TIMEOUT.seconds
             ):
                 raise _replication_lag_error(name)
 
-    def is_source_closed(self) -> bool:
+    def is_source_refusing_events(self) -> bool:
         """Return whether the source has stopped taking events."""
-        return self._state(self._source_connection) != "here"
+        return self._read_tenant_state(self._source_connection) != "here"
 
-    def steps(self, check_lock: Callable[[], object]) -> Iterator[Phase]:
+    def run_steps(self, check_lock: Callable[[], object]) -> Iterator[MovePhase]:
         """Run the remaining steps, yielding after each. Raise if the move's lock is lost."""
-        if not self.is_source_closed() or self._state(self._to) == "arriving":
+        if (
+            not self.is_source_refusing_events()
+            or self._read_tenant_state(self._target_connection) == "arriving"
+        ):
             yield from self._switch_to_target(check_lock)
-        with _move_step_transaction(self._mover.owner) as owner:
+        with _move_step_transaction(self._mover.owner_connection) as owner:
             owner.execute(_SQL.direct_to_target, self.params)
-        yield Phase.BACKLOG
-        yield from self._move_events(_LIST_BACKLOG_SQL, Phase.BACKLOG)
+        yield MovePhase.BACKLOG
+        yield from self._move_events(_LIST_BACKLOG_SQL, MovePhase.BACKLOG)
         self._apply_missed_edits()
-        self._to.execute(_SQL.start_sending, self.params)
-        yield Phase.HISTORY
-        yield from self._move_events(_SQL.list_history, Phase.HISTORY)
+        self._target_connection.execute(_SQL.start_sending, self.params)
+        yield MovePhase.HISTORY
+        yield from self._move_events(_SQL.list_history, MovePhase.HISTORY)
         self._apply_missed_edits()
-        with _move_step_transaction(self._to) as target:
-            self._copy_tables_to_target(_SHARED_TABLE_RULES)
+        with _move_step_transaction(self._target_connection) as target:
+            self._copy_tables_to_target(_SHARED_TABLE_MOVE_RULES)
             target.execute(_SQL.forget_stray_keys, self.params)
             target.execute(_SQL.forget_receipts, self.params)
             mark_incidents_unsettled(target, self.tenant)
-        yield Phase.HISTORY
+        yield MovePhase.HISTORY
         with _move_step_transaction(self._source_connection) as source:
-            self._delete_tenant_rows(source, _ENDPOINT_TABLE_RULES)
+            self._delete_tenant_rows(source, _HEALTH_TABLE_MOVE_RULES)
             self._set_tenant_state(source, "gone")
             source.execute(_SQL.start_sending, self.params)
         # If the tenant was removed, let its erasure finish on the source.
         erase_batch(self._source_connection, self.tenant)
-        yield Phase.HISTORY
+        yield MovePhase.HISTORY
 
-    def _switch_to_target(self, check_lock: Callable[[], object]) -> Iterator[Phase]:
+    def _switch_to_target(self, check_lock: Callable[[], object]) -> Iterator[MovePhase]:
         """Switch the tenant's publishing from the source to the target, or undo the move."""
         may_be_open = False
         try:
@@ -426,25 +436,25 @@ class TenantTransfer:
             yield from self._copy_idempotency_keys()
             previous_horizon = horizon
             horizon = fetch_value(self._source_connection, _SQL.read_horizon)
-            with _move_step_transaction(self._to):
+            with _move_step_transaction(self._target_connection):
                 self._copy_new_idempotency_keys(previous_horizon)
             closed_at = None
-            if not self.is_source_closed():
+            if not self.is_source_refusing_events():
                 self._run_source_maintenance()
-                with _move_step_transaction(self._to) as target:
+                with _move_step_transaction(self._target_connection) as target:
                     self._set_tenant_state(target, "arriving")
                     target.execute(_SQL.stop_sending, self.params)
-                yield Phase.SWITCHING
+                yield MovePhase.SWITCHING
                 check_lock()
                 with _move_step_transaction(self._source_connection) as source:
                     self._set_tenant_state(source, "leaving")
                     bulk.expire_tenant_drafts(source, self.tenant)
                 closed_at = time.monotonic()
-                yield Phase.SWITCHING
-            self._close_source()
-            yield Phase.SWITCHING
-            with _move_step_transaction(self._to, CUTOVER_WAIT_TIMEOUT):
-                self._open(horizon)
+                yield MovePhase.SWITCHING
+            self._stop_source_and_pack()
+            yield MovePhase.SWITCHING
+            with _move_step_transaction(self._target_connection, CUTOVER_WAIT_TIMEOUT):
+                self._open_target_for_events(horizon)
                 may_be_open = True
         except (psycopg.Error, FencepostError, KeyboardInterrupt):
             if self.may_undo and not may_be_open:
@@ -452,9 +462,9 @@ class TenantTransfer:
                     self.undo()
             raise
         self.refused_seconds = None if closed_at is None else time.monotonic() - closed_at
-        yield Phase.SWITCHING
+        yield MovePhase.SWITCHING
 
-    def _copy_idempotency_keys(self) -> Iterator[Phase]:
+    def _copy_idempotency_keys(self) -> Iterator[MovePhase]:
         """Copy the idempotency keys until a batch is not full: a busy tenant keeps adding more."""
         after = str(UUID(int=0))
         is_full = True
@@ -464,16 +474,16 @@ class TenantTransfer:
                 ((content, after, is_full),) = cursor
             if content is None:
                 return
-            with _move_step_transaction(self._to) as target:
+            with _move_step_transaction(self._target_connection) as target:
                 self._insert_rows(target, _IDEMPOTENCY_KEYS_TABLE, content)
-            yield Phase.PREPARING
+            yield MovePhase.PREPARING
 
     def _copy_new_idempotency_keys(self, horizon: object) -> None:
         with _move_step_transaction(self._source_connection) as source:
             content = fetch_value(source, _SQL.read_new_keys, {**self.params, "horizon": horizon})
-        self._insert_rows(self._to, _IDEMPOTENCY_KEYS_TABLE, content)
+        self._insert_rows(self._target_connection, _IDEMPOTENCY_KEYS_TABLE, content)
 
-    def _close_source(self) -> None:
+    def _stop_source_and_pack(self) -> None:
         """Make the source refuse new events, and pack the events that newer ones could overtake.
 
         They are packed for the target in one transaction. Otherwise workers could send the later
@@ -486,7 +496,7 @@ class TenantTransfer:
             source.execute(_SQL.lock_outbox, self.params)
             for is_timed_out in _poll_with_deadline(CUTOVER_WAIT_TIMEOUT):
                 events = fetch_column(source, _SQL.list_urgent, self.params)
-                packed_count = sum(map(self._pack_ready_events, self._divide(events)))
+                packed_count = sum(map(self._pack_ready_events, self._split_into_batches(events)))
                 if packed_count == len(events):
                     return
                 if is_timed_out:
@@ -496,10 +506,10 @@ class TenantTransfer:
                     )
                 self._run_source_maintenance()
 
-    def _open(self, horizon: object) -> None:
-        target = self._to
+    def _open_target_for_events(self, horizon: object) -> None:
+        target = self._target_connection
         # Check both nodes again, because another process may have undone the move.
-        if self._state(target) != "arriving" or not self.is_source_closed():
+        if self._read_tenant_state(target) != "arriving" or not self.is_source_refusing_events():
             raise ConflictError(f"somebody else has ended the move of tenant {self.tenant!r}")
         arrivals = {
             "arrivals": fetch_value(self._source_connection, _SQL.read_arrivals, self.params)
@@ -512,11 +522,11 @@ class TenantTransfer:
                 raise _replication_lag_error(self.target)
         self._copy_new_idempotency_keys(horizon)
         target.execute(
-            sql.SQL(_SQL.align_arrivals).format(**parts), arrivals | {"grace": GRACE_PERIOD}
+            sql.SQL(_SQL.align_arrivals).format(**parts), arrivals | {"grace": EDIT_GRACE_PERIOD}
         )
-        self._delete_tenant_rows(target, _ENDPOINT_TABLE_RULES)
-        self._copy_tables_to_target(_ENDPOINT_TABLE_RULES)
-        self._copy_tables_to_target(_SHARED_TABLE_RULES)
+        self._delete_tenant_rows(target, _HEALTH_TABLE_MOVE_RULES)
+        self._copy_tables_to_target(_HEALTH_TABLE_MOVE_RULES)
+        self._copy_tables_to_target(_SHARED_TABLE_MOVE_RULES)
         target.execute(_SQL.take_turn, {"lock": "webhook_outbox_id_seq"})
         position = fetch_value(self._source_connection, _SQL.read_position)
         target.execute(_SQL.pass_position, {"position": position})
@@ -549,9 +559,9 @@ class TenantTransfer:
         it.
         """
         try:
-            with _move_step_transaction(self._to) as target:
-                state = self._state(target)
-                if self.is_source_closed():
+            with _move_step_transaction(self._target_connection) as target:
+                state = self._read_tenant_state(target)
+                if self.is_source_refusing_events():
                     if state == "here":
                         return
                     self.reopen_source()
@@ -561,12 +571,12 @@ class TenantTransfer:
                 target.execute(_SQL.forget_stray_keys, self.params)
         except (psycopg.OperationalError, DatabaseUnavailableError):
             self._mover.check_lock_still_held()
-            if self.is_source_closed():
+            if self.is_source_refusing_events():
                 self.reopen_source()
             raise
-        self._mover.owner.execute(_SQL.forget_move, self.params)
+        self._mover.owner_connection.execute(_SQL.forget_move, self.params)
 
-    def _move_events(self, query: LiteralString, phase: Phase) -> Iterator[Phase]:
+    def _move_events(self, query: LiteralString, phase: MovePhase) -> Iterator[MovePhase]:
         """Move the events that a query lists, in as many passes as it takes."""
         yield from self._send_packed_events(phase)
         while True:
@@ -576,7 +586,7 @@ class TenantTransfer:
             while rows := self._list_event_batch(query, after):
                 after = rows[-1][0]
                 listed_count += len(rows)
-                for events in self._divide([event for _, event in rows]):
+                for events in self._split_into_batches([event for _, event in rows]):
                     with (
                         suppress(*_LOCK_ERRORS),
                         _move_step_transaction(self._source_connection, CUTOVER_WAIT_TIMEOUT),
@@ -587,23 +597,23 @@ class TenantTransfer:
             if not listed_count:
                 return
             if self.events == moved_before:
-                yield Phase.WAITING
-                threading.Event().wait(_POLL_SECONDS)
+                yield MovePhase.WAITING
+                threading.Event().wait(_BUSY_RETRY_SECONDS)
             self._run_source_maintenance()
 
     def _list_event_batch(self, query: LiteralString, after: UUID) -> list[tuple[UUID, UUID]]:
         with _move_step_transaction(self._source_connection) as source:
             return source.execute(
-                query, {**self.params, "after": after, "maximum": _BATCH_SIZE}
+                query, {**self.params, "after": after, "maximum": _EVENTS_PER_BATCH}
             ).fetchall()
 
-    def _divide(self, events: Sequence[UUID]) -> list[list[UUID]]:
+    def _split_into_batches(self, events: Sequence[UUID]) -> list[list[UUID]]:
         with _move_step_transaction(self._source_connection, CUTOVER_WAIT_TIMEOUT) as source:
             return fetch_column(source, _SQL.divide_events, {"events": uuid_array(events)})
 
-    def _send_packed_events(self, phase: Phase) -> Iterator[Phase]:
+    def _send_packed_events(self, phase: MovePhase) -> Iterator[MovePhase]:
         for parcel in fetch_column(self._source_connection, _SQL.list_parcels, self.params):
-            with _move_step_transaction(self._to) as target:
+            with _move_step_transaction(self._target_connection) as target:
                 self._unpack_events(target, parcel)
             yield phase
             with _move_step_transaction(self._source_connection) as source:
@@ -613,13 +623,13 @@ class TenantTransfer:
     def _pack_ready_events(self, events: Sequence[UUID]) -> int:
         """Pack the events that can move now into one batch for the target. Return their number."""
         source = self._source_connection
-        ids = self._lock(events)
+        ids = self._lock_events_and_deliveries(events)
         ((count, ids["events"], ids["deliveries"]),) = source.execute(_SQL.list_ready, ids)
         if not count:
             return 0
         source.execute(_SQL.note_departures, ids)
         params = {**self.params, **ids, "parcel": uuid4()}
-        for table in reversed(list(EVENT_TABLE_RULES)):
+        for table in reversed(list(EVENT_TABLE_MOVE_RULES)):
             if table == _TRAIL_TABLE:  # the trail is append-only, so copy it without deleting
                 query = _compose_table_sql(table, _SQL.pack_copies)
             else:
@@ -628,7 +638,7 @@ class TenantTransfer:
         self.events += count
         return int(count)
 
-    def _lock(self, events: Sequence[UUID]) -> dict[str, str]:
+    def _lock_events_and_deliveries(self, events: Sequence[UUID]) -> dict[str, str]:
         """Lock the events and their deliveries, except those that a worker holds.
 
         A worker cannot send or settle a locked delivery. If a worker has just claimed one, all
@@ -653,7 +663,7 @@ class TenantTransfer:
         }
         if "webhook_deliveries" in parts:
             conn.execute(_SQL.hold_trail)
-        for table in sorted(parts, key=list(EVENT_TABLE_RULES).index):
+        for table in sorted(parts, key=list(EVENT_TABLE_MOVE_RULES).index):
             columns, content = parts[table]
             self._insert_rows(conn, table, content, columns)
 
@@ -677,18 +687,18 @@ class TenantTransfer:
         conn.execute(query, {"content": content})
 
     def _columns_of(self, table: str) -> list[str]:
-        if table not in self._columns:
-            self._columns[table] = fetch_column(
+        if table not in self._columns_by_table:
+            self._columns_by_table[table] = fetch_column(
                 self._source_connection, _SQL.list_columns, {"table": table}
             )
-        return self._columns[table]
+        return self._columns_by_table[table]
 
     def _copy_tables_to_target(self, tables: Mapping[str, _TableMoveRule]) -> None:
         for table in tables:
             content = fetch_value(
                 self._source_connection, _compose_table_sql(table, _SQL.read_rows), self.params
             )
-            self._insert_rows(self._to, table, content)
+            self._insert_rows(self._target_connection, table, content)
 
     def _delete_tenant_rows(
         self, conn: Connection[Any], tables: Mapping[str, _TableMoveRule]
@@ -698,7 +708,7 @@ class TenantTransfer:
 
     def _apply_missed_edits(self, conn: Connection[Any] | None = None) -> None:
         """Apply the edits (ordering, removal) that were made while the rows were between nodes."""
-        conn = conn or self._to
+        conn = conn or self._target_connection
         # Take and release the fan-out's lock, to wait for an edit that marks deliveries as ordered.
         with _move_step_transaction(conn):
             conn.execute(_SQL.take_turn, {"lock": "webhook_fan_out"})
@@ -711,16 +721,18 @@ class TenantTransfer:
 
         A delivery can move only once it has no lease and is counted in the rollups.
         """
-        conn = self._mover.at(self.source, "upkeep")
-        leases.reap_expired(conn, worker_id="tenant move", silence=_WORKER_HEARTBEAT_TIMEOUT)
+        conn = self._mover.connection_to(self.source, "upkeep")
+        leases.reclaim_expired_leases(
+            conn, worker_id="tenant move", silence=_WORKER_HEARTBEAT_TIMEOUT
+        )
         is_caught_up = False
         while not is_caught_up:
             with conn.transaction():
                 if not rollups.try_lock_rollups(conn):
                     return
-                is_caught_up = rollups.roll_up(conn, transactions=5000).is_caught_up
+                is_caught_up = rollups.roll_up_new_trail_rows(conn, transactions=5000).is_caught_up
 
-    def _state(self, conn: Connection[Any]) -> str | None:
+    def _read_tenant_state(self, conn: Connection[Any]) -> str | None:
         return fetch_value(conn, _SQL.read_state, self.params)
 
     def _set_tenant_state(self, conn: Connection[Any], state: str) -> None:
@@ -741,7 +753,7 @@ def _translate_database_errors() -> Iterator[None]:
 
 @contextmanager
 def _move_step_transaction(
-    conn: Connection[Any], lock_timeout: timedelta = _BACKGROUND_WAIT_TIMEOUT
+    conn: Connection[Any], lock_timeout: timedelta = _NON_CUTOVER_WAIT_TIMEOUT
 ) -> Iterator[Connection[Any]]:
     with conn.transaction():
         conn.execute(_SQL.begin, {"patience": connections.format_postgres_duration(lock_timeout)})
@@ -753,7 +765,7 @@ def _poll_with_deadline(limit: timedelta) -> Iterator[bool]:
     deadline = time.monotonic() + limit.total_seconds()
     while True:
         yield time.monotonic() > deadline
-        threading.Event().wait(_POLL_SECONDS / 5)
+        threading.Event().wait(_BUSY_RETRY_SECONDS / 5)
 
 
 def _compose_table_sql(table: str, statement: LiteralString) -> sql.Composed:

@@ -23,7 +23,7 @@ from fencepost.store.fleet.membership import (
     REPLICATED_TABLES,
     replication_slot_name,
 )
-from fencepost.store.fleet.moves import list_moves
+from fencepost.store.fleet.moves import list_unfinished_moves
 from fencepost.store.installation.checks import MAX_RETAINED_WAL_BYTES, list_fleet_triggers
 from fencepost.store.lists import fetch_all, fetch_one
 from fencepost.store.queries import load_sql_file
@@ -38,7 +38,7 @@ HELD_WORK_STALE_SECONDS: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
-class Status:
+class NodeStatus:
     """The status that a node reports about itself."""
 
     revision: str
@@ -78,7 +78,7 @@ class ResidentTenant:
         return self.state in {"arriving", "leaving"}
 
 
-class Problem(StrEnum):
+class NodeProblemKind(StrEnum):
     """What can be wrong with a node, worst first."""
 
     AWAY = "away"
@@ -97,32 +97,32 @@ class NodeHealth:
     """
 
     node: Node
-    status: Status | None
+    status: NodeStatus | None
     slot: ReplicationSlot | None = None
 
     @property
-    def problems(self) -> dict[Problem, str]:
+    def problems(self) -> dict[NodeProblemKind, str]:
         """The node's problems, worst first, each with a short description."""
         status, slot = self.status, self.slot
-        problems = {} if status else {Problem.AWAY: "away"}
+        problems = {} if status else {NodeProblemKind.AWAY: "away"}
         problems |= self._replication_problem()
         if status and (stalled := status.stalled_moves):
             more = f" and {len(stalled) - 1:,} more" if len(stalled) > 1 else ""
-            problems[Problem.MOVE_STALLED] = (
+            problems[NodeProblemKind.MOVE_STALLED] = (
                 f"the move of tenant {stalled[0]!r}{more} was interrupted"
             )
         if status and not status.workers:
-            problems[Problem.NO_WORKERS] = "no workers"
+            problems[NodeProblemKind.NO_WORKERS] = "no workers"
         max_wal_bytes = MAX_RETAINED_WAL_BYTES
         if slot and slot.spare_bytes:
             max_wal_bytes = min(max_wal_bytes, slot.spare_bytes)
         if slot and slot.wal_bytes > max_wal_bytes:
-            problems[Problem.WAL_HELD] = (
+            problems[NodeProblemKind.WAL_HELD] = (
                 f"holds {slot.wal_bytes / 1024**2:,.0f} MB of the owner's WAL"
             )
         return problems
 
-    def _replication_problem(self) -> dict[Problem, str]:
+    def _replication_problem(self) -> dict[NodeProblemKind, str]:
         status, slot = self.status, self.slot
         held_seconds = (status and status.held_age) or 0
         mark_age = (status and status.mark_age) or 0
@@ -132,26 +132,31 @@ class NodeHealth:
                 f", and webhooks have waited {format_duration(held_seconds * 1000)} for an edit"
             )
         if slot and slot.state in {"lost", "missing"}:
-            return {Problem.SLOT_LOST: f"replication slot is {slot.state}{hold_note}"}
+            return {NodeProblemKind.SLOT_LOST: f"replication slot is {slot.state}{hold_note}"}
         # Only workers ask the owner for new replication marks, so on a node without workers an old
         # mark does not mean that replication lags.
         is_idle = status and not status.workers and slot and slot.state == "active"
         if hold_note or (mark_age >= REPLICATION_STALE_SECONDS and not is_idle):
-            return {Problem.STALE: f"copies are {format_duration(mark_age * 1000)} old{hold_note}"}
+            return {
+                NodeProblemKind.STALE: (
+                    f"copies are {format_duration(mark_age * 1000)} old{hold_note}"
+                )
+            }
         return {}
 
     @property
-    def verdict(self) -> str:
+    def problem_summary(self) -> str:
         """All problems in one line, or "ok"."""
         return "; ".join(self.problems.values()) or "ok"
 
 
-def read_status(conn: Connection[Any]) -> Status:
+def read_status(conn: Connection[Any]) -> NodeStatus:
     """Return the status of the connection's node."""
     status = cast(
-        "Status", fetch_one(conn, Status, _SQL.read_status, {"silence": WORKER_HEARTBEAT_TIMEOUT})
+        "NodeStatus",
+        fetch_one(conn, NodeStatus, _SQL.read_status, {"silence": WORKER_HEARTBEAT_TIMEOUT}),
     )
-    moves = list_moves(conn) if status.mark_age is None else ()
+    moves = list_unfinished_moves(conn) if status.mark_age is None else ()
     return replace(status, stalled_moves=[move.tenant for move in moves if not move.is_running])
 
 
@@ -224,7 +229,7 @@ class NodeConnections:
 
 
 @contextmanager
-def reach(
+def open_node_connections(
     fleet: Fleet,
     here: Connection[Any],
     connect: Callable[[Node], Connection[Any]],
@@ -248,7 +253,7 @@ def reach(
             if is_producer:
                 return conn
             node_fleet = read_fleet(conn)
-            if not node_fleet or node_fleet.here.id != node.id:
+            if not node_fleet or node_fleet.this_node.id != node.id:
                 raise ConflictError(f"the database at {node.address} is not this node")
             return conn
 

@@ -73,10 +73,10 @@ def _find_faults(nodes: NodeConnections) -> list[Fault]:
     return faults
 
 
-_Reader = Callable[[Connection[Any]], dict[str, bytes]]
+_RowHasher = Callable[[Connection[Any]], dict[str, bytes]]
 
 
-def _make_row_hasher(owner: Connection[Any], table: str) -> _Reader:
+def _make_row_hasher(owner: Connection[Any], table: str) -> _RowHasher:
     """Return a function that hashes a table's rows, using only the columns that the owner has.
 
     A node that was upgraded before the owner may have more columns.
@@ -94,7 +94,10 @@ def _make_row_hasher(owner: Connection[Any], table: str) -> _Reader:
 
 
 def _find_differing_rows(
-    before: Mapping[str, bytes], hash_rows: _Reader, conn: Connection[Any], owner: Connection[Any]
+    before: Mapping[str, bytes],
+    hash_rows: _RowHasher,
+    conn: Connection[Any],
+    owner: Connection[Any],
 ) -> Iterator[tuple[str, str]]:
     """Yield the rows that differ between a node and the owner.
 

@@ -16,10 +16,10 @@ from psycopg.rows import kwargs_row
 from fencepost.deliveries.reasons import reason_for_code
 from fencepost.health import alerts
 from fencepost.health.alerts import DLQ_GROWTH_WINDOW, RULES, Alert, AlertKind, Measurement
-from fencepost.health.incidents import NOTIFY_AFTER
+from fencepost.health.incidents import NOTIFY_AFTER_FAILING_FOR
 from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
 from fencepost.stats.figures import FIRST_INTERNAL_EVENT_CELL
-from fencepost.store.fleet.nodes import NodeConnections, NodeHealth, Problem
+from fencepost.store.fleet.nodes import NodeConnections, NodeHealth, NodeProblemKind
 from fencepost.store.health.diagnoses import survey_subscription_health
 from fencepost.store.installation import checks
 from fencepost.store.lists import fetch_value
@@ -75,7 +75,7 @@ def read_threshold_breaches(conn: Connection[Any]) -> Sequence[Measurement]:
 
 def _read_failing_subscriptions(conn: Connection[Any]) -> Sequence[Measurement]:
     query = sql.SQL(_SQL.subscription_failing).format(is_lasting=sql.SQL(_SQL.is_lasting))
-    rows = conn.execute(query, {"tell_after": NOTIFY_AFTER}).fetchall()
+    rows = conn.execute(query, {"tell_after": NOTIFY_AFTER_FAILING_FOR}).fetchall()
     return [
         Measurement(
             AlertKind.SUBSCRIPTION_FAILING, id_, share, reason_for_code(cause).detail, since
@@ -106,9 +106,9 @@ def read_node_problems(node_connections: NodeConnections) -> Sequence[Measuremen
             kind = AlertKind(f"node.{problem}")
             holders = nodes_by_alert.get((kind, health.node.id), set())
             # While the owner is unreachable, stale copies are expected and open no new alert.
-            is_implied = problem is Problem.STALE and nodes[0].status is None
+            is_implied = problem is NodeProblemKind.STALE and nodes[0].status is None
             should_open = is_first and not holders and not is_implied
-            if node_connections.fleet.here.name in holders or should_open:
+            if node_connections.fleet.this_node.name in holders or should_open:
                 readings.append(
                     Measurement(
                         kind, health.node.id, _node_problem_value(health, problem), health.node.name
@@ -117,10 +117,10 @@ def read_node_problems(node_connections: NodeConnections) -> Sequence[Measuremen
     return readings
 
 
-def _node_problem_value(health: NodeHealth, problem: Problem) -> float:
-    if problem is Problem.WAL_HELD and health.slot:
+def _node_problem_value(health: NodeHealth, problem: NodeProblemKind) -> float:
+    if problem is NodeProblemKind.WAL_HELD and health.slot:
         return float(health.slot.wal_bytes)
-    if problem is Problem.STALE and health.status:
+    if problem is NodeProblemKind.STALE and health.status:
         return health.status.mark_age or 0.0
     return 0.0
 
@@ -174,7 +174,7 @@ def _rule_query_params(kind: AlertKind) -> dict[str, object]:
     return {
         "least": RULES[kind].least,
         "among": RULES[kind].among,
-        "figures_window": alerts.RATE_WINDOW,
+        "figures_window": alerts.ALERT_RATE_WINDOW,
         "death_window": DLQ_GROWTH_WINDOW,
         "maximum": alerts.MAX_DEAD_LETTERS_COUNTED,
         "silence": WORKER_HEARTBEAT_TIMEOUT,

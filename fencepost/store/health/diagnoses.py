@@ -12,7 +12,7 @@ from uuid import UUID
 
 from psycopg import Connection, sql
 
-from fencepost.deliveries.reasons import REASONS, DetectionPoint, ResponsibleParty, reason_for_code
+from fencepost.deliveries.reasons import REASONS, ReasonOrigin, ResponsibleParty, reason_for_code
 from fencepost.health import diagnosis
 from fencepost.health.diagnosis import (
     Diagnosis,
@@ -32,22 +32,22 @@ _SQL = load_sql_file("health/diagnoses.sql")
 RELEASE_RECORD_INTERVAL: Final = timedelta(seconds=5)
 """The interval at which a worker records the same release reason for the same subscription."""
 
-MAX_SUBSCRIPTIONS_EXAMINED: Final = 5_000
+MAX_SUBSCRIPTIONS_DIAGNOSED: Final = 5_000
 """Pages and metrics diagnose at most this many delayed subscriptions, and estimate the rest."""
 
-MAX_SUBSCRIPTIONS_NAMED: Final = 500
+MAX_LISTED_PER_HEALTH_STATUS: Final = 500
 """Pages and metrics list this many subscriptions per health status, and only count the rest."""
 
-_BATCH_SIZE: Final = 1_000
+_SUBSCRIPTIONS_PER_BATCH: Final = 1_000
 # Stands in for "now" in a diagnosis without waiting deliveries, where the time does not matter.
-_PLACEHOLDER_TIME: Final = datetime.fromtimestamp(0, UTC)
+_PLACEHOLDER_NOW: Final = datetime.fromtimestamp(0, UTC)
 _COMMON_QUERY_PARAMS: Final[dict[str, Any]] = {
     "recent": FAILURE_RATE_WINDOW,
     "lost_for": RELAPSE_WINDOW,
     "losses": [
         code
         for code, reason in REASONS.items()
-        if reason.source is DetectionPoint.FAILURE and reason.whose is not ResponsibleParty.RECEIVER
+        if reason.source is ReasonOrigin.FAILURE and reason.whose is not ResponsibleParty.RECEIVER
     ],
     "late": diagnosis.MIN_REPORTED_WAIT,
     "fresh": 3 * RELEASE_RECORD_INTERVAL,
@@ -82,8 +82,10 @@ def read_diagnoses(
     """
     ids = list(subs)
     diagnoses = dict[UUID, Diagnosis]()
-    for first in range(0, len(ids), _BATCH_SIZE):
-        diagnoses |= _diagnose_batch(conn, ids[first : first + _BATCH_SIZE], may_wait=may_wait)
+    for first in range(0, len(ids), _SUBSCRIPTIONS_PER_BATCH):
+        diagnoses |= _diagnose_batch(
+            conn, ids[first : first + _SUBSCRIPTIONS_PER_BATCH], may_wait=may_wait
+        )
     return diagnoses
 
 
@@ -96,7 +98,7 @@ def read_diagnoses_of_tenants(
 
 def merge_diagnoses(parts: Sequence[Mapping[UUID, Diagnosis]]) -> Mapping[UUID, Diagnosis]:
     """Merge several nodes' diagnoses into one per subscription."""
-    return merge_by_key(Diagnosis.merged, parts)
+    return merge_by_key(Diagnosis.merge, parts)
 
 
 def survey_subscription_health(
@@ -104,7 +106,7 @@ def survey_subscription_health(
     *,
     tenant: str | None = None,
     sub: UUID | None = None,
-    maximum: int | None = MAX_SUBSCRIPTIONS_EXAMINED,
+    maximum: int | None = MAX_SUBSCRIPTIONS_DIAGNOSED,
 ) -> UnhealthySubscriptions:
     """Find the unhealthy subscriptions. A request bound to a tenant must pass ``tenant``."""
     if tenant is not None:
@@ -118,7 +120,7 @@ def survey_subscription_health(
         return UnhealthySubscriptions(_only_unhealthy_diagnoses(read_diagnoses(conn, [sub])))
     delayed_ids = fetch_column(conn, _compose_query(_SQL.list_suspects), _COMMON_QUERY_PARAMS)
     examined = delayed_ids[:maximum]
-    max_named = MAX_SUBSCRIPTIONS_NAMED if maximum else maximum
+    max_named = MAX_LISTED_PER_HEALTH_STATUS if maximum else maximum
     from_incidents = _diagnose_from_incidents(conn, delayed_ids, max_listed=max_named)
     diagnoses = {
         **from_incidents.found,
@@ -126,7 +128,7 @@ def survey_subscription_health(
     }
     estimates = from_incidents.estimates
     if unexamined_count := len(delayed_ids) - len(examined):
-        sample = examined[-_BATCH_SIZE:]
+        sample = examined[-_SUBSCRIPTIONS_PER_BATCH:]
         counts = diagnosis.count_by_health_and_reason(
             diagnoses[id_] for id_ in sample if id_ in diagnoses
         )
@@ -152,7 +154,7 @@ def _diagnose_from_incidents(
     for unlisted_count, id_, name, tenant, *incident_columns in rows:
         result = diagnosis.diagnose(
             SubscriptionFacts(
-                _PLACEHOLDER_TIME, name, tenant, trouble=IncidentSummary(*incident_columns)
+                _PLACEHOLDER_NOW, name, tenant, trouble=IncidentSummary(*incident_columns)
             )
         )
         if unlisted_count:
@@ -164,7 +166,7 @@ def _diagnose_from_incidents(
     return UnhealthySubscriptions(diagnoses, unlisted_counts)
 
 
-def merge_surveys(parts: Sequence[UnhealthySubscriptions]) -> UnhealthySubscriptions:
+def merge_health_surveys(parts: Sequence[UnhealthySubscriptions]) -> UnhealthySubscriptions:
     """Merge the unhealthy subscriptions that several nodes found."""
     estimates = sum((part.estimates for part in parts), Counter[str]())
     return UnhealthySubscriptions(merge_diagnoses([part.found for part in parts]), estimates)

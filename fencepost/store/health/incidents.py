@@ -14,11 +14,11 @@ from psycopg.rows import kwargs_row
 from fencepost.deliveries.filters import DeliveryFilter, KeysetPosition, Page
 from fencepost.deliveries.states import HELD, WAITING
 from fencepost.errors import NotFoundError
-from fencepost.health.incidents import HistoryStep, Incident, MinuteCounts
+from fencepost.health.incidents import HistoryStep, Incident, MinuteOutcomeCounts
 from fencepost.health.story import (
     MAX_DELIVERIES_COUNTED,
     AffectedDeliveryCounts,
-    Failure,
+    AttemptFailure,
     affected_delivery_filters,
 )
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_page, filter_to_sql
@@ -54,7 +54,7 @@ def fetch_incidents(
 
 
 def _incident_from_row(*, minutes: Sequence[Sequence[int]], **columns: Any) -> Incident:  # noqa: ANN401 - a row
-    return Incident(minutes=[MinuteCounts(*minute) for minute in minutes], **columns)
+    return Incident(minutes=[MinuteOutcomeCounts(*minute) for minute in minutes], **columns)
 
 
 def get_incident(conn: Connection[Any], id_: UUID) -> Incident:
@@ -96,7 +96,7 @@ def read_history(conn: Connection[Any], id_: UUID) -> list[HistoryStep]:
     return fetch_all(conn, HistoryStep, _SQL.read_steps, {"id": id_})
 
 
-def count_by_outcome(conn: Connection[Any], id_: UUID) -> AffectedDeliveryCounts:
+def count_affected_deliveries(conn: Connection[Any], id_: UUID) -> AffectedDeliveryCounts:
     """Count an incident's deliveries by outcome, with the filters that its delivery lists use."""
     filters = affected_delivery_filters(id_)
     waiting = filters.pop("waiting")
@@ -113,9 +113,13 @@ def count_by_outcome(conn: Connection[Any], id_: UUID) -> AffectedDeliveryCounts
     return cast("AffectedDeliveryCounts", fetch_one(conn, AffectedDeliveryCounts, query, params))
 
 
-def read_failure(conn: Connection[Any], delivery_id: UUID, seq: int) -> Failure | None:
+def read_failed_attempt(
+    conn: Connection[Any], delivery_id: UUID, seq: int
+) -> AttemptFailure | None:
     """Return a FAILED row of the trail, or None if retention has deleted it."""
-    return fetch_one(conn, Failure, _SQL.read_failure, {"delivery_id": delivery_id, "seq": seq})
+    return fetch_one(
+        conn, AttemptFailure, _SQL.read_failure, {"delivery_id": delivery_id, "seq": seq}
+    )
 
 
 def list_replays(conn: Connection[Any], incident: Incident) -> list[UUID]:

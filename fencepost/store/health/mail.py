@@ -15,7 +15,7 @@ from psycopg import Connection, sql
 from fencepost.errors import NotFoundError
 from fencepost.health import messages
 from fencepost.health.messages import MailItem, MailStatus
-from fencepost.store.installation.environment import IS_ACCEPTED_SQL
+from fencepost.store.installation.environment import IS_ENVIRONMENT_ACCEPTED_SQL
 from fencepost.store.lists import fetch_all, fetch_one, fetch_value
 from fencepost.store.queries import load_sql_file
 
@@ -31,7 +31,7 @@ class RateLimit(NamedTuple):
 
 TENANT_RATE_LIMIT: Final = RateLimit(timedelta(minutes=10), 6)
 OPERATOR_RATE_LIMIT: Final = RateLimit(timedelta(minutes=5), 24 * 60)
-RETRY_PERIOD: Final = timedelta(days=3)
+GIVE_UP_AFTER: Final = timedelta(days=3)
 """How long a failing message is retried."""
 TEST_MAIL_LIFETIME: Final = timedelta(minutes=5)
 """How long a test message waits for a worker before it is deleted."""
@@ -125,19 +125,23 @@ def queue_test_message(conn: Connection[Any], recipient: str) -> UUID:
 # Claiming messages and recording their outcomes
 
 
-def claim(conn: Connection[Any], environment: str | None = None) -> Mail | None:
+def claim_message(conn: Connection[Any], environment: str | None = None) -> Mail | None:
     """Lease the next message that is due. The caller must record its outcome or delete it."""
     params = {"lease": _LEASE_DURATION, "environment": environment}
-    return fetch_one(conn, Mail, _SQL.claim.format(is_our_environment=IS_ACCEPTED_SQL), params)
+    return fetch_one(
+        conn, Mail, _SQL.claim.format(is_our_environment=IS_ENVIRONMENT_ACCEPTED_SQL), params
+    )
 
 
-def settle(conn: Connection[Any], mail: Mail, error: str | None, *, is_final: bool) -> None:
+def record_send_outcome(
+    conn: Connection[Any], mail: Mail, error: str | None, *, is_final: bool
+) -> None:
     """Record that a message was sent, or its error. Unless ``is_final``, schedule a retry."""
     wait = None
     if not (is_final or mail.is_test):
         wait = min(_MAX_RETRY_DELAY, _FIRST_RETRY_DELAY * 2 ** min(mail.attempts - 1, 10))
     params = {"id": mail.id, "attempts": mail.attempts, "error": error, "wait": wait}
-    conn.execute(_SQL.settle, params | {"patience": RETRY_PERIOD})
+    conn.execute(_SQL.settle, params | {"patience": GIVE_UP_AFTER})
     if mail.is_test and error is None:
         conn.execute(_SQL.hasten, {"lease": _LEASE_DURATION})
 
@@ -150,7 +154,7 @@ def delete_message(conn: Connection[Any], mail: Mail) -> None:
 def delete_old_mail(conn: Connection[Any], *, keep: timedelta) -> None:
     """Delete old messages, and those of removed tenants."""
     conn.execute(
-        _SQL.forget_mail, {"keep": max(keep, RETRY_PERIOD), "test_life": TEST_MAIL_LIFETIME}
+        _SQL.forget_mail, {"keep": max(keep, GIVE_UP_AFTER), "test_life": TEST_MAIL_LIFETIME}
     )
 
 
@@ -163,12 +167,12 @@ def read_failure_summary(conn: Connection[Any]) -> tuple[int, str | None]:
     return count, error
 
 
-def was_any_attempted(conn: Connection[Any]) -> bool:
+def was_any_mail_attempted(conn: Connection[Any]) -> bool:
     """Return whether any stored message has been sent, or has failed to send."""
     return bool(fetch_value(conn, _SQL.was_tried))
 
 
-def read_test_status(conn: Connection[Any], id_: UUID) -> MailStatus:
+def read_test_message_status(conn: Connection[Any], id_: UUID) -> MailStatus:
     """Return the status of a test message, or raise NotFoundError."""
     if status := fetch_one(conn, MailStatus, _compose_sql(_SQL.read_test), {"id": id_}):
         return status
@@ -180,7 +184,7 @@ def list_unsent(conn: Connection[Any], limit: int) -> list[MailStatus]:
     return fetch_all(conn, MailStatus, _compose_sql(_SQL.list_unsent), {"limit": limit})
 
 
-def list_about_incident(
+def list_mail_about_incident(
     conn: Connection[Any], incident_id: UUID, tenant: str | None, since: datetime
 ) -> list[MailStatus]:
     """List the earliest messages that mention an incident."""

@@ -15,13 +15,13 @@ from uuid import UUID
 from psycopg import Connection, sql
 
 from fencepost.deliveries.customer_wording import describe_attempt_outcome, suggest_fix
-from fencepost.events import JSON_CONTENT_TYPE, encode
+from fencepost.events import JSON_CONTENT_TYPE, encode_payload
 from fencepost.health import incidents
-from fencepost.health.incidents import HistoryStep, PauseCause, StepKind
-from fencepost.health.messages import MailItem, describe_notice, notice_topic
-from fencepost.health.notices import CERTIFICATE_NOTICE_DAYS, MAX_RECIPIENTS, Notice
+from fencepost.health.incidents import HistoryStep, HistoryStepKind, PauseCause
+from fencepost.health.messages import MailItem, notice_merge_key, notice_to_mail_item
+from fencepost.health.notices import MAX_RECIPIENTS, NOTICE_DAYS_BEFORE_CERT_EXPIRY, Notice
 from fencepost.models import CERTIFICATE_WARNING_PERIOD
-from fencepost.publish import NewEvent, Producer, Sealed, publish_own
+from fencepost.publish import NewEvent, Producer, SealedEvent, publish_internal_events
 from fencepost.store.health import mail
 from fencepost.store.health.tracking import add_incident_steps
 from fencepost.store.lists import fetch_all, fetch_column, incident_condition, read_database_time
@@ -34,15 +34,15 @@ _QUERY_PARAMS: Final = {
     "limit": 200,  # the most notices of each kind that one run claims
     "max_told": MAX_RECIPIENTS,
     "warning": CERTIFICATE_WARNING_PERIOD,
-    "stages": list(CERTIFICATE_NOTICE_DAYS),
-    "tell_after": incidents.NOTIFY_AFTER,
+    "stages": list(NOTICE_DAYS_BEFORE_CERT_EXPIRY),
+    "tell_after": incidents.NOTIFY_AFTER_FAILING_FOR,
     "remind_before": incidents.REMIND_BEFORE_PAUSE,
-    "many": incidents.FAILURES_TO_OPEN,
+    "many": incidents.FAILURES_TO_OPEN_INCIDENT,
 }
-_STEP_BY_NOTICE_KIND: Final = {
-    "failing": StepKind.TOLD,
-    "paused": StepKind.TOLD,
-    "reminder": StepKind.REMINDED,
+_INCIDENT_STEP_BY_NOTICE: Final = {
+    "failing": HistoryStepKind.TOLD,
+    "paused": HistoryStepKind.TOLD,
+    "reminder": HistoryStepKind.REMINDED,
 }
 
 
@@ -85,16 +85,18 @@ def publish_notices(
     """Publish the notices that are events, to their recipient endpoints and to the operator."""
     if not conventions.endpoint_notices:
         notices = [replace(notice, recipients=()) for notice in notices]
-    _record_notified(conn, notices)
+    _record_notices_on_incidents(conn, notices)
     events = [notice for notice in notices if notice.is_published_as_event]
     if not events:
         return
-    publish_own(conn, [notice.as_operator_event for notice in events], producer=producer)
+    publish_internal_events(
+        conn, [notice.as_operator_event for notice in events], producer=producer
+    )
     batch = [
         producer.seal(
             NewEvent(
                 notice.event_type,
-                encode(notice.for_customer(conventions), JSON_CONTENT_TYPE),
+                encode_payload(notice.payload_for_customer(conventions), JSON_CONTENT_TYPE),
                 subscription=recipient,
             )
         )
@@ -105,7 +107,7 @@ def publish_notices(
         _insert_sealed_events(conn, batch, producer.node)
 
 
-def _insert_sealed_events(conn: Connection[Any], batch: Sequence[Sealed], node: str) -> None:
+def _insert_sealed_events(conn: Connection[Any], batch: Sequence[SealedEvent], node: str) -> None:
     params = {
         "event_ids": [each.id for each in batch],
         "event_types": [each.event.event_type for each in batch],
@@ -118,20 +120,23 @@ def _insert_sealed_events(conn: Connection[Any], batch: Sequence[Sealed], node: 
     conn.execute(_SQL.publish_notices, params)
 
 
-def _record_notified(conn: Connection[Any], notices: Sequence[Notice]) -> None:
+def _record_notices_on_incidents(conn: Connection[Any], notices: Sequence[Notice]) -> None:
     now = read_database_time(conn)
     steps = [
         HistoryStep(
-            notice.incident_id, now, _STEP_BY_NOTICE_KIND[notice.kind], str(len(notice.recipients))
+            notice.incident_id,
+            now,
+            _INCIDENT_STEP_BY_NOTICE[notice.kind],
+            str(len(notice.recipients)),
         )
         for notice in notices
-        if notice.incident_id and notice.kind in _STEP_BY_NOTICE_KIND
+        if notice.incident_id and notice.kind in _INCIDENT_STEP_BY_NOTICE
     ]
     conn.execute(_SQL.note_told, {"ids": uuid_array(step.incident_id for step in steps)})
     add_incident_steps(conn, steps)
 
 
-def mail_notices(
+def queue_notice_mail(
     conn: Connection[Any], notices: Sequence[Notice], operators: Sequence[str]
 ) -> None:
     """Queue notices as mail to tenants' contacts. Reminders without a tenant go to operators."""
@@ -144,13 +149,13 @@ def mail_notices(
         cause = causes.get(notice.incident_id, "")
         if notice.tenant is None:
             if notice.kind == "reminder":
-                reminders.append(describe_notice(notice, cause, for_operator=True))
+                reminders.append(notice_to_mail_item(notice, cause, for_operator=True))
         elif notice.reason == "withdrawn":
             mail.withdraw_queued_items(
-                conn, notice.tenant, notice_topic(notice.subscription_id, notice.kind)
+                conn, notice.tenant, notice_merge_key(notice.subscription_id, notice.kind)
             )
         else:
-            by_tenant[notice.tenant].append(describe_notice(notice, cause))
+            by_tenant[notice.tenant].append(notice_to_mail_item(notice, cause))
     for tenant, items in by_tenant.items():
         mail.queue_for_tenant(conn, tenant, items)
     if reminders:

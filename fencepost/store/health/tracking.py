@@ -22,7 +22,13 @@ from psycopg.rows import args_row
 
 from fencepost.deliveries.reasons import REASONS, ResponsibleParty
 from fencepost.health import incidents
-from fencepost.health.incidents import AttemptOutcome, Endpoint, HistoryStep, Incident, MinuteCounts
+from fencepost.health.incidents import (
+    AttemptOutcome,
+    Endpoint,
+    HistoryStep,
+    Incident,
+    MinuteOutcomeCounts,
+)
 from fencepost.publish import uuid7
 from fencepost.store.health.incidents import COLUMN_NAMES, fetch_incidents
 from fencepost.store.lists import fetch_column, fetch_value, incident_condition
@@ -30,14 +36,14 @@ from fencepost.store.queries import load_sql_file, text_array, timestamp_array, 
 
 _SQL = load_sql_file("health/tracking.sql")
 
-BATCH_ROWS = 50_000
+TRAIL_ROWS_PER_BATCH = 50_000
 """Trail rows per batch. A batch may be larger, because it never splits a transaction."""
 
 _MAX_XID: Final = 2**63 - 1
 _RECEIVER_ERRORS: Final = [
     code for code, reason in REASONS.items() if reason.whose is ResponsibleParty.RECEIVER
 ]
-_COLUMNS_NOT_UPDATED: Final = frozenset(
+_COLUMNS_SKIPPED_BY_UPSERT: Final = frozenset(
     {
         "id",
         "subscription_id",
@@ -52,7 +58,7 @@ _COLUMNS_NOT_UPDATED: Final = frozenset(
 
 
 @dataclass(frozen=True, slots=True)
-class BatchResult:
+class IncidentUpdateResult:
     """What a batch of trail rows caused: new steps in incident histories, and new pauses."""
 
     is_caught_up: bool
@@ -65,7 +71,7 @@ def try_lock_incidents(conn: Connection[Any]) -> bool:
     return bool(fetch_value(conn, _SQL.take_incidents))
 
 
-def update_incidents(conn: Connection[Any], *, worker_id: str) -> BatchResult:
+def update_incidents(conn: Connection[Any], *, worker_id: str) -> IncidentUpdateResult:
     """Apply the next batch of attempt outcomes to the incidents, and timeouts once caught up."""
     conn.execute(load_sql_file("statistics/rollups.sql").pin_plan)
     conn.execute(
@@ -73,7 +79,7 @@ def update_incidents(conn: Connection[Any], *, worker_id: str) -> BatchResult:
             is_restored=load_sql_file("statistics/rollups.sql").is_restored
         )
     )
-    ((upto, pending, stop, now),) = conn.execute(_SQL.read_batch, {"rows": BATCH_ROWS})
+    ((upto, pending, stop, now),) = conn.execute(_SQL.read_batch, {"rows": TRAIL_ROWS_PER_BATCH})
     is_caught_up = stop is None
     params = {
         "upto": upto,
@@ -81,28 +87,28 @@ def update_incidents(conn: Connection[Any], *, worker_id: str) -> BatchResult:
         "stop": stop or _MAX_XID,
         "causes": _RECEIVER_ERRORS,
     }
-    outcomes = _read_outcomes(conn, params)
+    outcomes = _read_attempt_outcomes(conn, params)
     conn.execute(_SQL.unpin_plan)
     if is_caught_up:
         for id_ in fetch_column(conn, _SQL.list_to_review, {"now": now}):
             outcomes.setdefault(id_, [])
     if not outcomes:
-        return BatchResult(is_caught_up)
+        return IncidentUpdateResult(is_caught_up)
     as_of = now if is_caught_up else None
-    records = _apply_outcomes(conn, outcomes, as_of)
-    _write(conn, records)
+    records = _apply_outcomes_to_incidents(conn, outcomes, as_of)
+    _save_incidents(conn, records)
     complete = fetch_incidents(
         conn, _compose_sql(_SQL.list_complete), {"subs": uuid_array(outcomes)}
     )
     for incident in complete:
-        incident.settle(now)
-    _write(conn, complete)
-    paused = _pause_subscriptions(conn, records, worker_id) if is_caught_up else ()
+        incident.mark_settled(now)
+    _save_incidents(conn, complete)
+    paused = _pause_failing_subscriptions(conn, records, worker_id) if is_caught_up else ()
     steps = [step for record in records for step in record.steps]
-    return BatchResult(is_caught_up, steps, paused)
+    return IncidentUpdateResult(is_caught_up, steps, paused)
 
 
-def _read_outcomes(
+def _read_attempt_outcomes(
     conn: Connection[Any], params: Mapping[str, Any]
 ) -> dict[UUID, list[AttemptOutcome]]:
     """Return each subscription's outcomes by time. At equal times, a success comes last."""
@@ -116,7 +122,7 @@ def _read_outcomes(
     return outcomes
 
 
-def _apply_outcomes(
+def _apply_outcomes_to_incidents(
     conn: Connection[Any], outcomes: Mapping[UUID, Sequence[AttemptOutcome]], now: datetime | None
 ) -> list[Incident]:
     """Apply outcomes and return the changed incidents, as of ``now`` or else the last outcome."""
@@ -145,7 +151,7 @@ def _apply_outcomes(
 
 def _read_earlier_successes(
     conn: Connection[Any], outcomes: Mapping[UUID, Sequence[AttemptOutcome]]
-) -> defaultdict[UUID, list[MinuteCounts]]:
+) -> defaultdict[UUID, list[MinuteOutcomeCounts]]:
     """Return the successes per minute shortly before each subscription's first failure."""
     first_failure_at: dict[UUID, datetime] = {}
     for id_, endpoint_outcomes in outcomes.items():
@@ -159,7 +165,7 @@ def _read_earlier_successes(
             "recent": incidents.FAILURE_RATE_WINDOW,
         }
         for id_, start, delivered in conn.execute(_SQL.read_earlier_minutes, params):
-            minutes[id_].append(MinuteCounts(start, 0, delivered, 0))
+            minutes[id_].append(MinuteOutcomeCounts(start, 0, delivered, 0))
     return minutes
 
 
@@ -167,7 +173,7 @@ def _new_incident_id(at: datetime) -> UUID:
     return uuid7(int(at.timestamp() * 1000), secrets.token_bytes(10))
 
 
-def _write(conn: Connection[Any], records: Sequence[Incident]) -> None:
+def _save_incidents(conn: Connection[Any], records: Sequence[Incident]) -> None:
     if never_opened_ids := [
         record.id for record in records if record.closed_at and not record.opened_at
     ]:
@@ -190,16 +196,16 @@ def add_incident_steps(conn: Connection[Any], steps: Collection[HistoryStep]) ->
         conn.execute(_SQL.add_steps, params)
 
 
-def _pause_subscriptions(
+def _pause_failing_subscriptions(
     conn: Connection[Any], records: Sequence[Incident], worker_id: str
 ) -> Sequence[UUID]:
-    due = [record for record in records if record.pause_reason]
+    due = [record for record in records if record.due_auto_pause_reason]
     if not due:
         return ()
     params = {
         "worker_id": worker_id,
         "subs": uuid_array(record.subscription_id for record in due),
-        "reasons": text_array(record.pause_reason for record in due),
+        "reasons": text_array(record.due_auto_pause_reason for record in due),
         "resumes": timestamp_array(record.resumed_at for record in due),
     }
     return fetch_column(conn, _SQL.pause_failing, params)
@@ -220,7 +226,7 @@ def delete_old_incidents(conn: Connection[Any], *, keep: timedelta) -> None:
 
 @cache
 def _compose_sql(statement: LiteralString) -> sql.Composed:
-    updated_columns = [name for name in COLUMN_NAMES if name not in _COLUMNS_NOT_UPDATED]
+    updated_columns = [name for name in COLUMN_NAMES if name not in _COLUMNS_SKIPPED_BY_UPSERT]
     assignments = [
         sql.SQL("{0} = excluded.{0}").format(sql.Identifier(name)) for name in updated_columns
     ]

@@ -14,12 +14,12 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import class_row
 from psycopg.types.json import Jsonb
 
-from fencepost.deliveries.filters import AuditLogFilter, KeysetPosition, Outcome, Page
+from fencepost.deliveries.filters import AuditLogFilter, AuditOutcome, KeysetPosition, Page
 from fencepost.errors import NotInTransactionError
 from fencepost.models import AuditEntry
 from fencepost.store.lists import fetch_page, fetch_value
 from fencepost.store.queries import load_sql_file
-from fencepost.text import MAX_REASON_LENGTH, check_line
+from fencepost.text import MAX_REASON_TEXT_LENGTH, check_single_line_text
 
 _SQL = load_sql_file("history/audit.sql")
 
@@ -37,11 +37,11 @@ CURRENT_REQUEST_ORIGIN: Final = ContextVar("origin", default=NO_REQUEST_ORIGIN)
 """The server sets this for each request, so callers of ``log_action`` need not pass it."""
 
 
-def check_reason(reason: object | None) -> str | None:
+def validate_action_reason(reason: object | None) -> str | None:
     """Validate the optional one-line reason given for an action, or raise InvalidInputError."""
     if reason is None or reason == "":
         return None
-    return check_line(reason, field="reason", max_length=MAX_REASON_LENGTH)
+    return check_single_line_text(reason, field="reason", max_length=MAX_REASON_TEXT_LENGTH)
 
 
 def require_transaction(conn: Connection[Any]) -> None:
@@ -58,7 +58,7 @@ def log_action(
     target: str,
     params: Mapping[str, object] | None = None,
     affected: int | None = None,
-    outcome: Outcome = "done",
+    outcome: AuditOutcome = "done",
 ) -> None:
     """Add an entry to the audit log.
 
@@ -92,7 +92,9 @@ def log_change(
     log_action(conn, actor=actor, action=action, target=str(target), params=params, affected=1)
 
 
-def read_replay_limit_wait(conn: Connection[Any], tenant: str, maximum: int) -> timedelta | None:
+def read_replay_rate_limit_wait(
+    conn: Connection[Any], tenant: str, maximum: int
+) -> timedelta | None:
     """Return how long the tenant must wait, if it has over ``maximum`` replays in the last hour.
 
     Call this after logging a replay and before committing. It takes a lock, so that concurrent

@@ -28,7 +28,7 @@ _MAX_XID: Final = 2**63 - 1
 
 
 @dataclass(frozen=True, slots=True)
-class Changes:
+class TrailPollResult:
     """The result of one poll for new trail rows.
 
     Attributes:
@@ -53,24 +53,24 @@ class Changes:
     tenants: dict[str, list[int]] = field(default_factory=dict)
 
     @property
-    def is_full(self) -> bool:
+    def is_at_row_limit(self) -> bool:
         """Whether the poll found ``MAX_ROWS_PER_POLL`` new rows, and so may have left some out."""
         return self.rows >= MAX_ROWS_PER_POLL
 
     @property
-    def moved(self) -> bool:
+    def has_changes(self) -> bool:
         """Whether the poll found a new trail row or a fenced write."""
         return self.rows > 0 or self.fenced
 
     @property
-    def queue_changed(self) -> bool:
+    def has_dlq_changed(self) -> bool:
         """Whether anything entered or left the DLQ."""
-        return self.is_full or self.died > 0 or self.left_queue > 0
+        return self.is_at_row_limit or self.died > 0 or self.left_queue > 0
 
 
 def read_changes(
-    conn: Connection[Any], since: Changes | None, *, by_tenant: bool = False
-) -> Changes:
+    conn: Connection[Any], since: TrailPollResult | None, *, by_tenant: bool = False
+) -> TrailPollResult:
     """Return the changes since the previous poll. The first poll (None) reports none."""
     if since is None:
         return _query_changes(conn, _MAX_XID, [])
@@ -83,15 +83,15 @@ def read_changes(
 
 def read_changes_since(
     conn: Connection[Any], mark: int, *, by_tenant: bool = False
-) -> Changes | None:
+) -> TrailPollResult | None:
     """Return the changes since an earlier poll's ``mark``, or None if too many or it is invalid."""
     changes = _query_changes(conn, mark, [], by_tenant=by_tenant)
-    return None if changes.is_full or mark > changes.upto else changes
+    return None if changes.is_at_row_limit or mark > changes.upto else changes
 
 
 def _query_changes(
     conn: Connection[Any], upto: int, pending: list[int], *, by_tenant: bool = False
-) -> Changes:
+) -> TrailPollResult:
     conn.execute(_SQL.pin_plan)
     params = {
         "upto": upto,
@@ -99,4 +99,4 @@ def _query_changes(
         "maximum": MAX_ROWS_PER_POLL,
         "by_tenant": by_tenant,
     }
-    return cast("Changes", fetch_one(conn, Changes, _SQL.read_changes, params))
+    return cast("TrailPollResult", fetch_one(conn, TrailPollResult, _SQL.read_changes, params))

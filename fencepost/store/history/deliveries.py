@@ -21,7 +21,7 @@ from psycopg.rows import dict_row, kwargs_row
 
 from fencepost.deliveries.filters import (
     DURATION_STATISTICS,
-    PARAMETERS,
+    FILTER_PARAMETERS,
     DeliveryFilter,
     KeysetPosition,
     Page,
@@ -39,7 +39,7 @@ from fencepost.models import (
 )
 from fencepost.store import lists
 from fencepost.store.each_node import sum_capped_counts
-from fencepost.store.history.audit import check_reason, log_change, require_transaction
+from fencepost.store.history.audit import log_change, require_transaction, validate_action_reason
 from fencepost.store.history.events import find_in_outbox_by_ref, hash_ref
 from fencepost.store.lists import (
     fetch_all,
@@ -67,15 +67,15 @@ MAX_EVENTS_SEARCHED: Final = 20_000
 _UUID_PATTERN = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _PRINTABLE_ASCII_PATTERN = re.compile(r"[!-~]{1,255}")
 
-Kind = Literal["delivery", "event", "replay", "subscription", "tenant", "worker"]
+SearchHitKind = Literal["delivery", "event", "replay", "subscription", "tenant", "worker"]
 
 PAGE_SCAN_LIMIT: Final = 150_000
 """The most rows that one page scans (about 60 ms). The next page continues from there."""
-SCATTERED_SCAN_LIMIT: Final = 40_000
+SCATTERED_ROWS_SCAN_LIMIT: Final = 40_000
 """The scan limit for rows that are scattered on disk: dead letters, or one subscription's rows."""
 TENANT_SCAN_LIMIT: Final = 5_000
 """The scan limit for a tenant's deliveries, each of which may be on a different disk page."""
-TRAIL_SCAN_LIMIT: Final = 4_000
+TRAIL_LOOKUP_SCAN_LIMIT: Final = 4_000
 """The scan limit when each row needs a trail lookup."""
 
 
@@ -117,7 +117,7 @@ def list_deliveries(
         after=after,
         before=before,
         is_from_end=is_from_end,
-        is_by_entry=scope.is_by_entry,
+        is_by_entry=scope.is_sorted_by_dlq_time,
         is_oldest_first=is_oldest_first,
         parts={**parts, "conditions": conditions},
         scan_end_finder=partial(find_scan_end, conn, scope),
@@ -130,11 +130,11 @@ def refresh_deliveries(
     """Reload the deliveries that still exist, in order, each with whether it matches ``scope``."""
     conditions, params = filter_to_sql(resolve_relative_times(conn, scope))
     query = sql.SQL(_SQL.refresh_deliveries).format(columns=_COLUMNS, conditions=conditions)
-    with conn.cursor(row_factory=kwargs_row(_delivery_and_is_match)) as cur:
+    with conn.cursor(row_factory=kwargs_row(_delivery_with_match_flag)) as cur:
         return cur.execute(query, {**params, "ids": list(ids)}).fetchall()
 
 
-def _delivery_and_is_match(*, matches: bool, **rest: Any) -> tuple[Delivery, bool]:  # noqa: ANN401 - a row
+def _delivery_with_match_flag(*, matches: bool, **rest: Any) -> tuple[Delivery, bool]:  # noqa: ANN401 - a row
     return _delivery_from_row(**rest), matches
 
 
@@ -152,7 +152,7 @@ def get_delivery(conn: Connection[Any], delivery_id: UUID) -> Delivery:
     return delivery
 
 
-def list_of_event(
+def list_event_deliveries(
     conn: Connection[Any], event_id: UUID, *, limit: int | None = None, failures_first: bool = False
 ) -> list[Delivery]:
     """List an event's deliveries in creation order, or with the worst failures first."""
@@ -162,7 +162,9 @@ def list_of_event(
         return cur.execute(query, params).fetchall()
 
 
-def list_of_events(conn: Connection[Any], ids: Sequence[UUID], *, maximum: int) -> list[Delivery]:
+def list_deliveries_of_events(
+    conn: Connection[Any], ids: Sequence[UUID], *, maximum: int
+) -> list[Delivery]:
     """List up to ``maximum`` deliveries for each of these events, oldest first."""
     query = sql.SQL(_SQL.list_of_events).format(columns=_COLUMNS)
     with conn.cursor(row_factory=kwargs_row(_delivery_from_row)) as cur:
@@ -200,7 +202,7 @@ def read_response(
     sealed = fetch_value(conn, _SQL.read_response, {"id": delivery_id, "attempt": attempt})
     if sealed is None:
         return None
-    text = endpoint_keyring.open(sealed, context=("response", str(delivery_id), str(attempt)))
+    text = endpoint_keyring.unseal(sealed, context=("response", str(delivery_id), str(attempt)))
     return cast("Mapping[str, Any]", json.loads(text))
 
 
@@ -239,12 +241,12 @@ def count_within_scan_limit(
 ) -> CappedCount:
     """Count the matching deliveries up to ``cap``, scanning only as far as a list's first page."""
     scope = resolve_relative_times(conn, scope)
-    keyset, order = lists.first_page_clauses(is_by_entry=scope.is_by_entry)
+    keyset, order = lists.first_page_clauses(is_by_entry=scope.is_sorted_by_dlq_time)
     scan_end = find_scan_end(conn, scope, keyset=keyset, order=order, place={})
     if scan_end is None:
         return CappedCount(count_capped(conn, scope, cap), is_whole=True)
     conditions, params = filter_to_sql(scope)
-    bound = lists.scan_end_condition(is_by_entry=scope.is_by_entry, ascending=False)
+    bound = lists.scan_end_condition(is_by_entry=scope.is_sorted_by_dlq_time, ascending=False)
     query = sql.SQL(_SQL.count_within).format(conditions=conditions, bound=bound, order=order)
     params |= {"maximum": cap + 1, "reach_id": scan_end.id, "reach_at": scan_end.at}
     count = cast("int", fetch_value(conn, query, params))
@@ -264,7 +266,7 @@ def replay_delivery(
         ConflictError: it is leased or already queued, or its subscription or payload is gone.
     """
     require_transaction(conn)
-    reason = check_reason(reason)
+    reason = validate_action_reason(reason)
     replay_ctes = sql.SQL(_SQL.replay_moves).format(guard=sql.SQL(_SQL.any_row))
     query = sql.SQL(_SQL.replay_delivery).format(moves=replay_ctes)
     params = {"id": delivery_id, "actor": actor, "reason": reason, "replay_id": None}
@@ -311,7 +313,7 @@ def discard_delivery(
         ConflictError: it is leased, delivered or already discarded.
     """
     require_transaction(conn)
-    reason = check_reason(reason)
+    reason = validate_action_reason(reason)
     discard_ctes = sql.SQL(_SQL.discard_moves).format(guard=sql.SQL(_SQL.any_row))
     query = sql.SQL(_SQL.discard_delivery).format(moves=discard_ctes)
     with conn.cursor(row_factory=dict_row) as cur:
@@ -343,7 +345,7 @@ def discard_params(actor: str | None, reason: str | None) -> dict[str, str | Non
 class SearchHit:
     """A search result. ``label`` is its event type, key, name or reason; ``at`` its creation."""
 
-    kind: Kind
+    kind: SearchHitKind
     id: str
     label: str
     at: datetime | None
@@ -379,7 +381,7 @@ def search_exact_or_prefix(
     return SearchResults(*_exact_and_prefix_hits(conn, text.strip(), keyring, tenant))
 
 
-def search(
+def search_with_substrings(
     conn: Connection[Any], text: str, *, keyring: Keyring, is_bound: bool, start: UUID | None = None
 ) -> SearchResults:
     """Search for exact and prefix matches. If none is exact, search in names, keys and types too.
@@ -509,10 +511,10 @@ def find_scan_end(
     ``scope`` must have absolute times (see ``resolve_relative_times``). ``place`` holds the
     parameters of ``keyset``.
     """
-    if not _needs_scan(scope):
+    if not _needs_scan_limit(scope):
         return None
     conditions, params = filter_to_sql(_indexed_part_of_filter(scope))
-    at = "d.dead_at" if scope.is_by_entry else "NULL::timestamptz"
+    at = "d.dead_at" if scope.is_sorted_by_dlq_time else "NULL::timestamptz"
     query = sql.SQL(_SQL.find_reach).format(
         at=sql.SQL(at), found=conditions, keyset=keyset, order=order
     )
@@ -523,26 +525,26 @@ def find_scan_end(
 def scan_limit(scope: DeliveryFilter) -> int:
     """Return the most rows that one page of a list with this filter may scan."""
     if scope.worker is not None or scope.counted in DURATION_STATISTICS:
-        return TRAIL_SCAN_LIMIT
+        return TRAIL_LOOKUP_SCAN_LIMIT
     if scope.is_bound or len(scope.tenant) == 1:
         return TENANT_SCAN_LIMIT
-    is_costly = scope.is_by_entry or len(scope.sub) == 1 or scope.counted
-    return SCATTERED_SCAN_LIMIT if is_costly else PAGE_SCAN_LIMIT
+    is_costly = scope.is_sorted_by_dlq_time or len(scope.sub) == 1 or scope.counted
+    return SCATTERED_ROWS_SCAN_LIMIT if is_costly else PAGE_SCAN_LIMIT
 
 
 def _is_selective_filter(scope: DeliveryFilter) -> bool:
     return bool(scope.id or scope.q or scope.ref_hash)
 
 
-_UNINDEXED_FILTERS_OFF: Final[Mapping[str, Any]] = {
+_UNINDEXED_FILTER_DEFAULTS: Final[Mapping[str, Any]] = {
     each.filter_field_name: () if each.is_repeatable else None
-    for each in PARAMETERS.values()
+    for each in FILTER_PARAMETERS.values()
     if each.needs_scan
 }
 """The filters that no index serves, each with the value that turns it off."""
 
 
-def _needs_scan(scope: DeliveryFilter) -> bool:
+def _needs_scan_limit(scope: DeliveryFilter) -> bool:
     if _is_selective_filter(scope):
         return False
     are_states_rare = State.DELIVERED not in scope.state and not lists.one_index_covers_states(
@@ -550,7 +552,7 @@ def _needs_scan(scope: DeliveryFilter) -> bool:
     )
     return (
         bool(scope.discarded or (scope.state and are_states_rare))
-        or scope != replace(scope, **_UNINDEXED_FILTERS_OFF)
+        or scope != replace(scope, **_UNINDEXED_FILTER_DEFAULTS)
         or any(code.low <= lists.MAX_SUCCESS_STATUS for code in scope.code)
     )
 
@@ -561,7 +563,7 @@ def _indexed_part_of_filter(scope: DeliveryFilter) -> DeliveryFilter:
         scope.with_indexable_times(),
         state=scope.state if lists.one_index_covers_states(scope.state) else (),
         phase=None if scope.phase is Phase.PARKED else scope.phase,
-        **_UNINDEXED_FILTERS_OFF,
+        **_UNINDEXED_FILTER_DEFAULTS,
         discarded=None,
         fenced=None,
         code=tuple(code for code in scope.code if code.low > lists.MAX_SUCCESS_STATUS),

@@ -16,10 +16,10 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.events import glob_to_sql_like
 from fencepost.models import Delivery, Event, EventRoutingStatus
 from fencepost.store.history import events
-from fencepost.store.history.deliveries import list_of_events
+from fencepost.store.history.deliveries import list_deliveries_of_events
 from fencepost.store.lists import fetch_one, fetch_page, id_range_of_prefix
 from fencepost.store.queries import load_sql_file
-from fencepost.store.sending.bodies import FilteredSubscription
+from fencepost.store.sending.bodies import FilterRejection
 
 _SQL = load_sql_file("history/event_log.sql")
 
@@ -47,11 +47,11 @@ class LoggedEvent:
     event: Event
     refs: Mapping[str, str]
     deliveries: Sequence[Delivery]
-    filtered: Sequence[FilteredSubscription]
+    filtered: Sequence[FilterRejection]
     routing: EventRoutingStatus
 
     @property
-    def position(self) -> KeysetPosition:
+    def keyset_position(self) -> KeysetPosition:
         """The event's sort key in the log."""
         return KeysetPosition(self.event.id)
 
@@ -121,15 +121,15 @@ def load_event_details(
     refs = events.read_refs_by_event(conn, keyring, ids)
     deliveries = _empty_lists_by_id(ids)
     filtered = _empty_lists_by_id(ids)
-    for delivery in list_of_events(conn, ids, maximum=MAX_LISTED_PER_EVENT):
+    for delivery in list_deliveries_of_events(conn, ids, maximum=MAX_LISTED_PER_EVENT):
         deliveries[delivery.event_id].append(delivery)
     params = {"ids": ids, "maximum": MAX_LISTED_PER_EVENT}
     for id_, sub, *rest in conn.execute(_SQL.list_filtered, params):
         # A later backfill may have created a delivery for a subscription that was filtered out.
         if all(each.subscription_id != sub for each in deliveries[id_]):
-            filtered[id_].append(FilteredSubscription(sub, *rest))
+            filtered[id_].append(FilterRejection(sub, *rest))
     unsent = [one for one in rows if not (deliveries[one.id] or filtered[one.id])]
-    reasons = _read_unsent_reasons(conn, unsent) if unsent else {}
+    reasons = _read_no_delivery_reasons(conn, unsent) if unsent else {}
 
     def routing_status(event: Event) -> EventRoutingStatus:
         if deliveries[event.id]:
@@ -152,14 +152,14 @@ def explain_unsent(conn: Connection[Any], event: Event) -> EventRoutingStatus:
     """Return why an event has no delivery, given that no filter left it out."""
     if not event.is_fanned_out:
         return EventRoutingStatus.PENDING
-    return EventRoutingStatus(_read_unsent_reasons(conn, [event])[event.id])
+    return EventRoutingStatus(_read_no_delivery_reasons(conn, [event])[event.id])
 
 
 def _empty_lists_by_id(ids: Sequence[UUID]) -> dict[UUID, list[Any]]:
     return {id_: [] for id_ in ids}
 
 
-def _read_unsent_reasons(conn: Connection[Any], rows: Sequence[Event]) -> dict[UUID, str]:
+def _read_no_delivery_reasons(conn: Connection[Any], rows: Sequence[Event]) -> dict[UUID, str]:
     params = {
         "ids": [event.id for event in rows],
         "tenants": [event.tenant for event in rows],

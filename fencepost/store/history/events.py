@@ -14,11 +14,11 @@ from psycopg import Connection, sql
 from psycopg.rows import dict_row
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.encryption.references import open_refs, seal_refs
+from fencepost.encryption.references import seal_refs, unseal_refs
 from fencepost.encryption.sealing import KEY_BYTES, hmac_sha256
 from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, UndecryptableError
 from fencepost.models import Event
-from fencepost.store.history.audit import check_reason, log_action, require_transaction
+from fencepost.store.history.audit import log_action, require_transaction, validate_action_reason
 from fencepost.store.lists import fetch_all, fetch_one, fetch_value
 from fencepost.store.queries import bytea_array, load_sql_file, uuid_array, uuid_array_from_bytes
 
@@ -28,7 +28,7 @@ COLUMNS: Final = sql.SQL(_SQL.columns)
 MAX_OUTBOX_EVENTS_SEARCHED: Final = 500
 """How many of the newest events in the outbox a search decrypts, since they have no hashes yet."""
 
-_REINDEX_BATCH_SIZE: Final = 200
+_REF_REINDEX_BATCH_SIZE: Final = 200
 
 
 def get_event(conn: Connection[Any], event_id: UUID) -> Event:
@@ -54,7 +54,7 @@ def read_payload(conn: Connection[Any], keyring: Keyring, event_id: UUID) -> byt
     if row is None:
         raise NotFoundError(f"There is no event {event_id}.")
     if row["sealed"] is not None:
-        return keyring.open_payload(
+        return keyring.unseal_payload(
             row["sealed"],
             event_id=event_id,
             content_type=row["content_type"],
@@ -78,7 +78,7 @@ def erase_event(
         ConflictError: it is not fanned out yet or is being sent; try again.
     """
     require_transaction(conn)
-    reason = check_reason(reason)
+    reason = validate_action_reason(reason)
     event = get_event(conn, event_id)
     with conn.cursor(row_factory=dict_row) as cur:
         row = cur.execute(_SQL.erase_event, {"id": event_id}).fetchone()
@@ -135,17 +135,17 @@ class StoredRefs:
     # True if the fan-out could not index the references, because its worker lacked their key.
     was_missed: bool = False
 
-    def open(self, keyring: Keyring) -> dict[str, str]:
-        """Return the decrypted references, or raise like ``Keyring.open``."""
+    def decrypt(self, keyring: Keyring) -> dict[str, str]:
+        """Return the decrypted references, or raise like ``Keyring.unseal``."""
         if self.sealed is None:
             return self.clear or {}
-        return open_refs(keyring, self.event_id, self.sealed)
+        return unseal_refs(keyring, self.event_id, self.sealed)
 
 
 def read_refs(conn: Connection[Any], keyring: Keyring, event_id: UUID) -> dict[str, str]:
-    """Return an event's references, if it has any. Raises like ``Keyring.open``."""
+    """Return an event's references, if it has any. Raises like ``Keyring.unseal``."""
     row = fetch_one(conn, StoredRefs, _SQL.read_refs, {"id": event_id})
-    return {} if row is None else row.open(keyring)
+    return {} if row is None else row.decrypt(keyring)
 
 
 def read_stored_refs(conn: Connection[Any], event_ids: Collection[UUID]) -> dict[UUID, StoredRefs]:
@@ -182,7 +182,7 @@ def read_producer_identifiers(
     """Return each event's references and idempotency key. Undecryptable references are left out."""
     return {
         id_: ProducerIdentifiers.of(refs, key)
-        for id_, refs, key in _decrypt_refs_of_each(conn, keyring, event_ids)
+        for id_, refs, key in _decrypt_refs_of_events(conn, keyring, event_ids)
     }
 
 
@@ -190,16 +190,16 @@ def read_refs_by_event(
     conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID]
 ) -> dict[UUID, Mapping[str, str]]:
     """Return the events' references, without those that cannot be decrypted."""
-    return {id_: refs for id_, refs, _ in _decrypt_refs_of_each(conn, keyring, event_ids)}
+    return {id_: refs for id_, refs, _ in _decrypt_refs_of_events(conn, keyring, event_ids)}
 
 
-def _decrypt_refs_of_each(
+def _decrypt_refs_of_events(
     conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID]
 ) -> Iterator[tuple[UUID, Mapping[str, str], str | None]]:
     for id_, clear, sealed, key in conn.execute(_SQL.read_labels, {"ids": list(event_ids)}):
         refs: Mapping[str, str] = {}
         with suppress(KeyUnavailableError, UndecryptableError):
-            refs = StoredRefs(id_, clear, sealed).open(keyring)
+            refs = StoredRefs(id_, clear, sealed).decrypt(keyring)
         yield id_, refs, key
 
 
@@ -241,7 +241,7 @@ class RefsIndex:
             try:
                 index.hashes += [
                     (id_, _hash_search_term(key, term))
-                    for term in _search_terms_of_refs(row.open(keyring))
+                    for term in _search_terms_of_refs(row.decrypt(keyring))
                 ]
             except KeyUnavailableError:
                 index.missed.append(id_)
@@ -250,7 +250,7 @@ class RefsIndex:
                 continue
         return index
 
-    def parameters(self) -> dict[str, object]:
+    def sql_params(self) -> dict[str, object]:
         """Return the arguments of ``webhook_index_references``."""
         return {
             "hash_key": self.key and self.key.id,
@@ -267,18 +267,18 @@ def index_refs(conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID
 
     Return whether more may be waiting. Needs a transaction.
     """
-    params = {"ids": uuid_array(event_ids), "batch": _REINDEX_BATCH_SIZE}
+    params = {"ids": uuid_array(event_ids), "batch": _REF_REINDEX_BATCH_SIZE}
     rows = fetch_all(conn, StoredRefs, _SQL.read_unhashed, params)
     if rows:
-        index = RefsIndex.of(rows, keyring, get_hash_key(conn, keyring))
-        conn.execute(_SQL.index_refs, index.parameters())
-    return len(rows) >= _REINDEX_BATCH_SIZE
+        index = RefsIndex.of(rows, keyring, get_or_create_ref_hash_key(conn, keyring))
+        conn.execute(_SQL.index_refs, index.sql_params())
+    return len(rows) >= _REF_REINDEX_BATCH_SIZE
 
 
-def get_hash_key(conn: Connection[Any], keyring: Keyring) -> RefHashKey:
+def get_or_create_ref_hash_key(conn: Connection[Any], keyring: Keyring) -> RefHashKey:
     """Return the key for new hashes. Create one if this keyring can decrypt no stored key."""
-    keys = _read_hash_keys(conn, keyring)
-    return keys[0] if keys else _add_hash_key(conn, keyring)
+    keys = _read_ref_hash_keys(conn, keyring)
+    return keys[0] if keys else _add_ref_hash_key(conn, keyring)
 
 
 def hash_ref(conn: Connection[Any], keyring: Keyring, text: str) -> tuple[UUID, ...]:
@@ -286,7 +286,7 @@ def hash_ref(conn: Connection[Any], keyring: Keyring, text: str) -> tuple[UUID, 
     return tuple(
         sorted(
             UUID(bytes=_hash_search_term(key, _normalize_search_term(text)))
-            for key in _read_hash_keys(conn, keyring)
+            for key in _read_ref_hash_keys(conn, keyring)
         )
     )
 
@@ -299,7 +299,7 @@ def find_in_outbox_by_ref(
     params = {"maximum": MAX_OUTBOX_EVENTS_SEARCHED, "tenant": tenant}
     for row in fetch_all(conn, StoredRefs, _SQL.read_waiting_refs, params):
         with suppress(KeyUnavailableError, UndecryptableError):
-            if _normalize_search_term(text) in _search_terms_of_refs(row.open(keyring)):
+            if _normalize_search_term(text) in _search_terms_of_refs(row.decrypt(keyring)):
                 event_ids.append(row.event_id)
     return event_ids
 
@@ -321,15 +321,17 @@ def _hash_search_term(key: RefHashKey, term: str) -> bytes:
     return hmac_sha256(key.secret, term.encode(errors="surrogatepass"))[:16]
 
 
-def _read_hash_keys(conn: Connection[Any], keyring: Keyring) -> list[RefHashKey]:
+def _read_ref_hash_keys(conn: Connection[Any], keyring: Keyring) -> list[RefHashKey]:
     keys = []
     for id_, sealed in conn.execute(_SQL.read_hash_keys):
         with suppress(KeyUnavailableError, UndecryptableError):
-            keys.append(RefHashKey(id_, keyring.open(sealed, context=("reference-key", str(id_)))))
+            keys.append(
+                RefHashKey(id_, keyring.unseal(sealed, context=("reference-key", str(id_))))
+            )
     return keys
 
 
-def _add_hash_key(conn: Connection[Any], keyring: Keyring) -> RefHashKey:
+def _add_ref_hash_key(conn: Connection[Any], keyring: Keyring) -> RefHashKey:
     key = RefHashKey(uuid4(), secrets.token_bytes(KEY_BYTES))
     sealed = keyring.seal(key.secret, context=("reference-key", str(key.id)))
     conn.execute(_SQL.add_hash_key, {"id": key.id, "sealed": sealed})

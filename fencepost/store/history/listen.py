@@ -30,11 +30,11 @@ MAX_EVENTS_PER_POLL: Final = 100
 MAX_POLL_GAP_SECONDS: Final = 24 * 3600
 """The longest gap between polls. After it, new events stop recording their transaction id."""
 
-_NOTHING_READ_ID: Final = UUID(int=0)
+_BEFORE_FIRST_EVENT_ID: Final = UUID(int=0)
 
 
 @dataclass(frozen=True, slots=True)
-class Position:
+class ListenPosition:
     """How far a listener has read. Times are in Unix time, by the database's clock.
 
     Attributes:
@@ -67,23 +67,25 @@ class PolledEvents:
     """The next events after ``start``, in transactions up to ``last``."""
 
     events: Sequence[NewEvent]
-    start: Position
+    start: ListenPosition
     last: int
     running: Sequence[int]
 
-    def after(self, count: int) -> Position:
+    def position_after_events(self, count: int) -> ListenPosition:
         """Return the position once the first ``count`` events have been read."""
         is_last_page = len(self.events) < MAX_EVENTS_PER_POLL
         if is_last_page and count == len(self.events):
-            return self._position_after(self.last, {})
+            return self._position_after_xid(self.last, {})
         if not count:
             return self.start
         event = self.events[count - 1]
-        return self._position_after(event.written_in, {event.written_in: event.id})
+        return self._position_after_xid(event.written_in, {event.written_in: event.id})
 
-    def _position_after(self, last_xid: int, unfinished: dict[int, UUID]) -> Position:
+    def _position_after_xid(self, last_xid: int, unfinished: dict[int, UUID]) -> ListenPosition:
         start = self.start
-        skipped = {xid: _NOTHING_READ_ID for xid in self.running if start.upto <= xid <= last_xid}
+        skipped = {
+            xid: _BEFORE_FIRST_EVENT_ID for xid in self.running if start.upto <= xid <= last_xid
+        }
         still_pending = {
             xid: id_ for xid, id_ in start.pending.items() if xid > last_xid or xid in self.running
         }
@@ -94,7 +96,7 @@ class PolledEvents:
 
 def read_new_events(
     conn: Connection[Any],
-    position: Position | None,
+    position: ListenPosition | None,
     *,
     sub: Subscription | None = None,
     tenant: str | None = None,
@@ -106,10 +108,10 @@ def read_new_events(
     """
     now, xmax, running, *_ = conn.execute(_SQL.look).fetchall()[0]
     if position is not None:
-        _check_position(position, now, xmax)
+        _check_position_is_usable(position, now, xmax)
     last = fetch_value(conn, _SQL.listen, {"upto": position and position.upto, "xmax": xmax})
     if position is None:
-        return PolledEvents([], Position(0, {}, now, now), last or 0, running)
+        return PolledEvents([], ListenPosition(0, {}, now, now), last or 0, running)
     last = last or position.upto - 1
     ended = {xid: id_ for xid, id_ in position.pending.items() if xid not in running}
     params = {
@@ -127,7 +129,7 @@ def read_new_events(
     return PolledEvents(events, replace(position, polled_at=now), last, running)
 
 
-def _check_position(position: Position, now: float, xmax: int) -> None:
+def _check_position_is_usable(position: ListenPosition, now: float, xmax: int) -> None:
     if position.upto > xmax:
         raise InvalidInputError("cursor", "The database was restored; start without a cursor.")
     if now - position.polled_at > MAX_POLL_GAP_SECONDS:

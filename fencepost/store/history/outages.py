@@ -9,7 +9,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from fencepost.errors import InvalidInputError, NotFoundError
-from fencepost.store.each_node import EachNodeReader, latest, sequential_node_reader
+from fencepost.store.each_node import EachNodeReader, latest_time, sequential_node_reader
 from fencepost.store.lists import fetch_column, fetch_value
 from fencepost.store.queries import load_sql_file
 
@@ -19,7 +19,9 @@ _MAX_SUBSCRIPTIONS_CHECKED: Final = 20
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 
-def find_start(conn: Connection[Any], sub: UUID, nodes: EachNodeReader | None = None) -> datetime:
+def find_outage_start(
+    conn: Connection[Any], sub: UUID, nodes: EachNodeReader | None = None
+) -> datetime:
     """Return a time that precedes all failed deliveries of a subscription's latest outage.
 
     The outage follows the last success before the latest failure, so it is still found after the
@@ -27,14 +29,14 @@ def find_start(conn: Connection[Any], sub: UUID, nodes: EachNodeReader | None = 
     """
     read_each_node = nodes or sequential_node_reader(conn)
     params: dict[str, object] = {"sub": sub, "sample": DELIVERY_SAMPLE_SIZE}
-    params["failure"] = latest(
+    params["failure"] = latest_time(
         read_each_node(lambda node: fetch_value(node, _SQL.last_failure, params))
     )
     node_rows = read_each_node(lambda node: node.execute(_SQL.last_success, params).fetchone())
     rows = [row for row in node_rows if row]
     if not rows:
         raise NotFoundError("There is no such subscription.")
-    last_success_at = latest(at for at, _ in rows) or min(created_at for _, created_at in rows)
+    last_success_at = latest_time(at for at, _ in rows) or min(created_at for _, created_at in rows)
     return min(read_each_node(lambda node: _find_backlog_start(node, params, last_success_at)))
 
 
@@ -56,7 +58,7 @@ def _find_backlog_start(
     return start
 
 
-def find_start_of_tenant(
+def find_tenant_outage_start(
     conn: Connection[Any], tenant: str, nodes: EachNodeReader | None = None
 ) -> datetime:
     """Return the earliest start of an outage among a tenant's failing subscriptions.
@@ -69,4 +71,4 @@ def find_start_of_tenant(
     subs = {sub for node_ids in ids_by_node for sub in node_ids}
     if not subs:
         raise InvalidInputError("from", "No delivery has failed. Choose another period.")
-    return min(find_start(conn, sub, nodes) for sub in subs)
+    return min(find_outage_start(conn, sub, nodes) for sub in subs)

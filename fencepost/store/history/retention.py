@@ -15,13 +15,13 @@ from fencepost.store.lists import fetch_value
 from fencepost.store.queries import load_sql_file
 from fencepost.store.sending.refused_rows import (
     is_server_or_network_error,
-    is_transient,
+    is_transient_error,
     record_refused_rows,
 )
 
 _SQL = load_sql_file("history/retention.sql")
 
-MAX_BATCH_SIZE: Final = 500
+MAX_EVENTS_PER_BATCH: Final = 500
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,19 +44,19 @@ def expire_events(conn: Connection[Any], *, keep: timedelta) -> DeletedBatch:
     next pass.
     """
     try:
-        return _delete_event_batch(conn, keep, MAX_BATCH_SIZE)
+        return _delete_event_batch(conn, keep, MAX_EVENTS_PER_BATCH)
     except psycopg.Error as error:
-        if not _may_be_row_error(conn, error):
+        if not _may_be_caused_by_one_row(conn, error):
             raise
     with conn.transaction():
         conn.execute(_SQL.lock_pass)
-        maximum = MAX_BATCH_SIZE
+        maximum = MAX_EVENTS_PER_BATCH
         while True:
             maximum = max(1, maximum // 8)
             try:
                 return _delete_event_batch(conn, keep, maximum)
             except psycopg.Error as error:
-                if not _may_be_row_error(conn, error):
+                if not _may_be_caused_by_one_row(conn, error):
                     raise
                 if maximum == 1:
                     ((event_id,),) = conn.execute(_SQL.skip_event).fetchall()
@@ -64,10 +64,12 @@ def expire_events(conn: Connection[Any], *, keep: timedelta) -> DeletedBatch:
                     return DeletedBatch(0, 0, is_over=False)
 
 
-def _may_be_row_error(conn: Connection[Any], error: psycopg.Error) -> bool:
+def _may_be_caused_by_one_row(conn: Connection[Any], error: psycopg.Error) -> bool:
     """Return whether an error may be due to one event, not the server, arguments or privileges."""
     is_wrong_call = (error.sqlstate or "").startswith(("22023", "42"))
-    return not (is_wrong_call or is_transient(error) or is_server_or_network_error(conn, error))
+    return not (
+        is_wrong_call or is_transient_error(error) or is_server_or_network_error(conn, error)
+    )
 
 
 def _delete_event_batch(conn: Connection[Any], keep: timedelta, maximum: int) -> DeletedBatch:

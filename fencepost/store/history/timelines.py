@@ -16,7 +16,7 @@ from psycopg.rows import dict_row
 from fencepost.deliveries import customer_wording
 from fencepost.deliveries.explanation import DeliveryContext, Explanation, explain_delivery
 from fencepost.deliveries.states import WAITING
-from fencepost.deliveries.timeline import Timeline, TrailPagePosition, build
+from fencepost.deliveries.timeline import Timeline, TrailPagePosition, build_timeline
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import NotFoundError
 from fencepost.models import WORKER_HEARTBEAT_TIMEOUT, Delivery, Event, FencedWrite, TrailRow
@@ -39,7 +39,7 @@ _SQL = load_sql_file("history/timelines.sql")
 TRAIL_ROWS_PER_PAGE: Final = 500
 """Trail rows per page. A delivery that keeps being released for days has tens of thousands."""
 
-MAX_TRAIL_ROWS: Final = 200
+MAX_ROWS_PER_BULK_TIMELINE: Final = 200
 """``read_timelines`` skips deliveries with more trail rows than this."""
 
 
@@ -53,13 +53,13 @@ class DetailedDelivery:
     explanation: Explanation
 
     @property
-    def older(self) -> int | None:
+    def older_page_cursor(self) -> int | None:
         """The ``before`` value for the page of older rows, if there is one."""
         rows = self.timeline.rows
         return rows[0].seq if rows and rows[0].seq > 1 else None
 
     @property
-    def newer(self) -> int | None:
+    def newer_page_cursor(self) -> int | None:
         """The ``before`` value for the page of newer rows, if there is one."""
         rows = self.timeline.rows
         if not rows or rows[-1].seq >= self.delivery.seq:
@@ -83,7 +83,7 @@ def read_detailed_delivery(
     else:
         end = before if before is not None else delivery.seq + 1
         rows, excerpt = _read_trail_page(conn, delivery, end=end, limit=limit)
-    timeline = build(
+    timeline = build_timeline(
         rows,
         delivery=delivery,
         fenced=fenced,
@@ -124,7 +124,7 @@ def _read_delivery_context(conn: Connection[Any], delivery: Delivery) -> Deliver
         tenant = subscription.tenant if row["is_bound"] else None
         row |= {
             "slowdown": slowdown,
-            "backlog": read_backlog_trend(conn, subscription.id, tenant=tenant).describe_backlog,
+            "backlog": read_backlog_trend(conn, subscription.id, tenant=tenant).backlog_sentence,
         }
     return DeliveryContext(subscription=subscription, **row)
 
@@ -133,11 +133,13 @@ def read_timelines(
     conn: Connection[Any], rows: Sequence[Delivery], now: datetime
 ) -> Mapping[UUID, Timeline]:
     """Return many timelines in three queries. Open segments end at ``now``, the database's time."""
-    included = [row for row in rows if row.seq <= MAX_TRAIL_ROWS]
+    included = [row for row in rows if row.seq <= MAX_ROWS_PER_BULK_TIMELINE]
     ids = [row.id for row in included]
     trails: dict[UUID, list[TrailRow]] = defaultdict(list)
     with conn.cursor(row_factory=dict_row) as cur:
-        for row in cur.execute(_SQL.read_trails, {"ids": ids, "maximum": MAX_TRAIL_ROWS}):
+        for row in cur.execute(
+            _SQL.read_trails, {"ids": ids, "maximum": MAX_ROWS_PER_BULK_TIMELINE}
+        ):
             trails[row.pop("delivery_id")].append(TrailRow(**row))
     fenced: dict[UUID, list[FencedWrite]] = defaultdict(list)
     for write in fetch_all(conn, FencedWrite, _SQL.read_fenced_of_many, {"ids": ids}):
@@ -145,7 +147,7 @@ def read_timelines(
     subs = list({row.subscription_id for row in included})
     paused = set(fetch_column(conn, _SQL.list_paused, {"subs": subs}))
     return {
-        row.id: build(
+        row.id: build_timeline(
             trails[row.id],
             delivery=row,
             fenced=fenced[row.id],

@@ -25,7 +25,7 @@ from fencepost.store.queries import load_sql_file
 
 _SQL: Final = load_sql_file("history/verify.sql")
 
-GRACE_PERIOD: Final = timedelta(minutes=1)
+EDIT_GRACE_PERIOD: Final = timedelta(minutes=1)
 """How long an edit may take to apply: a subscription may be uncommitted during a fan-out."""
 
 _MAX_ROWS_PER_GLOBAL_RULE: Final = 10_000
@@ -41,7 +41,7 @@ _TARGET_BATCH_SECONDS: Final = 0.2
 _MIN_UUID = UUID(int=0)
 _MAX_UUID = UUID(int=(1 << 128) - 1)
 
-Watch: TypeAlias = Callable[[str, int], AbstractContextManager[Callable[[int], None]]]
+ProgressDisplay: TypeAlias = Callable[[str, int], AbstractContextManager[Callable[[int], None]]]
 """A progress display. Takes a label and an estimated total, and yields an update function."""
 
 
@@ -113,7 +113,7 @@ def verify_deliveries(conn: Connection[Any], batch: IdBatch) -> list[Fault]:
 
 
 def verify_events(
-    conn: Connection[Any], batch: IdBatch, *, grace: timedelta = GRACE_PERIOD
+    conn: Connection[Any], batch: IdBatch, *, grace: timedelta = EDIT_GRACE_PERIOD
 ) -> list[Fault]:
     """Check that events have the deliveries they should have."""
     between = _SQL.all_between if batch.is_whole else _SQL.some_between
@@ -131,7 +131,9 @@ def verify_events(
     return _find_violations(conn, query, params)
 
 
-def verify_global_rules(conn: Connection[Any], *, grace: timedelta = GRACE_PERIOD) -> list[Fault]:
+def verify_global_rules(
+    conn: Connection[Any], *, grace: timedelta = EDIT_GRACE_PERIOD
+) -> list[Fault]:
     """Check the data that stays small in any database: leases, limits, outbox and bulk jobs."""
     return _find_violations(
         conn,
@@ -181,7 +183,7 @@ class VerificationResult:
     broken: Counter[str] = field(default_factory=Counter)
     rows: dict[str, list[Mapping[str, Any]]] = field(default_factory=dict)
 
-    def add(self, faults: Iterable[Fault]) -> None:
+    def add_faults(self, faults: Iterable[Fault]) -> None:
         """Record violations."""
         for fault in faults:
             self.broken[fault.rule] += 1
@@ -199,13 +201,13 @@ class VerificationResult:
             self.rows.setdefault(rule, []).extend({"node": node, **row} for row in rows)
 
 
-def verify(
+def verify_database(
     conn: Connection[Any],
     *,
     since: datetime | None = None,
     maximum: int | None = None,
-    grace: timedelta = GRACE_PERIOD,
-    watch: Watch = lambda _what, _total: nullcontext(lambda _done: None),
+    grace: timedelta = EDIT_GRACE_PERIOD,
+    watch: ProgressDisplay = lambda _what, _total: nullcontext(lambda _done: None),
     rest: Callable[[float], object] = lambda _took: None,
 ) -> VerificationResult:
     """Check all invariants, in short read-only statements on an autocommit connection.
@@ -228,75 +230,77 @@ def verify(
         coverage = "sample"
     result = VerificationResult(coverage, estimates)
     for table, check in checks.items():
-        batcher = _Batcher(conn, check, rest)
+        batcher = _BatchVerifier(conn, check, rest)
         total = estimates[table]
-        batches = batcher.through(_table_identifier(table), start)
+        batches = batcher.batches_of_table(_table_identifier(table), start)
         if is_sample and maximum is not None and total > maximum:
             sample = sql.SQL(_SQL.some_ids).format(table=_table_identifier(table))
-            batches = batcher.over(_fetch_ids(conn, sample, percent=100 * maximum / total))
+            batches = batcher.batches_of_ids(
+                _fetch_ids(conn, sample, percent=100 * maximum / total)
+            )
             total = maximum
         with watch(table, total) as show_progress:
             for batch in batches:
-                result.add(batcher.judge(batch))
+                result.add_faults(batcher.check_batch(batch))
                 result.judged[table] += len(batch.ids)
                 show_progress(result.judged[table])
     if since is not None:
-        batcher = _Batcher(conn, verify_deliveries, rest)
+        batcher = _BatchVerifier(conn, verify_deliveries, rest)
         older_ids = _fetch_ids(conn, sql.SQL(_SQL.older_that_moved), since=since, after=start)
-        for batch in batcher.over(older_ids):
-            result.add(batcher.judge(batch))
+        for batch in batcher.batches_of_ids(older_ids):
+            result.add_faults(batcher.check_batch(batch))
             result.judged["deliveries"] += len(batch.ids)
-    result.add(verify_global_rules(conn))
+    result.add_faults(verify_global_rules(conn))
     return result
 
 
-class _Batcher:
+class _BatchVerifier:
     """Runs checks in batches, sized so that each takes about ``_TARGET_BATCH_SECONDS``."""
 
     def __init__(
         self, conn: Connection[Any], check: _BatchCheck, after_batch: Callable[[float], object]
     ) -> None:
         self._conn = conn
-        self._judge = check
-        self._rest = after_batch
-        self._length = 100
+        self._check = check
+        self._after_batch = after_batch
+        self._batch_size = 100
 
-    def through(self, table: sql.Identifier, after: UUID) -> Iterator[IdBatch]:
+    def batches_of_table(self, table: sql.Identifier, after: UUID) -> Iterator[IdBatch]:
         """Yield batches of all ids above ``after``. The last batch has no upper bound."""
         query = sql.SQL(_SQL.next_ids).format(table=table)
         while after != _MAX_UUID:
-            maximum = self._length
+            maximum = self._batch_size
             ids = _fetch_ids(self._conn, query, after=after, maximum=maximum)
             last = ids[-1] if len(ids) == maximum else _MAX_UUID
             yield IdBatch(after, last, ids, is_whole=True)
             after = last
 
-    def over(self, ids: Sequence[UUID]) -> Iterator[IdBatch]:
+    def batches_of_ids(self, ids: Sequence[UUID]) -> Iterator[IdBatch]:
         """Yield batches of the given ids."""
         offset = 0
-        while batch := ids[offset : offset + self._length]:
+        while batch := ids[offset : offset + self._batch_size]:
             yield IdBatch(UUID(int=batch[0].int - 1), batch[-1], batch, is_whole=False)
             offset += len(batch)
 
-    def judge(self, batch: IdBatch) -> list[Fault]:
+    def check_batch(self, batch: IdBatch) -> list[Fault]:
         """Check a batch, splitting it in half if the statement times out."""
         started_at = time.monotonic()
         try:
-            faults = self._judge(self._conn, batch)
+            faults = self._check(self._conn, batch)
         except psycopg.errors.QueryCanceled:
             middle = len(batch.ids) // 2
-            self._length = middle
+            self._batch_size = middle
             if middle == 0:
                 raise
             middle_id = batch.ids[middle - 1]
             first = batch._replace(last=middle_id, ids=batch.ids[:middle])
             second = batch._replace(after=middle_id, ids=batch.ids[middle:])
-            return self.judge(first) + self.judge(second)
+            return self.check_batch(first) + self.check_batch(second)
         seconds = time.monotonic() - started_at
-        if len(batch.ids) >= self._length:
-            ideal_size = self._length * min(2.0, _TARGET_BATCH_SECONDS / max(seconds, 1e-6))
-            self._length = max(1, min(_MAX_BATCH_SIZE, int(ideal_size)))
-        self._rest(seconds)
+        if len(batch.ids) >= self._batch_size:
+            ideal_size = self._batch_size * min(2.0, _TARGET_BATCH_SECONDS / max(seconds, 1e-6))
+            self._batch_size = max(1, min(_MAX_BATCH_SIZE, int(ideal_size)))
+        self._after_batch(seconds)
         return faults
 
 

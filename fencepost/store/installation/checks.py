@@ -16,7 +16,7 @@ from fencepost.store.queries import load_sql_file
 
 _SQL = load_sql_file("installation/checks.sql")
 
-MAX_DEAD_ROWS: Final = 50_000
+MAX_DEAD_TUPLES: Final = 50_000
 """The number of dead rows tolerated in a table of any size."""
 MAX_INDEX_BLOAT_BYTES: Final = 64 * 1024**2
 """The bytes of bloat tolerated in an index of any size."""
@@ -65,12 +65,12 @@ def list_disabled_triggers(conn: Connection[Any]) -> list[str]:
     return fetch_column(conn, _SQL.list_disabled_triggers)
 
 
-def read_workers(conn: Connection[Any]) -> list[WorkerHeartbeat]:
+def read_worker_heartbeats(conn: Connection[Any]) -> list[WorkerHeartbeat]:
     """List the workers that have not shut down, latest heartbeat first."""
     return fetch_all(conn, WorkerHeartbeat, _SQL.read_workers)
 
 
-def is_worker_alive(conn: Connection[Any]) -> bool:
+def is_any_worker_alive(conn: Connection[Any]) -> bool:
     """Return whether any worker has a recent heartbeat."""
     return bool(fetch_value(conn, _SQL.is_worker_alive, {"silence": WORKER_HEARTBEAT_TIMEOUT}))
 
@@ -161,8 +161,8 @@ def list_unrelated_tables(conn: Connection[Any]) -> list[str]:
 
 
 def list_under_vacuumed_tables(conn: Connection[Any]) -> list[UnderVacuumedTable]:
-    """List tables whose dead rows exceed half the live rows plus ``MAX_DEAD_ROWS``."""
-    return fetch_all(conn, UnderVacuumedTable, _SQL.crowded_tables, {"maximum": MAX_DEAD_ROWS})
+    """List tables whose dead rows exceed half the live rows plus ``MAX_DEAD_TUPLES``."""
+    return fetch_all(conn, UnderVacuumedTable, _SQL.crowded_tables, {"maximum": MAX_DEAD_TUPLES})
 
 
 def list_bloated_indexes(conn: Connection[Any]) -> list[OversizedObject]:
@@ -172,7 +172,7 @@ def list_bloated_indexes(conn: Connection[Any]) -> list[OversizedObject]:
     )
 
 
-def read_replication(conn: Connection[Any]) -> ReplicationStatus:
+def read_replication_status(conn: Connection[Any]) -> ReplicationStatus:
     """Return whether this server is a standby, and whether commits wait for one."""
     return cast("ReplicationStatus", fetch_one(conn, ReplicationStatus, _SQL.read_replication))
 
@@ -209,6 +209,6 @@ def read_wal_position(primary: Connection[Any]) -> str:
     return cast("str", fetch_value(primary, _SQL.read_position))
 
 
-def has_standby_reached(standby: Connection[Any], position: str) -> bool:
+def has_standby_replayed_to(standby: Connection[Any], position: str) -> bool:
     """Return whether a standby has replayed up to a position. Always False once promoted."""
     return bool(fetch_value(standby, _SQL.has_reached, {"position": position}))

@@ -20,7 +20,7 @@ from fencepost.store.lists import fetch_column
 T = TypeVar("T")
 
 LOCK_TIMEOUT: Final = "100ms"
-LOCK_RETRY_PERIOD: Final = timedelta(minutes=1)
+LOCK_RETRY_TIMEOUT: Final = timedelta(minutes=1)
 
 _RETRY_DELAY_SECONDS: Final = 1.0
 _LOCK_ERRORS: Final = (errors.LockNotAvailable, errors.DeadlockDetected)
@@ -33,7 +33,7 @@ _TABLES_IN_VACUUM_SQL: Final = """
        AND c.relowner = to_regrole('fencepost_owner') AND pg_table_is_visible(c.oid)"""
 
 
-class BlockedError(ConflictError):
+class TableLockedError(ConflictError):
     """Another transaction kept a table locked until the retries ran out."""
 
     def __init__(self) -> None:
@@ -49,7 +49,7 @@ def limit_lock_waits(conn: Connection[Any], timeout: str = LOCK_TIMEOUT) -> None
 
 
 def run_with_lock_retries(
-    conn: Connection[Any], work: Callable[[], T], patience: timedelta = LOCK_RETRY_PERIOD
+    conn: Connection[Any], work: Callable[[], T], patience: timedelta = LOCK_RETRY_TIMEOUT
 ) -> T:
     """Run ``work`` in a transaction that waits only briefly for locks, and retry it."""
 
@@ -58,11 +58,13 @@ def run_with_lock_retries(
             limit_lock_waits(conn)
             return work()
 
-    return retry(conn, run_in_transaction, patience)
+    return retry_on_lock_timeout(conn, run_in_transaction, patience)
 
 
-def retry(conn: Connection[Any], attempt: Callable[[], T], patience: timedelta) -> T:
-    """Retry ``attempt`` after lock timeouts, and raise BlockedError once ``patience`` is over."""
+def retry_on_lock_timeout(
+    conn: Connection[Any], attempt: Callable[[], T], patience: timedelta
+) -> T:
+    """Retry ``attempt`` after lock timeouts, and raise TableLockedError after ``patience``."""
     deadline = None
     while True:
         try:
@@ -72,7 +74,7 @@ def retry(conn: Connection[Any], attempt: Callable[[], T], patience: timedelta) 
             if deadline is None:
                 deadline = time.monotonic() + patience.total_seconds()
             if time.monotonic() >= deadline:
-                raise BlockedError from error
+                raise TableLockedError from error
         threading.Event().wait(_RETRY_DELAY_SECONDS)
         _interrupt_autovacuum(conn)
 

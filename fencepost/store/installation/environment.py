@@ -18,7 +18,7 @@ from fencepost.store.queries import load_sql_file
 
 _SQL: Final = load_sql_file("installation/environment.sql")
 
-IS_ACCEPTED_SQL: Final = _SQL.is_ours
+IS_ENVIRONMENT_ACCEPTED_SQL: Final = _SQL.is_ours
 MISMATCH_ADVICE: Final = (
     "if this is the same installation, run: fencepost environment confirm;"
     " if it is a copy: fencepost environment detach"
@@ -45,7 +45,7 @@ class AcceptedEnvironments:
     is_sending: bool
 
     @property
-    def mismatch(self) -> str | None:
+    def mismatch_message(self) -> str | None:
         """Why workers are not allowed to send, or None if they are."""
         if self.held:
             return explain_mismatch(self.held[0], self.names)
@@ -92,7 +92,7 @@ def register_if_accepted(conn: Connection[Any], name: str) -> Sequence[str]:
     return fetch_value(conn, _SQL.join, {"name": name}) or ()
 
 
-def read_accepted(conn: Connection[Any], name: str) -> AcceptedEnvironments | None:
+def read_accepted_environments(conn: Connection[Any], name: str) -> AcceptedEnvironments | None:
     """Return the accepted environments, or None if a restore has not written them yet."""
     return fetch_one(
         conn, AcceptedEnvironments, _SQL.read, {"name": name, "silence": WORKER_HEARTBEAT_TIMEOUT}

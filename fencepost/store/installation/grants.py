@@ -25,7 +25,7 @@ from fencepost.store.queries import load_sql_file
 
 _SQL: Final = load_sql_file("installation/grants.sql")
 
-_TENANT_VIEWS_SECTION: Final = "tenant_views"
+_TENANT_VIEWS_TOML_SECTION: Final = "tenant_views"
 _PRIVILEGE_PATTERN: Final = re.compile(r"([A-Z]+)(?: \(([^)]*)\))?")
 _OWNER_CHANGE_ORDER: Final = ("FUNCTION", "VIEW", "STATISTICS", "SEQUENCE", "TABLE")
 """Tables change owner last, because functions and views access them with their owner's rights."""
@@ -56,7 +56,7 @@ class LoginPrivileges(NamedTuple):
     can_publish: bool
 
 
-def compare_with_declared(conn: Connection[Any], objects: Sequence[SchemaObject]) -> GrantDiff:
+def diff_against_grants_toml(conn: Connection[Any], objects: Sequence[SchemaObject]) -> GrantDiff:
     """Compare the grants on these objects with ``grants.toml``."""
     actual = set(_read_grants(conn, objects))
     declared = {grant for each in objects for grant in _declared_grants_on(each)}
@@ -68,14 +68,14 @@ def list_missing_objects(objects: Sequence[SchemaObject]) -> list[str]:
     """Return the names of the objects that ``grants.toml`` lists and the database lacks."""
     present = {(each.is_for_tenants, each.name) for each in objects}
     declared = {
-        (section == _TENANT_VIEWS_SECTION, name)
+        (section == _TENANT_VIEWS_TOML_SECTION, name)
         for section, names in _read_grants_toml().items()
         for name in names
     }
     return sorted(name for _, name in declared - present)
 
 
-def list_with_wrong_owner(objects: Sequence[SchemaObject]) -> list[SchemaObject]:
+def list_misowned_objects(objects: Sequence[SchemaObject]) -> list[SchemaObject]:
     """Return the objects that the owner role does not own."""
     return [each for each in objects if each.owner != OWNER_ROLE and not each.is_identity]
 
@@ -87,7 +87,7 @@ def restore_owners(
 
     Each change locks its table, so each has its own transaction. Publishing works in between.
     """
-    misowned = list_with_wrong_owner(objects)
+    misowned = list_misowned_objects(objects)
     # Change the version table's owner last, because list_objects uses that owner to tell
     # Fencepost's functions from the application's.
     misowned.sort(key=lambda obj: (_OWNER_CHANGE_ORDER.index(obj.kind), obj.name == VERSION_TABLE))
@@ -105,12 +105,12 @@ def restore_owners(
 
 def restore_grants(conn: Connection[Any], objects: Sequence[SchemaObject]) -> int:
     """Make the grants match ``grants.toml`` and return how many differed. This locks no table."""
-    missing, excess, _ = compare_with_declared(conn, objects)
+    missing, excess, _ = diff_against_grants_toml(conn, objects)
     count = len(missing) + len(excess)
     if excess:
         _grant_or_revoke(conn, "REVOKE {} ON {} FROM {} CASCADE", excess)
         # Compare again, because revoking a privilege on a table also revokes it on the columns.
-        missing = compare_with_declared(conn, objects).missing
+        missing = diff_against_grants_toml(conn, objects).missing
     if missing:
         _grant_or_revoke(conn, "GRANT {} ON {} TO {}", missing)
     return count
@@ -149,7 +149,7 @@ def _read_grants_toml() -> dict[str, dict[str, str]]:
 
 def _declared_grants_on(obj: SchemaObject) -> Iterator[Grant]:
     for section, privileges in _read_grants_toml().items():
-        if obj.is_for_tenants != (section == _TENANT_VIEWS_SECTION):
+        if obj.is_for_tenants != (section == _TENANT_VIEWS_TOML_SECTION):
             continue
         role = TENANT_ROLE if obj.is_for_tenants else section
         for privilege, columns in _PRIVILEGE_PATTERN.findall(privileges.get(obj.name, "")):

@@ -36,7 +36,7 @@ _NO_CREATEROLE_ADVICE: Final = (
     " Where nobody may create roles, give Fencepost a database on another server and publish over"
     " HTTP (docs/reference/database.md)."
 )
-_REFUSAL_ERRORS: Final = (
+_PERMISSION_ERRORS: Final = (
     errors.InsufficientPrivilege,
     # A role or schema is missing if the statement that would have created it was refused.
     errors.UndefinedObject,
@@ -56,7 +56,7 @@ class _SetupStep(NamedTuple):
     """Whether to grant a right that the role already has, as it may have it only through PUBLIC."""
 
 
-def prepare(conn: Connection[Any], schema: str) -> None:
+def create_roles_and_schemas(conn: Connection[Any], schema: str) -> None:
     """Create the roles and the schemas, as the login itself.
 
     Raises:
@@ -82,7 +82,7 @@ def prepare(conn: Connection[Any], schema: str) -> None:
     # logins' transactions.
     admin_of_stats = (login, "pg_read_all_stats", "MEMBER WITH ADMIN OPTION")
     if _has_row(conn, _IS_ROLE_MEMBER_SQL, admin_of_stats):
-        _execute_ignoring_refusal(
+        _execute_if_permitted(
             conn, _sql_with_identifiers("GRANT pg_read_all_stats TO {}, {}", *ROLES[1:3])
         )
 
@@ -138,15 +138,15 @@ def _setup_statements(conn: Connection[Any], login: str, schema: str) -> Iterato
 def _ensure_step_done(conn: Connection[Any], step: _SetupStep) -> bool:
     """Run a statement if necessary, and check its effect: a refused GRANT may only warn."""
     if step.is_repeated or not _has_row(conn, step.query, step.params):
-        _execute_ignoring_refusal(conn, step.statement)
+        _execute_if_permitted(conn, step.statement)
     return _has_row(conn, step.query, step.params)
 
 
-def _execute_ignoring_refusal(conn: Connection[Any], statement: sql.Composed) -> None:
+def _execute_if_permitted(conn: Connection[Any], statement: sql.Composed) -> None:
     """Run a statement, ignoring refusals. Retry if it races with another database's migration."""
     for attempt in range(1, 21):
         try:
-            with suppress(*_REFUSAL_ERRORS, errors.DuplicateObject):
+            with suppress(*_PERMISSION_ERRORS, errors.DuplicateObject):
                 conn.execute(statement)
         except (errors.UniqueViolation, errors.InternalError_):
             # Another migration changed the same role ("tuple concurrently updated"), so try again.

@@ -39,7 +39,7 @@ def count_activity(conn: Connection[Any]) -> ActivityCounts:
     )[0]
 
 
-def require_unused(conn: Connection[Any], schema: str) -> None:
+def require_installation_unused(conn: Connection[Any], schema: str) -> None:
     """Raise ConflictError if events wait, or if the application's functions publish."""
     activity = count_activity(conn)
     if activity.waiting_events or activity.waiting_deliveries:
@@ -61,7 +61,7 @@ def drop_objects(
     def drop_all() -> None:
         if not is_forced:
             conn.execute(_SQL.stop_publishing)
-            require_unused(conn, schema)
+            require_installation_unused(conn, schema)
         for kind in DROP_ORDER:
             addresses = (one.address for one in objects if one.kind == kind and not one.is_identity)
             conn.execute(f"DROP {kind} {', '.join(addresses)}".encode())

@@ -37,7 +37,7 @@ def claim_unchecked_events(
     )
 
 
-def requeue_as_slow(conn: Connection[Any], event_ids: Collection[UUID]) -> None:
+def requeue_as_slow_checks(conn: Connection[Any], event_ids: Collection[UUID]) -> None:
     """Return events to the queue marked as slow, so that quick checks go first."""
     conn.execute(_SQL.put_off_checks, {"ids": uuid_array(event_ids)})
 

@@ -14,8 +14,8 @@ from psycopg.pq.abc import PGresult
 
 from fencepost.errors import ConflictError, InvalidInputError
 from fencepost.events import TEST_EVENT_TYPE, check_event_type, require_text
-from fencepost.publish import NewEvent, Producer, Sealed
-from fencepost.publish import publish_test as publish_to_one
+from fencepost.publish import NewEvent, Producer, SealedEvent
+from fencepost.publish import publish_test_to_subscription as publish_to_one
 from fencepost.store.configuration.event_types import get_event_types
 from fencepost.store.configuration.subscriptions import lock_subscription
 from fencepost.store.history.audit import log_change
@@ -31,7 +31,7 @@ from fencepost.store.queries import (
 from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, Conventions
 
 _SQL = load_sql_file("publishing/publish.sql")
-_PREPARED_CONNECTIONS: Final[WeakSet[Connection[Any]]] = WeakSet()
+_CONNS_WITH_PREPARED_PUBLISH: Final[WeakSet[Connection[Any]]] = WeakSet()
 
 
 class PublishSettings(NamedTuple):
@@ -41,7 +41,9 @@ class PublishSettings(NamedTuple):
     max_payload_bytes: int
 
 
-def store_settings(conn: Connection[Any], *, require_sealed: bool, max_payload_bytes: int) -> None:
+def save_publish_settings(
+    conn: Connection[Any], *, require_sealed: bool, max_payload_bytes: int
+) -> None:
     """Store the settings, as the owner role. The caller commits."""
     params = {"require_sealed": require_sealed, "max_payload_bytes": max_payload_bytes}
     conn.execute(_SQL.write_publish_settings, params)
@@ -52,7 +54,7 @@ def read_settings(conn: Connection[Any]) -> PublishSettings:
     return fetch_all(conn, PublishSettings, _SQL.read_publish_settings)[0]
 
 
-class Call(NamedTuple):
+class PublishRequest(NamedTuple):
     """An HTTP request to publish an event. Its token could publish when it was last checked."""
 
     token_id: UUID
@@ -61,7 +63,11 @@ class Call(NamedTuple):
 
 
 def publish_http_batch(
-    conn: Connection[Any], batch: Sequence[tuple[Call, Sealed]], *, stamp: bytes, node: str
+    conn: Connection[Any],
+    batch: Sequence[tuple[PublishRequest, SealedEvent]],
+    *,
+    stamp: bytes,
+    node: str,
 ) -> tuple[bytes, list[int]]:
     """Publish in one statement. Return the current stamp and the published events' 1-based indexes.
 
@@ -99,9 +105,9 @@ def _execute_via_libpq(conn: Connection[Any], params: Mapping[str, object]) -> P
     if conn.prepare_threshold is None:  # behind a pooler, statements are not prepared
         result = conn.pgconn.exec_params(statement, values, param_formats=binary)
     else:
-        if conn not in _PREPARED_CONNECTIONS:
+        if conn not in _CONNS_WITH_PREPARED_PUBLISH:
             _raise_if_failed(conn.pgconn.prepare(b"publish_calls", statement))
-            _PREPARED_CONNECTIONS.add(conn)
+            _CONNS_WITH_PREPARED_PUBLISH.add(conn)
         result = conn.pgconn.exec_prepared(b"publish_calls", values, param_formats=binary)
     _raise_if_failed(result)
     return result
@@ -136,7 +142,7 @@ def publish_test_event(
     subscription = lock_subscription(conn, subscription_id)
     if subscription.off_at:
         raise ConflictError("It is turned off, and gets no events.")
-    customer_test_type = conventions.for_customer(TEST_EVENT_TYPE)
+    customer_test_type = conventions.event_type_for_customer(TEST_EVENT_TYPE)
     is_default_type = event_type == TEST_EVENT_TYPE or (
         event_type == customer_test_type and not get_event_types(conn, [customer_test_type])
     )
@@ -166,4 +172,4 @@ def _read_example_payload(conn: Connection[Any], event_type: str, tenant: str | 
         raise InvalidInputError("event_type", f"the catalogue has no event type {event_type}")
     if conn.execute(_SQL.is_closed, {"tenant": tenant, "type": event_type}).fetchone():
         raise InvalidInputError("event_type", f"{event_type} is not open to tenant {tenant!r}")
-    return entries[0].shown_example
+    return entries[0].example_or_generated

@@ -12,10 +12,10 @@ from psycopg import Connection
 from psycopg.rows import TupleRow, tuple_row
 
 from fencepost.errors import IdempotencyConflictError
-from fencepost.models import SOURCE_NODE_PREFIX
-from fencepost.publish import Producer, Sealed
-from fencepost.relay.rows import RefusalCode, RefusedError, Row, ValidationRules, tenant_if_valid
-from fencepost.store.encodings import codec_of
+from fencepost.models import RELAYED_EVENT_NODE_PREFIX
+from fencepost.publish import Producer, SealedEvent
+from fencepost.relay.rows import RefusalCode, Row, RowRefusedError, ValidationRules, tenant_if_valid
+from fencepost.store.encodings import python_codec_for
 from fencepost.store.installation import environment as environments
 from fencepost.store.lists import fetch_one, fetch_value
 from fencepost.store.queries import (
@@ -30,7 +30,9 @@ from fencepost.store.queries import (
 from fencepost.store.relay.sources import Lease, LeaseLostError
 
 _SQL: Final = load_sql_file("relay/intake.sql")
-_PREPARE_BATCH_SQL: Final = _SQL.prepare.format(is_our_environment=environments.IS_ACCEPTED_SQL)
+_BATCH_CONTEXT_SQL: Final = _SQL.prepare.format(
+    is_our_environment=environments.IS_ENVIRONMENT_ACCEPTED_SQL
+)
 _PUBLISH_SQL: Final = _SQL.publish.format(server=_SQL.server)
 _MAX_EVENT_TYPE_LENGTH: Final = 128
 
@@ -54,20 +56,20 @@ class BatchContext:
     is_fleet: bool
 
 
-def prepare(
+def read_batch_context(
     conn: Connection[Any], lease: Lease, rows: Sequence[Row], *, environment: str | None
 ) -> BatchContext:
     """Read what the owner node knows about a batch of outbox rows. Raises LeaseLostError."""
-    codec = codec_of(conn.info.parameter_status("server_encoding") or "UTF8")
+    codec = python_codec_for(conn.info.parameter_status("server_encoding") or "UTF8")
     by_tenant = {row.tenant: row for row in rows}
     types = {row.event_type[:_MAX_EVENT_TYPE_LENGTH] for row in rows}
-    params = lease.key | {
+    params = lease.fencing_params | {
         "ids": uuid_array(row.event_id for row in rows),
         "tenants": text_array(tenant_if_valid(row, codec) for row in by_tenant.values()),
         "types": text_array(name for name in types if name.isascii()),
         "environment": environment,
     }
-    results = fetch_rows_fast(conn, _PREPARE_BATCH_SQL, params, tuple_row)
+    results = fetch_rows_fast(conn, _BATCH_CONTEXT_SQL, params, tuple_row)
     if not results:
         raise LeaseLostError
     now, max_bytes, require_sealed, done_ids, homes, removals, schemas, is_fleet = results[0]
@@ -81,7 +83,7 @@ def prepare(
     )
 
 
-class NodeSourceRecord(NamedTuple):
+class SourceStateOnNode(NamedTuple):
     """A node's record of a source. Unless ``is_intact``, the node may have lost recent events."""
 
     server: str
@@ -91,16 +93,16 @@ class NodeSourceRecord(NamedTuple):
 
 def node_accepts_lease(conn: Connection[Any], lease: Lease) -> bool:
     """Return whether this node would accept events written under this lease."""
-    return bool(fetch_value(conn, _SQL.read_mark.format(server=_SQL.server), lease.key))
+    return bool(fetch_value(conn, _SQL.read_mark.format(server=_SQL.server), lease.fencing_params))
 
 
-def store_fencing_token(conn: Connection[Any], lease: Lease) -> NodeSourceRecord:
+def store_fencing_token(conn: Connection[Any], lease: Lease) -> SourceStateOnNode:
     """Store the lease's fencing token on a node, so that the node refuses earlier lease holders.
 
     Raises LeaseLostError if the node already has a higher token.
     """
     source_state = fetch_one(
-        conn, NodeSourceRecord, _SQL.raise_token.format(server=_SQL.server), lease.key
+        conn, SourceStateOnNode, _SQL.raise_token.format(server=_SQL.server), lease.fencing_params
     )
     if source_state is None:
         raise LeaseLostError
@@ -108,17 +110,17 @@ def store_fencing_token(conn: Connection[Any], lease: Lease) -> NodeSourceRecord
 
 
 def resume_accepting_events(
-    conn: Connection[Any], lease: Lease, source_state: NodeSourceRecord
+    conn: Connection[Any], lease: Lease, source_state: SourceStateOnNode
 ) -> None:
     """Let a node accept events again, once the rows that it may have lost have been requeued."""
-    conn.execute(_SQL.confirm_server, lease.key | {"server": source_state.server})
+    conn.execute(_SQL.confirm_server, lease.fencing_params | {"server": source_state.server})
 
 
 class AcceptedRow(NamedTuple):
     """An outbox row that has passed validation, and its encrypted event."""
 
     row: Row
-    sealed: Sealed
+    sealed: SealedEvent
     traceparent: str | None
 
 
@@ -126,7 +128,7 @@ class CommittedBatch(NamedTuple):
     """A committed batch: its time on the node's clock, and the rows that the node refused."""
 
     at: datetime
-    refused: Sequence[tuple[Row, RefusedError]]
+    refused: Sequence[tuple[Row, RowRefusedError]]
 
 
 def publish_rows(
@@ -142,8 +144,8 @@ def publish_rows(
     ``now`` must be on the same clock as ``Row.published``.
     """
     events = [accepted.sealed.event for accepted in batch]
-    params = lease.key | {
-        "node": SOURCE_NODE_PREFIX + lease.name,
+    params = lease.fencing_params | {
+        "node": RELAYED_EVENT_NODE_PREFIX + lease.name,
         "ids": uuid_array(accepted.sealed.id for accepted in batch),
         "event_types": text_array(event.event_type for event in events),
         "content_types": text_array(event.content_type for event in events),
@@ -168,16 +170,16 @@ def publish_rows(
 
 def _refused_rows(
     batch: Sequence[AcceptedRow], results: Sequence[TupleRow], producer: Producer
-) -> Iterator[tuple[Row, RefusedError]]:
+) -> Iterator[tuple[Row, RowRefusedError]]:
     """Yield the rows that the database refused, or whose idempotency key is another event's."""
     for _, position, is_alike, first_mac, refusal in results:
         if position is None:
             continue
         row, sealed, _ = batch[position - 1]
         if refusal is not None:
-            yield row, RefusedError(RefusalCode.INVALID, refusal)
+            yield row, RowRefusedError(RefusalCode.INVALID, refusal)
             continue
         try:
             producer.check_same_event(sealed.event, first_mac, is_alike=is_alike)
         except IdempotencyConflictError as error:
-            yield row, RefusedError(RefusalCode.KEY_REUSED, str(error))
+            yield row, RowRefusedError(RefusalCode.KEY_REUSED, str(error))

@@ -15,19 +15,19 @@ from psycopg import ClientCursor, Connection
 from fencepost.errors import FencepostError
 from fencepost.publish import uuid7
 from fencepost.relay import times
-from fencepost.relay.cursor import Cursor
+from fencepost.relay.cursor import OutboxCursor
 from fencepost.relay.rows import Row
 from fencepost.relay.sources import MAX_EXACT_BACKLOG_COUNT
 from fencepost.relay.times import ClockReadings
 from fencepost.store.connections import connect_to_source
-from fencepost.store.encodings import codec_of
-from fencepost.store.queries import load_sql_file, read_text
+from fencepost.store.encodings import python_codec_for
+from fencepost.store.queries import load_sql_file, read_sql_text
 
 _SQL: Final = load_sql_file("relay/outbox.sql")
 
-BATCH_ROWS: Final = 400
-BATCH_BYTES: Final = 2 * 1024**2
-TIMEOUT_SECONDS: Final = 10.0
+MAX_BATCH_ROWS: Final = 400
+MAX_BATCH_BYTES: Final = 2 * 1024**2
+STATEMENT_TIMEOUT_SECONDS: Final = 10.0
 _REQUEUE_BATCH_ROWS: Final = 10_000
 _MIN_POSTGRES_VERSION: Final = 130000
 _UUID_VERSION: Final = 7
@@ -45,7 +45,7 @@ class SourceError(FencepostError):
 def create_table_sql(schema: str | None = None) -> str:
     """Return the statement that creates a source's outbox table."""
     name = "fencepost_outbox" if schema is None else f'"{schema}".fencepost_outbox'
-    return read_text("relay/table.sql").replace("{table}", name)
+    return read_sql_text("relay/table.sql").replace("{table}", name)
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,19 +78,19 @@ class Outbox:
     """A source's outbox table, on an autocommit connection. Methods raise psycopg's errors."""
 
     def __init__(self, conn: Connection[Any], schema: str, *, clock: Callable[[], float]) -> None:
-        self.timeout = TIMEOUT_SECONDS
+        self.timeout = STATEMENT_TIMEOUT_SECONDS
         self._conn = conn
         self._schema = schema
         self._table = f'"{schema}".fencepost_outbox'
         self._clock = clock
         self._encoding = conn.info.parameter_status("server_encoding") or "UTF8"
-        self._codec = codec_of(self._encoding)
+        self._codec = python_codec_for(self._encoding)
 
-    def check(self) -> None:
+    def check_usable(self) -> None:
         """Raise SourceError unless the outbox table is usable and this login has the rights."""
         if self._conn.info.server_version < _MIN_POSTGRES_VERSION:
             raise SourceError("it needs PostgreSQL 13 or later")
-        ((is_standby, exists, has_rights, is_filtered, columns, login),) = self._run(
+        ((is_standby, exists, has_rights, is_filtered, columns, login),) = self._run_statement(
             _SQL.inspect, schema=self._schema
         )
         table = f"{self._schema}.fencepost_outbox"
@@ -113,15 +113,16 @@ class Outbox:
             )
         if missing_columns := [name for name in _REQUIRED_COLUMNS if name not in columns]:
             raise SourceError(
-                f"{table} lacks the columns {', '.join(missing_columns)}; see `fencepost source sql`"
+                f"{table} lacks the columns {', '.join(missing_columns)}; see `fencepost source"
+                " sql`"
             )
 
-    def read_waiting(self, cursor: Cursor, read_params: ReadParams) -> ReadResult:
+    def read_waiting_rows(self, cursor: OutboxCursor, read_params: ReadParams) -> ReadResult:
         """Read the oldest rows that have not been relayed."""
-        return self._read(
+        return self._read_batch(
             _SQL.waiting,
             read_params,
-            start=cursor.start,
+            start=cursor.read_after_id,
             transactions=_array_literal(cursor.floors),
             floors=_array_literal(cursor.floors.values()),
         )
@@ -130,11 +131,11 @@ class Outbox:
         self, read_params: ReadParams, *, after: int, before: datetime
     ) -> ReadResult:
         """Read the oldest rows that were relayed before ``before`` and are still kept."""
-        return self._read(_SQL.expired, read_params, after=after, before=before)
+        return self._read_batch(_SQL.expired, read_params, after=after, before=before)
 
-    def measure(self, first_id: int, caught_up: ClockReadings | None) -> tuple[int, float]:
+    def measure_backlog(self, first_id: int, caught_up: ClockReadings | None) -> tuple[int, float]:
         """Return how many rows wait from the given id on, and the oldest one's age in seconds."""
-        ((count, id_span, oldest, now),) = self._run(
+        ((count, id_span, oldest, now),) = self._run_statement(
             _SQL.measure, first=first_id, limit=MAX_EXACT_BACKLOG_COUNT + 1
         )
         if not count:
@@ -146,15 +147,15 @@ class Outbox:
         backlog = count if count <= MAX_EXACT_BACKLOG_COUNT else id_span
         return backlog, oldest_age
 
-    def delete(self, rows: Sequence[Row]) -> None:
+    def delete_rows(self, rows: Sequence[Row]) -> None:
         """Delete outbox rows that Fencepost has durably stored, as events or as refused rows."""
         if rows:
-            self._run(_SQL.delete, **_row_id_params(rows))
+            self._run_statement(_SQL.delete, **_row_id_params(rows))
 
-    def mark(self, rows: Sequence[Row], at: datetime | None) -> None:
+    def mark_relayed(self, rows: Sequence[Row], at: datetime | None) -> None:
         """Mark rows as relayed at ``at``, in Fencepost's database time. None keeps them forever."""
         if rows:
-            self._run(_SQL.mark, at=at or "infinity", **_row_id_params(rows))
+            self._run_statement(_SQL.mark, at=at or "infinity", **_row_id_params(rows))
 
     def requeue_relayed_since(
         self, since: datetime | None, *, after: int
@@ -163,33 +164,33 @@ class Outbox:
 
         Return the last id that was scanned (None at the table's end) and the number requeued.
         """
-        ((last_id, count),) = self._run(
+        ((last_id, count),) = self._run_statement(
             _SQL.unmark, since=since, after=after, limit=_REQUEUE_BATCH_ROWS
         )
         return last_id, count
 
     def delete_relayed_before(self, *, after: int, cutoff: datetime) -> int:
         """Delete a batch of the rows relayed before the given time, and return their number."""
-        params = {"after": after, "forgotten": cutoff, "limit": BATCH_ROWS}
-        return len(self._run(_SQL.delete_forgotten, **params))
+        params = {"after": after, "forgotten": cutoff, "limit": MAX_BATCH_ROWS}
+        return len(self._run_statement(_SQL.delete_forgotten, **params))
 
     def read_oversized(self, reading: ReadParams, id_: int) -> ReadResult:
         """Read a row that was left in the source because it was too large to copy."""
-        return self._read(_SQL.oversized, reading, id=id_)
+        return self._read_batch(_SQL.oversized, reading, id=id_)
 
     def delete_oversized(self, ids: Collection[int]) -> None:
         """Delete rows that were too large to copy."""
-        self._run(_SQL.delete_left, ids=_array_literal(ids))
+        self._run_statement(_SQL.delete_left, ids=_array_literal(ids))
 
-    def _read(
+    def _read_batch(
         self, rows_sql: LiteralString, read_params: ReadParams, **params: object
     ) -> ReadResult:
         began = self._clock()
-        results = self._run(
+        results = self._run_statement(
             _SQL.read.replace("{rows}", rows_sql),
             held=list(read_params.held),
-            limit=BATCH_ROWS,
-            max_bytes=BATCH_BYTES,
+            limit=MAX_BATCH_ROWS,
+            max_bytes=MAX_BATCH_BYTES,
             max_row_bytes=read_params.max_row_bytes,
             encoding=self._encoding,
             **params,
@@ -198,13 +199,17 @@ class Outbox:
         snapshot = next(columns[0] for columns in results if columns[0])
         open_transactions = [int(xid) for xid in snapshot.split(":")[2].split(",") if xid]
         batch = [
-            self._row(columns, ended, read_params) for columns in results if columns[2] is not None
+            self._parse_row(columns, ended, read_params)
+            for columns in results
+            if columns[2] is not None
         ]
         batch.sort(key=lambda row: row.id)
-        is_full = len(batch) == BATCH_ROWS or sum(row.size for row in batch) >= BATCH_BYTES
+        is_full = len(batch) == MAX_BATCH_ROWS or sum(row.size for row in batch) >= MAX_BATCH_BYTES
         return ReadResult(batch, open_transactions, is_full, began, ended)
 
-    def _row(self, columns: Sequence[Any], clocks: ClockReadings, read_params: ReadParams) -> Row:
+    def _parse_row(
+        self, columns: Sequence[Any], clocks: ClockReadings, read_params: ReadParams
+    ) -> Row:
         _, _, id_, stored_id, published_at, size, subscription, binary, encrypted, text, *texts = (
             columns
         )
@@ -234,7 +239,7 @@ class Outbox:
             is_left=size > read_params.max_row_bytes,
         )
 
-    def _run(self, statement: str, **params: object) -> list[Any]:
+    def _run_statement(self, statement: str, **params: object) -> list[Any]:
         query = f"{_SQL.begin}\n{statement}".replace("{table}", self._table)
         with ClientCursor(self._conn) as cur:
             cur.execute(query.encode(), {"timeout": f"{self.timeout * 1000:.0f}", **params})
@@ -272,10 +277,10 @@ def to_source_error(error: psycopg.Error) -> SourceError:
     return SourceError(f"it refuses the relay: {text}")
 
 
-def check_source(url: str, schema: str, *, clock: Callable[[], float]) -> None:
+def check_source_usable(url: str, schema: str, *, clock: Callable[[], float]) -> None:
     """Connect once, and raise SourceError unless the source can be relayed from here."""
     try:
         with connect_to_source(url) as conn:
-            Outbox(conn, schema, clock=clock).check()
+            Outbox(conn, schema, clock=clock).check_usable()
     except psycopg.Error as error:
         raise to_source_error(error) from None

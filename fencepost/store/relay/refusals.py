@@ -15,7 +15,7 @@ from fencepost.deliveries.filters import KeysetPosition, Page
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, UndecryptableError
 from fencepost.relay import rows
-from fencepost.relay.rows import Refusal, RefusalCode, RefusedError, Row
+from fencepost.relay.rows import RefusalCode, RefusedRowSummary, Row, RowRefusedError
 from fencepost.relay.sources import Source
 from fencepost.store.history.audit import require_transaction
 from fencepost.store.lists import fetch_page, fetch_value
@@ -27,7 +27,7 @@ from fencepost.store.queries import (
     text_array,
     uuid_array,
 )
-from fencepost.store.relay.outbox import BATCH_BYTES, BATCH_ROWS
+from fencepost.store.relay.outbox import MAX_BATCH_BYTES, MAX_BATCH_ROWS
 from fencepost.store.relay.sources import Lease, LeaseLostError, audit_source_action
 from fencepost.text import escape_to_one_line
 
@@ -42,7 +42,7 @@ TENANT_REMOVED_REASON: Final = "its tenant was removed"
 def store_refused_rows(
     conn: Connection[Any],
     lease: Lease,
-    refused: Sequence[tuple[Row, RefusedError]],
+    refused: Sequence[tuple[Row, RowRefusedError]],
     *,
     keyring: Keyring,
     codec: str,
@@ -54,7 +54,7 @@ def store_refused_rows(
         is_kept = not row.is_left and code is not RefusalCode.TENANT_REMOVED
         return rows.seal_refused_row(row, keyring) if is_kept else None
 
-    params = lease.key | {
+    params = lease.fencing_params | {
         "ids": uuid_array(row.event_id for row, _ in refused),
         "tenants": text_array(rows.tenant_if_valid(row, codec) for row, _ in refused),
         "event_types": text_array(rows.event_type_if_valid(row) for row, _ in refused),
@@ -72,7 +72,7 @@ def read_rows_to_retry(
     conn: Connection[Any], lease: Lease, keyring: Keyring, now: float
 ) -> list[Row]:
     """Return the oldest refused rows that await a retry. Undecryptable rows are refused again."""
-    params = lease.key | {"limit": BATCH_ROWS, "max_bytes": BATCH_BYTES}
+    params = lease.fencing_params | {"limit": MAX_BATCH_ROWS, "max_bytes": MAX_BATCH_BYTES}
     decrypted_rows = []
     for id_, sealed, age in conn.execute(_SQL.list_retrying, params, binary=True).fetchall():
         try:
@@ -99,7 +99,7 @@ def list_oversized_rows(conn: Connection[Any], lease: Lease, now: float) -> list
     """Return the oversized rows left in the source that are now to be retried or discarded."""
     return [
         OversizedRow(id_, row_id, is_retrying, published=now - age)
-        for id_, row_id, is_retrying, age in conn.execute(_SQL.list_left, lease.key)
+        for id_, row_id, is_retrying, age in conn.execute(_SQL.list_left, lease.fencing_params)
     ]
 
 
@@ -115,7 +115,7 @@ def delete_retried_refusals(conn: Connection[Any], ids: Collection[UUID]) -> Non
 
 def retry_missing_key_rows(conn: Connection[Any], lease: Lease) -> None:
     """Retry the rows whose encryption key was missing, since the lease's new holder may have it."""
-    conn.execute(_SQL.retry_keyless, lease.key)
+    conn.execute(_SQL.retry_keyless, lease.fencing_params)
 
 
 def erase_for_removed_tenants(conn: Connection[Any]) -> None:
@@ -132,7 +132,7 @@ def delete_old_discarded(conn: Connection[Any], *, keep: timedelta) -> None:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RowSelection:
+class RefusedRowSelection:
     """Selects some of a source's refused rows, or all of them if no field is set."""
 
     ids: list[UUID] | None = None
@@ -148,13 +148,13 @@ def list_refusals(
     code: str | None = None,
     after: KeysetPosition | None = None,
     before: KeysetPosition | None = None,
-) -> Page[Refusal]:
+) -> Page[RefusedRowSummary]:
     """List a source's refused rows, newest first."""
     return fetch_page(
         conn,
         sql.SQL(_SQL.list_refusals),
         {"source_id": source.id, "code": code},
-        row_factory=class_row(Refusal),
+        row_factory=class_row(RefusedRowSummary),
         position=lambda refusal: KeysetPosition(refusal.id),
         limit=limit,
         after=after,
@@ -172,20 +172,22 @@ def explain_missing_event(conn: Connection[Any], event_id: UUID) -> str | None:
     return f"Its row in source {source} was {fate}: {reason}."
 
 
-def retry(conn: Connection[Any], source: Source, selection: RowSelection, *, actor: str) -> int:
+def retry_rows(
+    conn: Connection[Any], source: Source, selection: RefusedRowSelection, *, actor: str
+) -> int:
     """Mark refused rows for the relay to try again, and return their number."""
-    return _retry_or_discard(conn, source, selection, "retry", actor)
+    return _retry_or_discard_rows(conn, source, selection, "retry", actor)
 
 
 def discard_rows(
-    conn: Connection[Any], source: Source, selection: RowSelection, *, actor: str
+    conn: Connection[Any], source: Source, selection: RefusedRowSelection, *, actor: str
 ) -> int:
     """Discard refused rows, deleting their content for good, and return their number."""
-    return _retry_or_discard(conn, source, selection, "discard", actor)
+    return _retry_or_discard_rows(conn, source, selection, "discard", actor)
 
 
-def _retry_or_discard(
-    conn: Connection[Any], source: Source, selection: RowSelection, verb: str, actor: str
+def _retry_or_discard_rows(
+    conn: Connection[Any], source: Source, selection: RefusedRowSelection, verb: str, actor: str
 ) -> int:
     require_transaction(conn)
     statement = getattr(_SQL, verb).format(chosen=_SQL.chosen)
@@ -201,7 +203,7 @@ def _retry_or_discard(
 def reveal_refused_row(
     conn: Connection[Any], keyring: Keyring, source: Source, id_: UUID, *, actor: str
 ) -> Row:
-    """Return a refused row as it was written, and log the access. Raises like ``Keyring.open``."""
+    """Return a refused row as written, and log the access. Raises like ``Keyring.unseal``."""
     require_transaction(conn)
     refusal = conn.execute(_SQL.read_sealed, {"id": id_, "source_id": source.id}).fetchone()
     if refusal is None:

@@ -21,7 +21,9 @@ from fencepost.store.queries import load_sql_file, text_array
 from fencepost.text import escape_to_one_line
 
 _SQL: Final = load_sql_file("relay/sources.sql")
-_TAKE_LEASE_SQL: Final = _SQL.take.format(is_our_environment=environment.IS_ACCEPTED_SQL)
+_TAKE_LEASE_SQL: Final = _SQL.take.format(
+    is_our_environment=environment.IS_ENVIRONMENT_ACCEPTED_SQL
+)
 
 
 def list_sources(conn: Connection[Any]) -> Sequence[Source]:
@@ -41,7 +43,7 @@ def get_source(conn: Connection[Any], name: str) -> Source:
 
 
 def read_source_settings(conn: Connection[Any], keyring: Keyring, source: Source) -> SourceSpec:
-    """Return a source's settings with its URL. Raises like ``Keyring.open``."""
+    """Return a source's settings with its URL. Raises like ``Keyring.unseal``."""
     sealed = fetch_value(conn, _SQL.read_url, {"id": source.id}) or b""
     url = decrypt_url(keyring, source.id, sealed)
     return SourceSpec(
@@ -56,7 +58,7 @@ def url_encryption_context(source_id: object) -> tuple[str, ...]:
 
 def decrypt_url(keyring: Keyring, source_id: UUID, sealed: bytes) -> str:
     """Decrypt a source's URL with the endpoint keys."""
-    return keyring.open(sealed, context=url_encryption_context(source_id)).decode()
+    return keyring.unseal(sealed, context=url_encryption_context(source_id)).decode()
 
 
 def database_address_of(url: str) -> str:
@@ -70,7 +72,7 @@ def database_address_of(url: str) -> str:
 def add_source(conn: Connection[Any], keyring: Keyring, spec: SourceSpec, *, actor: str) -> Source:
     """Add a source. Raises ConflictError if its name is taken."""
     require_transaction(conn)
-    if not conn.execute(_SQL.add, _column_values(keyring, uuid4(), spec)).rowcount:
+    if not conn.execute(_SQL.add, _source_column_values(keyring, uuid4(), spec)).rowcount:
         raise ConflictError(
             f"There is already a source {spec.name!r}; change it with: fencepost source edit"
         )
@@ -83,11 +85,11 @@ def update_source(
     """Replace a source's settings."""
     require_transaction(conn)
     statement = _SQL.update.format(end_lease=_SQL.end_lease)
-    conn.execute(statement, _column_values(keyring, source.id, spec))
+    conn.execute(statement, _source_column_values(keyring, source.id, spec))
     return _get_and_audit_source(conn, "update", spec, actor)
 
 
-def _column_values(keyring: Keyring, id_: UUID, spec: SourceSpec) -> dict[str, object]:
+def _source_column_values(keyring: Keyring, id_: UUID, spec: SourceSpec) -> dict[str, object]:
     return {
         "id": id_,
         "name": spec.name,
@@ -121,7 +123,7 @@ def audit_source_action(
     )
 
 
-def set_paused(conn: Connection[Any], name: str, *, is_paused: bool, actor: str) -> Source:
+def set_source_paused(conn: Connection[Any], name: str, *, is_paused: bool, actor: str) -> Source:
     """Pause or resume a source. Doing so twice changes nothing."""
     require_transaction(conn)
     source = get_source(conn, name)
@@ -169,7 +171,7 @@ class Lease:
     caught_up_by_source: float | None
 
     @property
-    def key(self) -> dict[str, object]:
+    def fencing_params(self) -> dict[str, object]:
         """The SQL parameters with which a statement checks that the lease is still held."""
         return {"source_id": self.source_id, "fencing_token": self.fencing_token}
 
@@ -222,4 +224,4 @@ def renew_lease(
         "caught_up_ago": status.caught_up_ago,
         "caught_up_by_source": status.caught_up_by_source,
     }
-    return bool(conn.execute(_SQL.renew, source_lease.key | params).rowcount)
+    return bool(conn.execute(_SQL.renew, source_lease.fencing_params | params).rowcount)

@@ -18,11 +18,11 @@ from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.events import EVERY_TENANT, glob_to_sql_like
 from fencepost.expressions import lanes
 from fencepost.expressions.sandbox import (
-    Failed,
+    EvaluationFailed,
+    EvaluationJob,
+    EvaluationPostponed,
+    FilterRejected,
     InputEvent,
-    Job,
-    Postponed,
-    Rejected,
     TransformedBody,
 )
 from fencepost.store.history.events import read_stored_refs
@@ -42,11 +42,11 @@ from fencepost.subscriptions.options import SendingOptions
 
 _SQL = load_sql_file("sending/bodies.sql")
 
-DEFAULT_TRIAL_EVENTS = 10
-MAX_TRIAL_EVENTS = 100
-TRIAL_TIMEOUT_SECONDS = 5.0
+DEFAULT_SAMPLE_EVENTS = 10
+MAX_SAMPLE_EVENTS = 100
+EXPRESSION_TRIAL_SECONDS = 5.0
 """After this many seconds, a trial run of expressions reports the remaining events as not tried."""
-MAX_EVENTS_SEARCHED: Final = 5000
+SAMPLE_EVENT_SCAN_LIMIT: Final = 5000
 """How many of the newest events are searched for samples to try a filter or transformation on."""
 
 
@@ -74,7 +74,7 @@ def read_expression_contexts(
     return {row.delivery_id: row for row in rows}
 
 
-def store_bodies(
+def store_transformed_bodies(
     conn: Connection[Any],
     keyring: Keyring,
     bodies: Sequence[tuple[ClaimedDelivery, TransformedBody]],
@@ -104,14 +104,14 @@ def store_bodies(
     return set(stored), {claimed.lease.delivery_id: error for (claimed, _), error in refused}
 
 
-def drop_bodies(conn: Connection[Any], delivery_ids: Collection[UUID]) -> None:
+def delete_transformed_bodies(conn: Connection[Any], delivery_ids: Collection[UUID]) -> None:
     """Delete the stored bodies of replayed deliveries whose transformation has been removed."""
     conn.execute(_SQL.drop_bodies, {"ids": uuid_array(delivery_ids)})
 
 
 def decrypt_body(keyring: Keyring, delivery_id: UUID, sealed: bytes) -> bytes:
-    """Decrypt a transformed body. Raises like ``Keyring.open``."""
-    return keyring.open(sealed, context=("body", str(delivery_id)))
+    """Decrypt a transformed body. Raises like ``Keyring.unseal``."""
+    return keyring.unseal(sealed, context=("body", str(delivery_id)))
 
 
 def read_transformed_body(
@@ -126,7 +126,7 @@ def read_transformed_body(
 
 
 @dataclass(frozen=True, slots=True)
-class FilteredSubscription:
+class FilterRejection:
     """A subscription whose filter rejected an event, and the filter's condition that was false."""
 
     subscription_id: UUID
@@ -134,17 +134,15 @@ class FilteredSubscription:
     condition: str
 
 
-def list_filtered_subscriptions(
+def list_filter_rejections(
     conn: Connection[Any], event_id: UUID, *, limit: int = 200
-) -> list[FilteredSubscription]:
+) -> list[FilterRejection]:
     """Return the subscriptions whose filters left an event out."""
-    return fetch_all(
-        conn, FilteredSubscription, _SQL.list_filtered, {"id": event_id, "limit": limit}
-    )
+    return fetch_all(conn, FilterRejection, _SQL.list_filtered, {"id": event_id, "limit": limit})
 
 
 @dataclass(frozen=True, slots=True)
-class ExpressionTrial:
+class ExpressionTrialResult:
     """The result of trying a subscription's filter and transformation on a past event.
 
     Attributes:
@@ -162,24 +160,26 @@ class ExpressionTrial:
 
 
 def try_expressions_on_samples(
-    samples: Sequence[InputEvent | ExpressionTrial],
+    samples: Sequence[InputEvent | ExpressionTrialResult],
     options: SendingOptions,
     *,
     owner: str,
-) -> list[ExpressionTrial]:
+) -> list[ExpressionTrialResult]:
     """Try a filter and a transformation on events from ``read_sample_events``.
 
     This needs no database connection.
     """
-    trials: list[ExpressionTrial] = []
-    deadline = time.monotonic() + TRIAL_TIMEOUT_SECONDS
+    trials: list[ExpressionTrialResult] = []
+    deadline = time.monotonic() + EXPRESSION_TRIAL_SECONDS
     for sample in samples:
-        if isinstance(sample, ExpressionTrial):
+        if isinstance(sample, ExpressionTrialResult):
             trials.append(sample)
         elif trials and time.monotonic() > deadline:
             event_fields = sample.id, sample.event_type, sample.created_at
             trials.append(
-                ExpressionTrial(*event_fields, "not_tried", "the events before it took too long")
+                ExpressionTrialResult(
+                    *event_fields, "not_tried", "the events before it took too long"
+                )
             )
         else:
             trials.append(try_expressions_on_event(sample, options, owner=owner))
@@ -193,7 +193,7 @@ def read_sample_events(
     event_types: Sequence[str],
     tenant: str | None,
     limit: int,
-) -> list[InputEvent | ExpressionTrial]:
+) -> list[InputEvent | ExpressionTrialResult]:
     """Return the newest events of these types. An undecryptable event becomes ``not_tried``."""
     has_tenant = tenant not in (None, EVERY_TENANT)
     query = _SQL.list_samples.format(
@@ -203,21 +203,21 @@ def read_sample_events(
     params = {
         "tenant": tenant,
         "patterns": [glob_to_sql_like(glob) for glob in event_types],
-        "searched": MAX_EVENTS_SEARCHED,
-        "limit": min(limit, MAX_TRIAL_EVENTS),
+        "searched": SAMPLE_EVENT_SCAN_LIMIT,
+        "limit": min(limit, MAX_SAMPLE_EVENTS),
     }
-    samples: list[InputEvent | ExpressionTrial] = []
+    samples: list[InputEvent | ExpressionTrialResult] = []
     rows = conn.execute(query, params).fetchall()
     stored_refs = read_stored_refs(conn, [row[0] for row in rows])
     for id_, type_, event_tenant, created_at, content_type, sealed in rows:
         try:
-            refs = stored_refs[id_].open(keyring) if id_ in stored_refs else {}
-            payload = keyring.open_payload(
+            refs = stored_refs[id_].decrypt(keyring) if id_ in stored_refs else {}
+            payload = keyring.unseal_payload(
                 sealed, event_id=id_, content_type=content_type, event_type=type_
             )
         except (KeyUnavailableError, UndecryptableError):
             samples.append(
-                ExpressionTrial(
+                ExpressionTrialResult(
                     id_, type_, created_at, "not_tried", "its payload cannot be decrypted"
                 )
             )
@@ -231,23 +231,25 @@ def try_expressions_on_event(
     options: SendingOptions,
     *,
     owner: str,
-) -> ExpressionTrial:
+) -> ExpressionTrialResult:
     """Apply a filter and a transformation to one event, as a worker would."""
     event_fields = input_event.id, input_event.event_type, input_event.created_at
-    jobs = [Job("filter", options.filter, input_event, owner)] if options.filter else []
+    jobs = [EvaluationJob("filter", options.filter, input_event, owner)] if options.filter else []
     if options.transform:
-        text = chat.transform_expression(options.transform)
-        jobs.append(Job("transform", text, input_event, owner, options.transform_content_type))
-    for job, result in zip(jobs, lanes.shared.run(jobs), strict=True):
+        text = chat.resolve_transform(options.transform)
+        jobs.append(
+            EvaluationJob("transform", text, input_event, owner, options.transform_content_type)
+        )
+    for job, result in zip(jobs, lanes.shared_scheduler.run(jobs), strict=True):
         match result:
-            case Rejected(condition):
-                return ExpressionTrial(*event_fields, "filtered", condition)
-            case Failed(message):
-                return ExpressionTrial(*event_fields, f"{job.purpose}_failed", message)
-            case Postponed(reason):
-                return ExpressionTrial(*event_fields, "not_tried", reason)
+            case FilterRejected(condition):
+                return ExpressionTrialResult(*event_fields, "filtered", condition)
+            case EvaluationFailed(message):
+                return ExpressionTrialResult(*event_fields, f"{job.purpose}_failed", message)
+            case EvaluationPostponed(reason):
+                return ExpressionTrialResult(*event_fields, "not_tried", reason)
             case TransformedBody():
-                return ExpressionTrial(*event_fields, "sent", body=result)
+                return ExpressionTrialResult(*event_fields, "sent", body=result)
             case _:
                 pass
-    return ExpressionTrial(*event_fields, "sent")
+    return ExpressionTrialResult(*event_fields, "sent")

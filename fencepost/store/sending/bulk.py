@@ -20,7 +20,7 @@ from psycopg.rows import class_row, scalar_row, tuple_row
 from psycopg.types.json import Jsonb
 
 from fencepost.deliveries.filters import (
-    PARAMETERS,
+    FILTER_PARAMETERS,
     DeliveryFilter,
     KeysetPosition,
     Page,
@@ -38,9 +38,9 @@ from fencepost.models import (
     Subscription,
     SubscriptionReplayProgress,
 )
-from fencepost.publish import time_of
+from fencepost.publish import uuid7_timestamp
 from fencepost.store.configuration.subscriptions import get_subscription
-from fencepost.store.history.audit import check_reason, log_action, require_transaction
+from fencepost.store.history.audit import log_action, require_transaction, validate_action_reason
 from fencepost.store.history.deliveries import count_capped, discard_params
 from fencepost.store.lists import (
     fetch_column,
@@ -65,7 +65,7 @@ MAX_SKIPPED_DELIVERIES: Final = 10_000
 MAX_REPLAY_PARTS_LISTED: Final = 20
 """How many parts (one per subscription) of a replay are listed. A replay may have thousands."""
 
-MAX_BATCH_SIZE: Final = 2000
+MAX_REPLAY_BATCH_SIZE: Final = 2000
 """The most deliveries in a replay's batch. That takes about 80 ms, which a pause must wait for."""
 
 DISCARD_BATCH_SIZE: Final = 500
@@ -81,10 +81,10 @@ AUTO_PAUSE_SAMPLE_SIZE: Final = 50
 AUTO_PAUSE_MAX_FAILURES: Final = 40
 """A replay pauses itself when more than this many attempts in its latest sample have failed."""
 
-Move = Literal["pause", "resume", "cancel"]
+ActionCommand = Literal["pause", "resume", "cancel"]
 """What an operator can do to a bulk action. Only replays can be paused and resumed."""
 
-TRANSITIONS: Final[Mapping[Move, tuple[list[str], Mapping[str, object]]]] = {
+ACTION_TRANSITIONS: Final[Mapping[ActionCommand, tuple[list[str], Mapping[str, object]]]] = {
     "pause": (["RUNNING"], {"state": "PAUSED"}),
     # Resuming clears the "recent" attempt outcomes, so old failures cannot pause the replay again.
     "resume": (["PAUSED"], {"state": "RUNNING", "paused_reason": None, "recent": []}),
@@ -92,7 +92,7 @@ TRANSITIONS: Final[Mapping[Move, tuple[list[str], Mapping[str, object]]]] = {
 }
 """For pause, resume and cancel: the states that allow it, and the column values that it sets."""
 
-B = TypeVar("B", bound=BulkAction)
+ActionT = TypeVar("ActionT", bound=BulkAction)
 
 
 @cache
@@ -114,30 +114,34 @@ def column_list_sql(kind: type[BulkAction], table: str | None = None) -> sql.Com
     return sql.SQL(", ").join(masked_columns.get(name, column(name)) for name in names)
 
 
-def get_action(conn: Connection[Any], kind: type[B], id_: UUID) -> B:
+def get_action(conn: Connection[Any], kind: type[ActionT], id_: UUID) -> ActionT:
     """Return a bulk action."""
     return _fetch_action(conn, kind, id_, _SQL.get_one)
 
 
-def get_actions(conn: Connection[Any], kind: type[B], ids: Sequence[UUID]) -> Sequence[B]:
+def get_actions(
+    conn: Connection[Any], kind: type[ActionT], ids: Sequence[UUID]
+) -> Sequence[ActionT]:
     """Return the bulk actions with these ids, leaving out ids that do not exist."""
     return _query_actions(conn, kind, _SQL.get_many, {"ids": list(ids)})
 
 
-def list_running(conn: Connection[Any], kind: type[B], maximum: int) -> Sequence[B]:
+def list_running_actions(
+    conn: Connection[Any], kind: type[ActionT], maximum: int
+) -> Sequence[ActionT]:
     """List the bulk actions that are running or have paused themselves, the oldest first."""
     is_stuck = sql.SQL(_SQL.is_stuck if kind.thing == "replay" else "false")
     return _query_actions(conn, kind, _SQL.list_running, {"maximum": maximum}, is_stuck=is_stuck)
 
 
-def list_started(
+def list_started_actions(
     conn: Connection[Any],
-    kind: type[B],
+    kind: type[ActionT],
     *,
     limit: int = 50,
     after: KeysetPosition | None = None,
     before: KeysetPosition | None = None,
-) -> Page[B]:
+) -> Page[ActionT]:
     """List the bulk actions of a kind, the newest first, without drafts."""
     return fetch_page(
         conn,
@@ -152,15 +156,15 @@ def list_started(
     )
 
 
-def lock_action(conn: Connection[Any], kind: type[B], id_: UUID) -> B:
+def lock_action(conn: Connection[Any], kind: type[ActionT], id_: UUID) -> ActionT:
     """Return a bulk action, locked against changes and batches until the transaction ends."""
     require_transaction(conn)
     return _fetch_action(conn, kind, id_, _SQL.lock_one)
 
 
-def draft(
+def draft_action(
     conn: Connection[Any],
-    kind: type[B],
+    kind: type[ActionT],
     statement: LiteralString,
     scope: DeliveryFilter,
     *,
@@ -170,13 +174,13 @@ def draft(
     original: UUID | None = None,
     portion_of: UUID | None = None,
     **terms: object,
-) -> B:
+) -> ActionT:
     """Count the deliveries in ``scope`` and store a draft, without changing any of them.
 
     A scope without ``state`` means the DLQ. ``reason`` may be left until the start, and ``terms``
     are extra parameters for ``statement``. ``original`` is the replay that a redraft comes from.
     With ``portion_of``, the draft is this node's portion of that action; see
-    ``record_node_counts``.
+    ``store_counts_per_node``.
     """
     require_transaction(conn)
     _check_workers_support_filter(conn, scope)
@@ -192,7 +196,7 @@ def draft(
     period_filter = {FAILED_SINCE_KEY: period} if period else {}
     params |= {
         "filter": Jsonb(scope.to_json() | period_filter),
-        "reason": check_reason(reason),
+        "reason": validate_action_reason(reason),
         "actor": actor,
         "original": original,
         **terms,
@@ -202,7 +206,7 @@ def draft(
 
 def _check_workers_support_filter(conn: Connection[Any], scope: DeliveryFilter) -> None:
     for name in scope.to_params():
-        required_revision = PARAMETERS[name].since
+        required_revision = FILTER_PARAMETERS[name].since
         if not required_revision:
             continue
         oldest_revision = fetch_value(conn, _SQL.read_oldest_worker)
@@ -215,12 +219,12 @@ def _check_workers_support_filter(conn: Connection[Any], scope: DeliveryFilter) 
 
 def _store_draft(
     conn: Connection[Any],
-    kind: type[B],
+    kind: type[ActionT],
     statement: LiteralString,
     params: Mapping[str, Any],
     portion_of: UUID | None,
     **parts: sql.Composable,
-) -> B:
+) -> ActionT:
     lifetime = DRAFT_LIFETIME if portion_of is None else timedelta(0)
     params = {**params, "portion_of": portion_of, "life": lifetime}
     (action,) = _query_actions(conn, kind, statement, params, **parts)
@@ -290,18 +294,18 @@ def _delivery_filter_of(action: BulkAction) -> DeliveryFilter:
     return scope if action.tenant is None else replace(scope, tenant=(action.tenant,))
 
 
-def start(
+def start_action(
     conn: Connection[Any],
-    kind: type[B],
+    kind: type[ActionT],
     id_: UUID,
     *,
     actor: str,
     reason: str | None = None,
     confirm: int | None = None,
     cleared: Sequence[str] = (),
-    whole: B | None = None,
+    whole: ActionT | None = None,
     **terms: object,
-) -> B:
+) -> ActionT:
     """Start a drafted bulk action. Starting it again with the same values does nothing.
 
     ``reason`` and the columns in ``terms`` override the draft's values unless they are None.
@@ -312,7 +316,7 @@ def start(
         ConflictError: the draft is expired, cancelled or empty, or was started with other values.
         InvalidInputError: there is no reason, or ``confirm`` differs from the eligible count.
     """
-    terms["reason"] = check_reason(reason)
+    terms["reason"] = validate_action_reason(reason)
     action = lock_action(conn, kind, id_)
     overrides: dict[str, Any] = {name: each for name, each in terms.items() if each is not None}
     overrides |= dict.fromkeys(cleared)
@@ -347,14 +351,14 @@ def start(
 
 
 def pause_resume_or_cancel(
-    conn: Connection[Any], kind: type[B], id_: UUID, verb: Move, *, actor: str
-) -> B:
+    conn: Connection[Any], kind: type[ActionT], id_: UUID, verb: ActionCommand, *, actor: str
+) -> ActionT:
     """Pause, resume or cancel a bulk action from its next batch on. This is idempotent.
 
     Raises:
         ConflictError: the action's state does not allow the change.
     """
-    from_states, values = TRANSITIONS[verb]
+    from_states, values = ACTION_TRANSITIONS[verb]
     action = lock_action(conn, kind, id_)
     if action.state == values["state"]:
         return action
@@ -375,13 +379,13 @@ def unchanged_since_draft_sql(kind: type[BulkAction]) -> sql.Composed:
 
 def run_batch(
     conn: Connection[Any],
-    action: B,
+    action: ActionT,
     statement: LiteralString,
     params: Mapping[str, object],
     *,
     select_sql: sql.Composable,
     update_sql: sql.Composable,
-) -> B:
+) -> ActionT:
     """Run a batch of a locked bulk action. If some deliveries make the batch fail, set them aside.
 
     A delivery that the database refuses counts as skipped. A locked one is retried once it is free.
@@ -432,9 +436,9 @@ def _skip_refused_deliveries(
             lambda part: cur.execute(trial, {**params, "ids": list(part)}).fetchall(),
         )
     locked_ids = list(set(ids) - set(unlocked_ids))
-    errors = {id_: error for id_, error in failed if not refused_rows.is_transient(error)}
+    errors = {id_: error for id_, error in failed if not refused_rows.is_transient_error(error)}
     errors |= dict.fromkeys(locked_ids, psycopg.Error("locked by another session"))
-    refused_rows.record_refused_rows(conn, cast("refused_rows.Step", action.thing), errors)
+    refused_rows.record_refused_rows(conn, cast("refused_rows.WorkerStep", action.thing), errors)
     conn.execute(
         _SQL.pass_over,
         {"id": action.id, "step": action.thing, "ids": list(errors), "locked": locked_ids},
@@ -442,13 +446,15 @@ def _skip_refused_deliveries(
     return bool(errors)
 
 
-def mark_failed(conn: Connection[Any], action: BulkAction, failure: str) -> None:
+def mark_action_failed(conn: Connection[Any], action: BulkAction, failure: str) -> None:
     """Mark a running bulk action as FAILED."""
     query = sql.SQL(_SQL.fail).format(table=_table_identifier(type(action)))
     conn.execute(query, {"id": action.id, "failure": failure})
 
 
-def _fetch_action(conn: Connection[Any], kind: type[B], id_: UUID, statement: LiteralString) -> B:
+def _fetch_action(
+    conn: Connection[Any], kind: type[ActionT], id_: UUID, statement: LiteralString
+) -> ActionT:
     for action in _query_actions(conn, kind, statement, {"id": id_}):
         return action
     raise NotFoundError(f"There is no {kind.thing} {id_}.")
@@ -456,11 +462,11 @@ def _fetch_action(conn: Connection[Any], kind: type[B], id_: UUID, statement: Li
 
 def _update_action(
     conn: Connection[Any],
-    action: B,
+    action: ActionT,
     statement: LiteralString,
     values: Mapping[str, object],
     **params: object,
-) -> B:
+) -> ActionT:
     assignments = sql.SQL(", ").join(
         sql.SQL("{} = {}").format(sql.Identifier(name), sql.Placeholder(name)) for name in values
     )
@@ -479,11 +485,11 @@ def wrong_state_error(action: BulkAction) -> ConflictError:
 
 def _query_actions(
     conn: Connection[Any],
-    kind: type[B],
+    kind: type[ActionT],
     statement: LiteralString,
     params: Mapping[str, object],
     **parts: sql.Composable,
-) -> Sequence[B]:
+) -> Sequence[ActionT]:
     query = sql.SQL(statement).format(
         table=_table_identifier(kind), columns=column_list_sql(kind), **parts
     )
@@ -509,11 +515,11 @@ def audit_action(
     nodes: Sequence[str] = (),
 ) -> None:
     """Add an audit log entry. ``nodes`` defaults to every node that has eligible deliveries."""
-    params = {"filter": action.filter, "reason": action.reason, **action.terms}
+    params = {"filter": action.filter, "reason": action.reason, **action.kind_specific_options}
     if action.nodes and action.tenant is None:  # hide node names from tenants' audit logs
         params["nodes"] = list(nodes) or sorted(name for name, n in action.nodes.items() if n)
-        if action.left_out:
-            params["nodes_left_out"] = action.left_out
+        if action.nodes_left_out_of_draft:
+            params["nodes_left_out"] = action.nodes_left_out_of_draft
     log_action(
         conn,
         actor=actor,
@@ -565,7 +571,7 @@ def draft_replay(
     """
     if failed_since is not None:
         scope = replace(scope, state=(State.DLQ, State.RETRIED), discarded=False)
-    return draft(
+    return draft_action(
         conn,
         Replay,
         _SQL.draft_replay,
@@ -615,7 +621,7 @@ def redraft_replay(
         scope = replace(scope, state=states)
     is_first_draft = original.started_at is None and not is_redraft(original)
     needs_new_snapshot = without_delivered and is_first_draft
-    return draft(
+    return draft_action(
         conn,
         Replay,
         _SQL.draft_replay,
@@ -643,7 +649,7 @@ def is_redraft(action: BulkAction) -> bool:
     """Return whether a replay is a redraft, which copies its original's snapshot and created_at."""
     if action.nodes:  # in a fleet, the time in the id may come from another node's clock
         return action.expires_at - action.created_at > DRAFT_LIFETIME
-    return action.created_at < time_of(action.id)
+    return action.created_at < uuid7_timestamp(action.id)
 
 
 def list_replay_parts(
@@ -676,7 +682,7 @@ def start_replay(
     """Start a drafted replay, optionally with another order, another rate or no rate limit."""
     if newest_first and MISSED_SINCE_KEY in get_action(conn, Replay, replay_id).filter:
         raise InvalidInputError("order", "order must be oldest_first for a backfill")
-    return start(
+    return start_action(
         conn,
         Replay,
         replay_id,
@@ -715,7 +721,7 @@ class PendingReplayWork:
 
 
 @dataclass(frozen=True, slots=True)
-class _SubscriptionCursor:
+class _ReplayPartCursor:
     subscription_id: UUID
     last_at: datetime | None
     last_id: UUID | None
@@ -741,13 +747,13 @@ def requeue_batch(conn: Connection[Any], replay: Replay, limit: int | None = Non
     Deliveries that changed state since the draft or can no longer be sent are skipped. Returns the
     updated replay, which is unchanged if no part is due or ``run_batch`` set deliveries aside.
     """
-    with conn.cursor(row_factory=class_row(_SubscriptionCursor)) as cur:
+    with conn.cursor(row_factory=class_row(_ReplayPartCursor)) as cur:
         part = cur.execute(_SQL.next_part, {"replay_id": replay.id}).fetchone()
     if part is None:
         return replay
-    limit = limit or _batch_size(replay, part)
+    limit = limit or _replay_batch_size(replay, part)
     if MISSED_SINCE_KEY in replay.filter:
-        return _backfill_batch(conn, replay, part, limit)
+        return _run_backfill_batch(conn, replay, part, limit)
     part_params = {"replay_id": replay.id, "subscription_id": part.subscription_id}
     if conn.execute(_SQL.rewind_replay, part_params).rowcount:
         part = replace(part, last_at=None, last_id=None)
@@ -773,39 +779,39 @@ def requeue_batch(conn: Connection[Any], replay: Replay, limit: int | None = Non
         "reason": replay.reason,
         "with_discarded": bool(scope.discarded),
         "limit": limit,
-        "looks": max(limit, MAX_BATCH_SIZE),
+        "looks": max(limit, MAX_REPLAY_BATCH_SIZE),
     }
     update_sql = sql.SQL(_DELIVERIES_SQL.replay_moves).format(guard=guard)
     statement = f"{_SQL.requeue_batch}\n{_SQL.advance}"
     return run_batch(conn, replay, statement, params, select_sql=select_sql, update_sql=update_sql)
 
 
-def _batch_size(replay: Replay, part: _SubscriptionCursor) -> int:
+def _replay_batch_size(replay: Replay, part: _ReplayPartCursor) -> int:
     """Return the size of a replay's batch: about a second's worth of deliveries at its rate."""
     if replay.rate_per_second is None:
-        return MAX_BATCH_SIZE
-    return max(1, min(MAX_BATCH_SIZE, int(replay.rate_per_second * part.fraction)))
+        return MAX_REPLAY_BATCH_SIZE
+    return max(1, min(MAX_REPLAY_BATCH_SIZE, int(replay.rate_per_second * part.fraction)))
 
 
 def _indexed_part_of_filter(scope: DeliveryFilter) -> DeliveryFilter:
     """Return the part of a scope that bounds the index scan. The rest is checked row by row."""
     scope = scope.with_indexable_times()
-    states = scope.state if scope.is_by_entry else ()
+    states = scope.state if scope.is_sorted_by_dlq_time else ()
     return replace(
         DeliveryFilter(), id=scope.id, state=states, since=scope.since, until=scope.until
     )
 
 
-def _keyset_condition(replay: Replay, part: _SubscriptionCursor, scope: DeliveryFilter) -> str:
+def _keyset_condition(replay: Replay, part: _ReplayPartCursor, scope: DeliveryFilter) -> str:
     if part.last_id is None:
         return _PAGING_SQL.from_the_start
-    if scope.is_by_entry:
+    if scope.is_sorted_by_dlq_time:
         return _PAGING_SQL.entered_before if replay.is_newest_first else _PAGING_SQL.entered_after
     return _PAGING_SQL.older_than if replay.is_newest_first else _PAGING_SQL.newer_than
 
 
 def _order_by_sql(replay: Replay, scope: DeliveryFilter) -> str:
-    if scope.is_by_entry:
+    if scope.is_sorted_by_dlq_time:
         if replay.is_newest_first:
             return _PAGING_SQL.last_entered_first
         return _PAGING_SQL.first_entered_first
@@ -889,7 +895,7 @@ def _draft_backfill(
     require_transaction(conn)
     params = _backfill_parameters(sub, stored_filter) | {
         "filter": Jsonb(stored_filter),
-        "reason": check_reason(reason),
+        "reason": validate_action_reason(reason),
         "rate": check_replay_rate(rate),
         "actor": actor,
     }
@@ -910,8 +916,8 @@ def _backfill_parameters(
     }
 
 
-def _backfill_batch(
-    conn: Connection[Any], replay: Replay, part: _SubscriptionCursor, limit: int
+def _run_backfill_batch(
+    conn: Connection[Any], replay: Replay, part: _ReplayPartCursor, limit: int
 ) -> Replay:
     """Create a backfill's next deliveries, up to the confirmed count. If locked out, postpone."""
     query = sql.SQL(f"{_SQL.backfill_batch}\n{_SQL.advance}").format(
@@ -953,7 +959,7 @@ def draft_discard(
     portion_of: UUID | None = None,
 ) -> Discard:
     """Draft a discard. Deliveries are eligible unless leased, delivered or already discarded."""
-    return draft(
+    return draft_action(
         conn, Discard, _SQL.draft_discard, scope, actor=actor, reason=reason, portion_of=portion_of
     )
 
@@ -969,7 +975,7 @@ def lock_running_discard(conn: Connection[Any]) -> Discard | None:
     return next(iter(_query_actions(conn, Discard, _SQL.take_running, {})), None)
 
 
-def discard_batch(
+def run_discard_batch(
     conn: Connection[Any], discard: Discard, limit: int = DISCARD_BATCH_SIZE
 ) -> Discard:
     """Discard the next batch, skipping deliveries that have changed state since the draft.
@@ -992,7 +998,7 @@ def discard_batch(
 # A node's portion of a bulk action in a fleet. The caller writes one audit log entry for all nodes.
 
 
-def count_by_subscription(conn: Connection[Any], id_: UUID) -> Mapping[UUID, int]:
+def eligible_by_subscription(conn: Connection[Any], id_: UUID) -> Mapping[UUID, int]:
     """Return a replay's count of eligible deliveries by subscription. For a discard it is empty."""
     return dict(conn.execute(_SQL.count_parts, {"id": id_}).fetchall())
 
@@ -1002,12 +1008,12 @@ def distinct_tenants_of(conn: Connection[Any], subs: Sequence[UUID]) -> Sequence
     return fetch_column(conn, _SQL.sole_tenants, {"subs": list(subs)})
 
 
-def record_node_counts(
+def store_counts_per_node(
     conn: Connection[Any],
-    portion: B,
+    portion: ActionT,
     nodes: Mapping[str, int | None],
     fractions: Mapping[UUID, float],
-) -> B:
+) -> ActionT:
     """Store each node's eligible count in this node's portion, which can then be started."""
     params = {"id": portion.id, "nodes": Jsonb(nodes), "life": DRAFT_LIFETIME}
     (updated_portion,) = _query_actions(conn, type(portion), _SQL.join_portion, params)
@@ -1019,7 +1025,7 @@ def record_node_counts(
     return updated_portion
 
 
-def start_on_this_node(conn: Connection[Any], started: BulkAction) -> bool:
+def start_portion(conn: Connection[Any], started: BulkAction) -> bool:
     """Start this node's portion with the settings of ``started``, even if its draft has expired.
 
     Returns False if the portion is no longer a draft.
@@ -1037,11 +1043,11 @@ def start_on_this_node(conn: Connection[Any], started: BulkAction) -> bool:
     return True
 
 
-def change_state_on_node(
-    conn: Connection[Any], kind: type[BulkAction], id_: UUID, verb: Move
+def change_portion_state(
+    conn: Connection[Any], kind: type[BulkAction], id_: UUID, verb: ActionCommand
 ) -> bool:
     """Pause, resume or cancel a portion. Return False if its state does not allow that."""
-    from_states, values = TRANSITIONS[verb]
+    from_states, values = ACTION_TRANSITIONS[verb]
     portion = lock_action(conn, kind, id_)
     if portion.state not in from_states:
         return False

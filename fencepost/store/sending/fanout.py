@@ -18,7 +18,7 @@ from psycopg.rows import TupleRow, args_row, class_row, scalar_row, tuple_row
 from fencepost.models import Lease
 from fencepost.store.connections import SHORT_LOCK_TIMEOUT_SQL
 from fencepost.store.history.events import RefsIndex, StoredRefs
-from fencepost.store.installation.environment import IS_ACCEPTED_SQL
+from fencepost.store.installation.environment import IS_ENVIRONMENT_ACCEPTED_SQL
 from fencepost.store.queries import (
     bigint_array,
     bytea_array,
@@ -40,11 +40,11 @@ _OUTBOX_SUBQUERIES: Final = {
     ),
 }
 _POLL_OUTBOX_SQL = _SQL.look.format(held=_SQL.held, is_ready=_IS_EVENT_READY_SQL)
-_FAN_OUT_SQL = _SQL.fan_out.format(is_our_environment=IS_ACCEPTED_SQL)
+_FAN_OUT_SQL = _SQL.fan_out.format(is_our_environment=IS_ENVIRONMENT_ACCEPTED_SQL)
 
-MAX_DELIVERIES_PER_TENANT: Final = 1000
+TENANT_DELIVERIES_PER_BATCH: Final = 1000
 """The most deliveries of one tenant in a fan-out batch. New events wait for a batch to end."""
-TENANTS_PER_BATCH: Final = 50
+MAX_TENANTS_PER_BATCH: Final = 50
 
 MAX_INLINE_PAYLOAD_BYTES = 16 * 1024
 """The largest payload that is read together with its outbox row."""
@@ -52,7 +52,7 @@ MAX_BATCH_BYTES = 2 * 1024 * 1024
 """The most bytes of larger payloads, which are read separately, in one fan-out batch."""
 
 _FIRST_FENCING_TOKEN: Final = 1
-_MAX_SUBSCRIPTION_SHARES: Final = 64
+_MAX_SHARES_SENT_TO_SQL: Final = 64
 """How many of the newest per-subscription shares a fan-out passes to the database. A larger share
 that is left out counts as the default, and a later claim leases the remaining deliveries."""
 
@@ -86,7 +86,7 @@ class OutboxRow:
     may_be_filtered: bool  # a subscription of the event's tenant, or of *, has a filter
 
     @property
-    def needs_large_payload(self) -> bool:
+    def must_load_payload(self) -> bool:
         """Whether the payload is large and has to be read, to encrypt it or to apply a filter."""
         if self.size <= MAX_INLINE_PAYLOAD_BYTES:
             return False
@@ -115,17 +115,17 @@ def rows_within_delivery_limit(
     """Return the oldest rows whose deliveries fit within the limit, but at least one row.
 
     Unless an ordered subscription for every tenant forbids reordering, each tenant is limited to
-    ``MAX_DELIVERIES_PER_TENANT`` deliveries, and tenants with few deliveries go first.
+    ``TENANT_DELIVERIES_PER_BATCH`` deliveries, and tenants with few deliveries go first.
     """
     if len(rows) <= 1:
         return list(rows)
     delivery_counts = _count_deliveries(conn, rows)
-    if any(row.tenant for row in rows) and not _needs_global_order(conn):
+    if any(row.tenant for row in rows) and not _has_ordered_global_subscription(conn):
         rows = _interleave_tenants(rows, delivery_counts)
     totals_within_limit = takewhile(
         lambda total: total <= max_deliveries, accumulate(delivery_counts[row.id] for row in rows)
     )
-    byte_totals = accumulate(row.size if row.needs_large_payload else 0 for row in rows)
+    byte_totals = accumulate(row.size if row.must_load_payload else 0 for row in rows)
     count_by_deliveries = sum(1 for _ in totals_within_limit)
     count_by_bytes = sum(total <= MAX_BATCH_BYTES for total in byte_totals)
     count = min(count_by_deliveries, count_by_bytes)
@@ -134,7 +134,7 @@ def rows_within_delivery_limit(
 
 def load_large_payloads(conn: Connection[Any], rows: Sequence[OutboxRow]) -> Sequence[OutboxRow]:
     """Read the large payloads that the fan-out needs, and drop rows that another worker took."""
-    large_rows = {row.event_id: row for row in rows if row.needs_large_payload}
+    large_rows = {row.event_id: row for row in rows if row.must_load_payload}
     if not large_rows:
         return rows
     taken_event_ids = set()  # events that another worker has fanned out since the rows were read
@@ -187,13 +187,13 @@ def _interleave_tenants(
     for row in rows:
         is_first = row.tenant not in totals
         totals[row.tenant] += delivery_counts[row.id]
-        if is_first or totals[row.tenant] <= MAX_DELIVERIES_PER_TENANT:
+        if is_first or totals[row.tenant] <= TENANT_DELIVERIES_PER_BATCH:
             running_totals[row.id] = totals[row.tenant]
     later_rows = (row for row in rows[1:] if row.id in running_totals)
     return [rows[0], *sorted(later_rows, key=lambda row: running_totals[row.id])]
 
 
-def _needs_global_order(conn: Connection[Any]) -> bool:
+def _has_ordered_global_subscription(conn: Connection[Any]) -> bool:
     """Return whether an ordered subscription for all tenants forbids reordering their events."""
     return conn.execute(_SQL.keeps_one_order).fetchone() == (True,)
 
@@ -237,9 +237,11 @@ def add_other_tenants_rows(
     About as many rows are added as ``oldest`` has. Return all rows in publishing order, and the
     tenant to pass as ``after`` in the next call. Pass "" in the first call.
     """
-    tenant_rows = conn.execute(_SQL.waiting_tenants, {"after": after, "maximum": TENANTS_PER_BATCH})
+    tenant_rows = conn.execute(
+        _SQL.waiting_tenants, {"after": after, "maximum": MAX_TENANTS_PER_BATCH}
+    )
     tenants = [tenant for (tenant,) in tenant_rows]
-    if not tenants or _needs_global_order(conn):
+    if not tenants or _has_ordered_global_subscription(conn):
         return oldest, ""
     params = {
         "tenants": text_array(tenants),
@@ -251,7 +253,7 @@ def add_other_tenants_rows(
         conn, _outbox_rows_sql(_SQL.turns, lock=lock), params, args_row(OutboxRow)
     )
     rows = sorted([*oldest, *added_rows], key=lambda row: row.id)
-    next_after = tenants[-1] if len(tenants) == TENANTS_PER_BATCH else ""
+    next_after = tenants[-1] if len(tenants) == MAX_TENANTS_PER_BATCH else ""
     return rows, next_after
 
 
@@ -290,7 +292,7 @@ class LeaseAllowance:
     """How many of a fan-out's new deliveries the worker may lease at once.
 
     The worker cannot claim while its fan-out takes leases. To keep that wait short, ``is_bounded``
-    limits the fan-out to ``MAX_DELIVERIES_PER_TENANT`` deliveries.
+    limits the fan-out to ``TENANT_DELIVERIES_PER_BATCH`` deliveries.
     """
 
     room: FreeCapacity
@@ -298,19 +300,19 @@ class LeaseAllowance:
     environment: str | None = None
     is_bounded: bool = True
 
-    def parameters(self) -> dict[str, object]:
+    def sql_params(self) -> dict[str, object]:
         """Return the leasing arguments of the SQL function ``webhook_fan_out``."""
         capacity = self.room
         slots_by_subscription = {
             id_: share for id_, share in capacity.shares.items() if share < capacity.share
         }
-        slots_by_subscription.update(list(capacity.shares.items())[-_MAX_SUBSCRIPTION_SHARES:])
+        slots_by_subscription.update(list(capacity.shares.items())[-_MAX_SHARES_SENT_TO_SQL:])
         slots_by_subscription |= {
             id_: capacity.shares.get(id_, capacity.share) - held
             for id_, held in capacity.held.items()
         }
         return {
-            "max_deliveries": MAX_DELIVERIES_PER_TENANT if self.is_bounded else None,
+            "max_deliveries": TENANT_DELIVERIES_PER_BATCH if self.is_bounded else None,
             "lease": self.lease,
             "environment": self.environment,
             "slots": capacity.slots,
@@ -364,12 +366,12 @@ def fan_out(
         "key_ids": text_array((sealed or row).key_id for row, sealed in rows),
         "payloads": bytea_array(sealed.sealed if sealed else None for _, sealed in rows),
         "macs": bytea_array(sealed.mac if sealed else None for _, sealed in rows),
-        **(refs or RefsIndex()).parameters(),
+        **(refs or RefsIndex()).sql_params(),
         "checked": uuid_array(row.event_id for row, _ in rows if row.is_checked),
         "filtered_events": uuid_array(one.event_id for one in filtered),
         "filtered_subscriptions": uuid_array(one.subscription_id for one in filtered),
         "conditions": text_array(one.condition for one in filtered),
-        **leasing.parameters(),
+        **leasing.sql_params(),
     }
     results = fetch_rows_fast(conn, _FAN_OUT_SQL, params, tuple_row)
     return _parse_fan_out_result(rows, results, worker_id)
@@ -413,7 +415,7 @@ def _payload_to_send(row: OutboxRow, sealed: NewlySealedPayload | None) -> Seale
     return payload
 
 
-# Notifications: see IdleWait in worker/fanout.py for the protocol
+# Notifications: see OutboxPollScheduler in worker/fanout.py for the protocol
 
 
 @dataclass(frozen=True, slots=True)
@@ -464,6 +466,6 @@ def listen_for_notifications(conn: Connection[Any]) -> None:
         cur.execute(sql.SQL("LISTEN {}").format(sql.Identifier(name)))
 
 
-def unlisten(conn: Connection[Any]) -> None:
+def stop_listening(conn: Connection[Any]) -> None:
     """Stop listening for producers' notifications."""
     conn.execute("UNLISTEN *")

@@ -23,7 +23,7 @@ from psycopg.rows import TupleRow, args_row, class_row, dict_row, tuple_row
 from fencepost.deliveries import crashes
 from fencepost.deliveries.retry import RetryPolicy
 from fencepost.models import Lease
-from fencepost.store.installation.environment import IS_ACCEPTED_SQL
+from fencepost.store.installation.environment import IS_ENVIRONMENT_ACCEPTED_SQL
 from fencepost.store.queries import (
     bigint_array,
     fetch_rows_fast,
@@ -38,7 +38,7 @@ from fencepost.store.queries import (
 from fencepost.store.schema import head_revision
 from fencepost.store.sending.refused_rows import (
     is_server_or_network_error,
-    is_transient,
+    is_transient_error,
     record_refused_rows,
     write_batch_bisecting,
 )
@@ -51,7 +51,7 @@ _CLAIM_SQL = _SQL.claim_due.format(
     summary=_SQL.summary_without_tenants,
     by_key="",
     is_open=_SQL.is_open,
-    is_our_environment=IS_ACCEPTED_SQL,
+    is_our_environment=IS_ENVIRONMENT_ACCEPTED_SQL,
 )
 _CLAIM_WITH_TENANTS_SQL = _SQL.claim_due.format(
     visited=_SQL.visited_with_tenants.format(
@@ -62,32 +62,32 @@ _CLAIM_WITH_TENANTS_SQL = _SQL.claim_due.format(
     # OFFSET 0 forces lookups by key. Otherwise each claim would hash thousands of subscriptions.
     by_key="OFFSET 0",
     is_open=_SQL.is_open,
-    is_our_environment=IS_ACCEPTED_SQL,
+    is_our_environment=IS_ENVIRONMENT_ACCEPTED_SQL,
 )
 _READ_ENDPOINTS_SQL = _SQL.read_endpoints.format(
     options=", ".join(f"s.{each.name}" for each in fields(SendingOptions))
 )
 
-Party = UUID | str
+SubscriptionOrTenant = UUID | str
 """The id of a subscription (a UUID) or of a tenant (a string). Claims serve these in turns."""
 
-START_CURSOR = UUID(int=0)
+FIRST_CLAIM_CURSOR = UUID(int=0)
 _MAX_UUID = UUID(int=2**128 - 1)
 
-_BEHIND_THRESHOLD = timedelta(seconds=1)
+_OVERDUE_AFTER = timedelta(seconds=1)
 """A subscription is behind when one of its deliveries has been due for this long."""
 
-_SUBSCRIPTIONS_PER_TENANT = 16
+_VISITS_PER_TENANT_TURN = 16
 """How many of a tenant's subscriptions with due deliveries one claim visits. A tenant with few free
 slots gets half as many: other tenants are waiting, and each endpoint must be read and decrypted."""
 
-_NO_SUBSCRIPTION_LIMIT = 2**31 - 1
-"""Replaces ``_SUBSCRIPTIONS_PER_TENANT`` when a claim that leased nothing is repeated."""
+_UNLIMITED_VISITS = 2**31 - 1
+"""Replaces ``_VISITS_PER_TENANT_TURN`` when a claim that leased nothing is repeated."""
 
-_MAX_IDLE_SKIPS_PER_TENANT = 32
+_MAX_IDLE_SUBS_SKIPPED = 32
 """A claim skips this many of a tenant's subscriptions with nothing due, then goes by due time."""
 
-_MAX_DELIVERIES_SEARCHED = 10_000
+_BACKLOG_END_SCAN_LIMIT = 10_000
 """The most deliveries that one call of ``find_backlog_ends`` reads, over all its subscriptions."""
 
 
@@ -101,7 +101,7 @@ class SplitClaimCursor(NamedTuple):
     subscription: UUID
 
 
-Cursor = Party | SplitClaimCursor
+ClaimCursor = SubscriptionOrTenant | SplitClaimCursor
 """Where a claim starts. Claims visit the subscriptions without a tenant first, then the tenants."""
 
 
@@ -153,7 +153,7 @@ class FreeCapacity:
     share: int
     shares: Mapping[UUID, int] = field(default_factory=dict)
     held: Mapping[UUID, int] = field(default_factory=dict)
-    waited: Mapping[Party, tuple[str, datetime]] = field(default_factory=dict)
+    waited: Mapping[SubscriptionOrTenant, tuple[str, datetime]] = field(default_factory=dict)
     slots_full_at: datetime | None = None
     takes_replays: bool = True
     may_take_suspect: bool = True
@@ -169,7 +169,7 @@ class ClaimResult:
 
     Attributes:
         visited: how many subscriptions and tenants with waiting deliveries were examined.
-        cursor: where the next claim starts, which is ``START_CURSOR`` after a full pass.
+        cursor: where the next claim starts, which is ``FIRST_CLAIM_CURSOR`` after a full pass.
         kept_back: the subscriptions and tenants held back by a limit that spans workers, each with
             the limit's name: ``slot``, ``rate`` or ``order``.
         ready_in: seconds until the next rate-limit token, if a delivery is waiting for one.
@@ -182,8 +182,8 @@ class ClaimResult:
     claimed: tuple[ClaimedDelivery, ...]
     now: datetime
     visited: int
-    cursor: Cursor
-    kept_back: Mapping[Party, str]
+    cursor: ClaimCursor
+    kept_back: Mapping[SubscriptionOrTenant, str]
     ready_in: float | None
     due_in: float | None
     needed: int | None = None
@@ -197,7 +197,7 @@ def claim_due_deliveries(
     worker_id: str,
     lease: timedelta,
     room: FreeCapacity,
-    cursor: Cursor = START_CURSOR,
+    cursor: ClaimCursor = FIRST_CLAIM_CURSOR,
     visits: int = 200,
     turn: int = 0,
     live: Mapping[UUID, BacklogEnd] | None = None,
@@ -215,8 +215,8 @@ def claim_due_deliveries(
     params = {
         "worker_id": worker_id,
         "lease": lease,
-        "late": _BEHIND_THRESHOLD,
-        "skips": _MAX_IDLE_SKIPS_PER_TENANT,
+        "late": _OVERDUE_AFTER,
+        "skips": _MAX_IDLE_SUBS_SKIPPED,
         "visits": visits,
         "revision": head_revision(),
         "environment": environment,
@@ -249,7 +249,7 @@ def claim_due_deliveries(
             if room.tenant_rooms.keys() >= set(unsearched_tenants):
                 summary["due_in"] = 0.0
             else:
-                params["depth"] = _NO_SUBSCRIPTION_LIMIT
+                params["depth"] = _UNLIMITED_VISITS
                 summary, rows = run_claim(None)
         return _parse_claim_result((summary, rows), worker_id, room, cursor, visits)
     except psycopg.Error as error:
@@ -272,7 +272,7 @@ def claim_due_deliveries(
     return replace(claim_result, cursor=max(subscription_by_delivery.values()), due_in=0.0)
 
 
-def _cursor_parameters(cursor: Cursor, *, is_tenantless_full: bool) -> dict[str, object]:
+def _cursor_parameters(cursor: ClaimCursor, *, is_tenantless_full: bool) -> dict[str, object]:
     """Return the claim's two cursor parameters.
 
     Subscriptions without a tenant are skipped if they have no free slots, or if it is the tenants'
@@ -286,14 +286,14 @@ def _cursor_parameters(cursor: Cursor, *, is_tenantless_full: bool) -> dict[str,
 
 
 def _capacity_parameters(capacity: FreeCapacity) -> dict[str, object]:
-    has_little_room = capacity.tenant_room and capacity.tenant_room <= _SUBSCRIPTIONS_PER_TENANT
+    has_little_room = capacity.tenant_room and capacity.tenant_room <= _VISITS_PER_TENANT_TURN
     return {
         "slots": capacity.slots,
         "share": capacity.share,
         "free": capacity.free,
         "common_room": capacity.common_room,
         "tenant_room": capacity.slots if capacity.tenant_room is None else capacity.tenant_room,
-        "depth": _SUBSCRIPTIONS_PER_TENANT // 2 if has_little_room else _SUBSCRIPTIONS_PER_TENANT,
+        "depth": _VISITS_PER_TENANT_TURN // 2 if has_little_room else _VISITS_PER_TENANT_TURN,
         "takes_replays": capacity.takes_replays,
         "suspects": crashes.MAX_SUSPECTS_PER_CLAIM if capacity.may_take_suspect else 0,
         "suspect_from": crashes.EXPIRIES_UNTIL_SUSPECT,
@@ -324,7 +324,7 @@ def _subscription_tenant_params(
 
 
 def _tenant_parameters(
-    capacity: FreeCapacity, waited: dict[Party, tuple[str, datetime]]
+    capacity: FreeCapacity, waited: dict[SubscriptionOrTenant, tuple[str, datetime]]
 ) -> dict[str, object]:
     """Return the per-tenant array parameters, and remove the tenants from ``waited``."""
     tenants = list({*capacity.tenant_rooms, *(party for party in waited if isinstance(party, str))})
@@ -349,8 +349,8 @@ def find_backlog_ends(
         "subscriptions": uuid_array(starts),
         "starts": timestamp_array(start.due_at for start in starts.values()),
         "since": since,
-        "late": _BEHIND_THRESHOLD,
-        "rows": max(1, _MAX_DELIVERIES_SEARCHED // len(starts)),
+        "late": _OVERDUE_AFTER,
+        "rows": max(1, _BACKLOG_END_SCAN_LIMIT // len(starts)),
     }
     rows = conn.execute(_SQL.find_live, params)
     return {id_: BacklogEnd(due_at, position) for id_, due_at, position in rows}
@@ -375,30 +375,30 @@ def _skip_refused_deliveries(
     return accepted
 
 
-def _split_cursor(cursor: Cursor) -> tuple[UUID, str | None]:
+def _split_cursor(cursor: ClaimCursor) -> tuple[UUID, str | None]:
     """Return the subscription and the tenant (None before the tenants' turn) to start after."""
     if isinstance(cursor, SplitClaimCursor):
         return cursor.subscription, cursor.tenant
     if isinstance(cursor, str):
-        return START_CURSOR, cursor
+        return FIRST_CLAIM_CURSOR, cursor
     return cursor, None
 
 
-def _join_cursor(subscription: UUID, tenant: str | None) -> Cursor:
+def _join_cursor(subscription: UUID, tenant: str | None) -> ClaimCursor:
     if tenant is None:
         return subscription
-    return tenant if subscription == START_CURSOR else SplitClaimCursor(tenant, subscription)
+    return tenant if subscription == FIRST_CLAIM_CURSOR else SplitClaimCursor(tenant, subscription)
 
 
 def _advance_cursor(
-    cursor: Cursor,
+    cursor: ClaimCursor,
     summary: Mapping[str, Any],
-    served: Mapping[int, Party],
+    served: Mapping[int, SubscriptionOrTenant],
     *,
     is_full: bool,
     is_tenantless_full: bool,
     visits: int,
-) -> Cursor:
+) -> ClaimCursor:
     """Return where the next claim starts.
 
     ``served`` maps the number of each turn that leased a delivery to its subscription or tenant.
@@ -410,7 +410,7 @@ def _advance_cursor(
         return last_served or cursor
     is_pass_complete = summary["visited"] < visits
     if not summary["has_tenants"]:
-        return START_CURSOR if is_pass_complete else summary["last"]
+        return FIRST_CLAIM_CURSOR if is_pass_complete else summary["last"]
     after, tenant = _split_cursor(cursor)
     last_tenantless = max(
         (party for party in served.values() if isinstance(party, UUID)), default=None
@@ -433,24 +433,24 @@ def _next_cursor_without_tenant(
 ) -> UUID:
     """Return the subscription after which the subscriptions without a tenant resume."""
     if not is_cut_short:
-        return START_CURSOR if summary["is_walk_over"] else cast("UUID", summary["last"])
+        return FIRST_CLAIM_CURSOR if summary["is_walk_over"] else cast("UUID", summary["last"])
     if last_served is None:
         return after
     is_at_end = summary["is_walk_over"] and last_served == summary["last"]
-    return START_CURSOR if is_at_end else last_served
+    return FIRST_CLAIM_CURSOR if is_at_end else last_served
 
 
 def _parse_claim_result(
     result: tuple[Mapping[str, Any], Sequence[TupleRow]],
     worker_id: str,
     capacity: FreeCapacity,
-    cursor: Cursor,
+    cursor: ClaimCursor,
     visits: int,
 ) -> ClaimResult:
     summary, rows = result
     claimed = []
     behind = {}
-    served: dict[int, Party] = {}
+    served: dict[int, SubscriptionOrTenant] = {}
     for row in rows:
         id_, token, turn, is_late = row[:4]
         delivery = ClaimedDelivery(Lease(id_, worker_id, token), *row[4:14])
@@ -523,7 +523,7 @@ class AttemptStartResult:
     has_timed_out: bool = False
 
 
-Attempt: TypeAlias = tuple[Lease, str, int] | tuple[Lease, str, int, str]
+AttemptToRecord: TypeAlias = tuple[Lease, str, int] | tuple[Lease, str, int, str]
 """A lease, the masked URL, the configuration's version, and the HTTP method if it is given."""
 
 
@@ -534,7 +534,7 @@ def _attempt_detail(url: object, version: object, method: object = "POST") -> di
 
 def record_attempt_starts(
     conn: Connection[Any],
-    attempts: Sequence[Attempt],
+    attempts: Sequence[AttemptToRecord],
     *,
     worker_id: str,
     lease: timedelta,
@@ -545,7 +545,9 @@ def record_attempt_starts(
     recorded.
     """
 
-    def write_batch(query: LiteralString, batch: Sequence[Attempt]) -> list[AttemptStartResult]:
+    def write_batch(
+        query: LiteralString, batch: Sequence[AttemptToRecord]
+    ) -> list[AttemptStartResult]:
         index_by_endpoint: dict[tuple[object, ...], int] = {}
         endpoints = [
             index_by_endpoint.setdefault(attempt[1:], len(index_by_endpoint) + 1)
@@ -571,7 +573,7 @@ def record_attempt_starts(
     if refused:
         errors = {lease_.delivery_id: error for (lease_, *_), error in refused}
         record_refused_rows(conn, "attempt", errors)
-        _, now = read_server_start(conn)
+        _, now = read_server_start_and_now(conn)
         missed += [
             AttemptStartResult(
                 id_,
@@ -580,7 +582,7 @@ def record_attempt_starts(
                 now,
                 is_repeat=False,
                 is_refused=True,
-                has_timed_out=is_transient(error),
+                has_timed_out=is_transient_error(error),
             )
             for id_, error in errors.items()
         ]
@@ -588,7 +590,7 @@ def record_attempt_starts(
     return {row.id: row for row in missed + rows}
 
 
-def renew_many(
+def renew_leases(
     conn: Connection[Any], leases: Sequence[Lease], *, worker_id: str, lease: timedelta
 ) -> frozenset[Lease]:
     """Renew leases and return the lost ones. Locked rows are left for the next heartbeat."""
@@ -631,19 +633,19 @@ class _ExpiredLease(NamedTuple):
     cap_seconds: float | None
     preset: str | None
 
-    def delay(self, rng: Random) -> float | None:
+    def retry_delay_seconds(self, rng: Random) -> float | None:
         policy = RetryPolicy()
         if self.base_seconds is not None and self.cap_seconds is not None:
             base = timedelta(seconds=self.base_seconds)
             cap = timedelta(seconds=self.cap_seconds)
             policy = RetryPolicy(self.max_attempts, base, cap, self.preset)
-        wait = crashes.wait_after_expiry(
+        wait = crashes.wait_after_lease_expiry(
             policy, expiries=self.expiries, crashes=self.crashes, random=rng
         )
         return None if wait is None else wait.total_seconds()
 
 
-def reap_expired(
+def reclaim_expired_leases(
     conn: Connection[Any],
     *,
     worker_id: str,
@@ -675,7 +677,7 @@ def reap_expired(
             "suspect_from": crashes.EXPIRIES_UNTIL_SUSPECT,
             "ids": uuid_array(one.id for one in batch),
             "tokens": bigint_array(one.token for one in batch),
-            "delays": float_array(one.delay(jitter) for one in batch),
+            "delays": float_array(one.retry_delay_seconds(jitter) for one in batch),
         }
         return fetch_rows_fast(conn, _SQL.reap_expired, reclaim_params, args_row(ReclaimedDelivery))
 
@@ -684,7 +686,7 @@ def reap_expired(
     return reaped
 
 
-def read_server_start(conn: Connection[Any]) -> tuple[datetime, datetime]:
+def read_server_start_and_now(conn: Connection[Any]) -> tuple[datetime, datetime]:
     """Return the PostgreSQL server's start time and its current time."""
     row = conn.execute(_SQL.server_start).fetchone()
     assert row is not None  # noqa: S101 - a SELECT without FROM has one row

@@ -27,10 +27,10 @@ log = logging.getLogger(__name__)
 
 _SQL = load_sql_file("sending/refused_rows.sql")
 
-Row = TypeVar("Row")
-Done = TypeVar("Done")
+RowT = TypeVar("RowT")
+ResultT = TypeVar("ResultT")
 
-Step = Literal[
+WorkerStep = Literal[
     "claim", "attempt", "renew", "settle", "reap", "fan-out", "replay", "discard", "expire"
 ]
 
@@ -48,10 +48,10 @@ MIN_RETRY_DELAY: Final = timedelta(seconds=5)
 MAX_RETRY_DELAY: Final = timedelta(minutes=5)
 """Bounds of a refused row's retry delay, which equals the time since its first refusal."""
 
-_RECORD_RETENTION: Final = timedelta(minutes=2)
+_REFUSAL_RETENTION: Final = timedelta(minutes=2)
 """How long a refusal's record is kept after its retry time. Another refusal extends that."""
 
-_LOCK_TIMEOUT: Final = "100ms"
+_BISECT_LOCK_TIMEOUT: Final = "100ms"
 """The lock timeout for each sub-batch while a batch that the database refused is bisected."""
 
 
@@ -59,7 +59,7 @@ _MAX_REASONS_LISTED: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
-class RefusedGroup:
+class RefusedRowGroup:
     """Deliveries or events that workers skip for now, after the same database error.
 
     Attributes:
@@ -75,15 +75,15 @@ class RefusedGroup:
     is_locked: bool = False
 
     @property
-    def thing(self) -> str:
+    def row_kind(self) -> str:
         """Return the kind of the refused rows: "event" or "delivery"."""
         return "event" if self.step in {"fan-out", "expire"} else "delivery"
 
     @property
     def summary(self) -> str:
         """Return what failed and why, without a capital or a full stop."""
-        plural = "events" if self.thing == "event" else "deliveries"
-        noun = self.thing if self.count == 1 else plural
+        plural = "events" if self.row_kind == "event" else "deliveries"
+        noun = self.row_kind if self.count == 1 else plural
         rows = f"{self.count:,} {noun}"
         return f"could not {_STEP_WORDING.get(self.step, self.step)} {rows}: {self.error}"
 
@@ -102,7 +102,7 @@ def is_server_or_network_error(conn: Connection[Any], error: psycopg.Error) -> b
     return conn.closed or conn.broken or is_outage(error)
 
 
-def is_transient(error: psycopg.Error) -> bool:
+def is_transient_error(error: psycopg.Error) -> bool:
     """Return whether an error is a lock timeout, cancellation, deadlock or serialization error."""
     return error.sqlstate in {"55P03", "57014", "40P01", "40001"}
 
@@ -117,12 +117,14 @@ def transient_retry_delay(count: int) -> timedelta:
 
 def limit_lock_waits(conn: Connection[Any]) -> None:
     """Set a short lock timeout for the rest of the transaction."""
-    conn.execute("SELECT set_config('lock_timeout', %s, true)", (_LOCK_TIMEOUT,))
+    conn.execute("SELECT set_config('lock_timeout', %s, true)", (_BISECT_LOCK_TIMEOUT,))
 
 
 def write_batch_bisecting(
-    conn: Connection[Any], rows: Sequence[Row], write: Callable[[Sequence[Row]], Iterable[Done]]
-) -> tuple[list[Done], list[tuple[Row, psycopg.Error]]]:
+    conn: Connection[Any],
+    rows: Sequence[RowT],
+    write: Callable[[Sequence[RowT]], Iterable[ResultT]],
+) -> tuple[list[ResultT], list[tuple[RowT, psycopg.Error]]]:
     """Write rows in order with one statement, bisecting the batch if the database refuses it.
 
     Returns the combined results of ``write``, which must accept an empty batch, and the rows that
@@ -144,8 +146,8 @@ def write_batch_bisecting(
     _write_sub_batch(conn, (), write)
     if len(rows) == 1:
         return [], [(rows[0], first_error)]
-    results: list[Done] = []
-    refused: list[tuple[Row, psycopg.Error]] = []
+    results: list[ResultT] = []
+    refused: list[tuple[RowT, psycopg.Error]] = []
     parts = _split_in_half(rows)
     while parts:
         part = parts.pop()
@@ -162,7 +164,7 @@ def write_batch_bisecting(
 
 
 def record_refused_rows(
-    conn: Connection[Any], step: Step, errors: Mapping[UUID, psycopg.Error]
+    conn: Connection[Any], step: WorkerStep, errors: Mapping[UUID, psycopg.Error]
 ) -> None:
     """Make ``step`` skip these deliveries or events for a while, and log why."""
     if not errors:
@@ -181,19 +183,21 @@ def record_refused_rows(
         log.error("row.refused step=%s count=%d first=%s error=%r", step, len(ids), ids[0], reason)
 
 
-def read_refused_groups(conn: Connection[Any]) -> Sequence[RefusedGroup]:
+def read_refused_groups(conn: Connection[Any]) -> Sequence[RefusedRowGroup]:
     """Return the refused rows grouped by step and error, the largest groups first."""
-    with conn.cursor(row_factory=class_row(RefusedGroup)) as cur:
+    with conn.cursor(row_factory=class_row(RefusedRowGroup)) as cur:
         return cur.execute(_SQL.read_refused, {"few": _MAX_REASONS_LISTED}).fetchall()
 
 
-def read_refusals_of_row(conn: Connection[Any], id_: UUID) -> Sequence[RefusedGroup]:
+def read_refusals_of_row(conn: Connection[Any], id_: UUID) -> Sequence[RefusedRowGroup]:
     """Return the database errors for which workers currently skip one delivery or event."""
-    with conn.cursor(row_factory=class_row(RefusedGroup)) as cur:
-        return cur.execute(_SQL.read_refusals, {"steps": [*get_args(Step)], "id": id_}).fetchall()
+    with conn.cursor(row_factory=class_row(RefusedRowGroup)) as cur:
+        return cur.execute(
+            _SQL.read_refusals, {"steps": [*get_args(WorkerStep)], "id": id_}
+        ).fetchall()
 
 
-def clear_written_rows(conn: Connection[Any], step: Step, ids: Sequence[UUID]) -> None:
+def clear_refusals_of_rows(conn: Connection[Any], step: WorkerStep, ids: Sequence[UUID]) -> None:
     """Delete the refusal records of rows that have now been written successfully."""
     if ids:
         conn.execute(_SQL.clear_refused, {"step": step, "ids": list(ids)})
@@ -201,18 +205,20 @@ def clear_written_rows(conn: Connection[Any], step: Step, ids: Sequence[UUID]) -
 
 def delete_stale_refusals(conn: Connection[Any]) -> None:
     """Delete the refusal records of rows that the database no longer refuses."""
-    conn.execute(_SQL.forget_refused, {"after": _RECORD_RETENTION})
+    conn.execute(_SQL.forget_refused, {"after": _REFUSAL_RETENTION})
 
 
-def _split_in_half(rows: Sequence[Row]) -> list[Sequence[Row]]:
+def _split_in_half(rows: Sequence[RowT]) -> list[Sequence[RowT]]:
     """Split rows in half. The first half comes last, so that a stack pops it first."""
     middle = len(rows) // 2
     return [rows[middle:], rows[:middle]]
 
 
 def _write_sub_batch(
-    conn: Connection[Any], part: Sequence[Row], write: Callable[[Sequence[Row]], Iterable[Done]]
-) -> list[Done]:
+    conn: Connection[Any],
+    part: Sequence[RowT],
+    write: Callable[[Sequence[RowT]], Iterable[ResultT]],
+) -> list[ResultT]:
     with conn.transaction():
         limit_lock_waits(conn)
         return list(write(part))

@@ -35,7 +35,7 @@ _ATTEMPT_OUTCOME_CAUSES = frozenset(
 _PLAIN_SUCCESS_FIELDS: Final = (State.ATTEMPTED, Cause.SUCCEED, None, None)
 
 _MAX_MISSING_KEYS_LISTED: Final = 5
-_MISSING_KEY_RETENTION: Final = timedelta(hours=1)
+_MISSING_KEY_RECORD_TTL: Final = timedelta(hours=1)
 """How long to keep the record that a delivery's key is missing. Workers retry much sooner."""
 
 
@@ -72,7 +72,7 @@ class LeaseOutcome:
 
 
 @dataclass(slots=True)
-class SettleResult:
+class OutcomeWriteResult:
     """The result of recording a LeaseOutcome. With no flag set, an earlier try had recorded it.
 
     Attributes:
@@ -93,7 +93,7 @@ class SettleResult:
 
 def record_lease_outcomes(
     conn: Connection[Any], settlements: Sequence[LeaseOutcome], *, worker_id: str
-) -> list[SettleResult]:
+) -> list[OutcomeWriteResult]:
     """Record how each lease ends. Each write succeeds only if its lease is still held.
 
     State and trail are written by one idempotent statement that skips locked rows. A lost lease
@@ -109,10 +109,10 @@ def record_lease_outcomes(
         "tokens": bigint_array([lease.fencing_token for lease in leases]),
         "statuses": bigint_array([item.status for item in settlements]),
         "latencies": bigint_array([item.latency_ms for item in settlements]),
-        "details": Jsonb([item.detail for item in settlements], queries.to_json),
+        "details": Jsonb([item.detail for item in settlements], queries.to_json_bytes),
     }
     (written_indexes,) = fetch_rows_fast(conn, _SQL.deliver_many, params, scalar_row)
-    results = [SettleResult(lease.delivery_id, lease.fencing_token) for lease in leases]
+    results = [OutcomeWriteResult(lease.delivery_id, lease.fencing_token) for lease in leases]
     if len(written_indexes) < len(leases):
         written = {leases[n] for n in written_indexes}
         missed = {n: item for n, item in enumerate(settlements) if item.lease not in written}
@@ -133,7 +133,7 @@ def _is_plain_success(outcome: LeaseOutcome) -> bool:
 
 def _write_lease_outcomes(
     conn: Connection[Any], settlements: Sequence[LeaseOutcome], worker_id: str
-) -> list[SettleResult]:
+) -> list[OutcomeWriteResult]:
     transitions = [move(item.state, item.cause) for item in settlements]
     facts = (
         transition.rows[0] if isinstance(transition.rows[0], Fact) else None
@@ -156,7 +156,7 @@ def _write_lease_outcomes(
         "refunds": bigint_array(item.is_ours for item in settlements),
         "statuses": bigint_array(item.status for item in settlements),
         "latencies": bigint_array(item.latency_ms for item in settlements),
-        "errors": text_array(item.error and item.error.stored for item in settlements),
+        "errors": text_array(item.error and item.error.stored_as for item in settlements),
         "messages": text_array(item.message for item in settlements),
         "details": jsonb_array(_trail_row_detail(item) for item in settlements),
         "reasons": text_array(item.reason for item in settlements),
@@ -164,7 +164,7 @@ def _write_lease_outcomes(
         "pauses": bool_array(item.pauses for item in settlements),
         "notes": text_array(intended_writes),
     }
-    rows = fetch_rows_fast(conn, _SQL.settle_many, params, args_row(SettleResult))
+    rows = fetch_rows_fast(conn, _SQL.settle_many, params, args_row(OutcomeWriteResult))
     by_lease = {(row.id, row.token): row for row in rows}
     return [by_lease[item.lease.delivery_id, item.lease.fencing_token] for item in settlements]
 
@@ -208,4 +208,4 @@ def read_missing_keys(conn: Connection[Any]) -> Sequence[DeliveriesMissingKey]:
 
 def prune_missing_key_records(conn: Connection[Any]) -> None:
     """Delete old missing-key records, whose deliveries have since been sent or discarded."""
-    conn.execute(_SQL.forget_keyless, {"after": _MISSING_KEY_RETENTION})
+    conn.execute(_SQL.forget_keyless, {"after": _MISSING_KEY_RECORD_TTL})

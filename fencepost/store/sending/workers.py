@@ -12,7 +12,7 @@ from psycopg import Connection
 from psycopg.types.json import Jsonb
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.encryption.kms import Purpose
+from fencepost.encryption.kms import KeyPurpose
 from fencepost.models import WORKER_HEARTBEAT_TIMEOUT, EndpointSlowdown, FencedWrite, Worker
 from fencepost.store.lists import fetch_all, fetch_column, fetch_value
 from fencepost.store.queries import load_sql_file, uuid_array
@@ -46,7 +46,7 @@ def health_of(worker: Worker, now: datetime) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Beat:
+class HeartbeatReport:
     """The status that a worker reports with each heartbeat.
 
     Attributes:
@@ -54,8 +54,8 @@ class Beat:
         attempts_per_minute: over the last five minutes, like ``p95_ms``.
         trouble: the reason why the worker cannot claim work, if any.
         clock: the Unix time on the worker's machine.
-        key_checks: from ``Keyring.checks``. None means that the worker may have any key.
-        conventions: from ``Conventions.worker_overrides``.
+        key_checks: from ``Keyring.key_check_values``. None means that the worker may have any key.
+        conventions: from ``Conventions.non_default_send_settings``.
         failing_jobs: the last error of each background job that keeps failing.
     """
 
@@ -84,7 +84,7 @@ class FailingJob(NamedTuple):
     worker_id: str
 
 
-def record_heartbeat(conn: Connection[Any], report: Beat) -> Sequence[str]:
+def record_heartbeat(conn: Connection[Any], report: HeartbeatReport) -> Sequence[str]:
     """Record a worker's heartbeat, and return the environments that the database belongs to."""
     params = asdict(report) | {
         "revision": head_revision(),
@@ -94,7 +94,7 @@ def record_heartbeat(conn: Connection[Any], report: Beat) -> Sequence[str]:
     return fetch_value(conn, _SQL.beat, params) or ()
 
 
-def has_work(conn: Connection[Any]) -> bool:
+def has_work_to_poll_for(conn: Connection[Any]) -> bool:
     """Return whether there are leases or background jobs that workers must keep polling for."""
     return bool(fetch_value(conn, _SQL.has_work))
 
@@ -110,7 +110,7 @@ def find_settings_mismatches(
     conn: Connection[Any], conventions: Conventions
 ) -> dict[str, list[str]]:
     """Return the running workers whose sending conventions differ, with the settings' names."""
-    ours = conventions.worker_overrides
+    ours = conventions.non_default_send_settings
     params = {"ours": Jsonb(ours), "silence": WORKER_HEARTBEAT_TIMEOUT}
     mismatches: dict[str, list[str]] = {}
     for worker_id, theirs in conn.execute(_SQL.find_unlike_workers, params):
@@ -172,18 +172,20 @@ def delete_stale_workers(conn: Connection[Any], *, after: timedelta = timedelta(
 
 
 def find_workers_without_key(
-    conn: Connection[Any], keyring: Keyring, purpose: Purpose
+    conn: Connection[Any], keyring: Keyring, purpose: KeyPurpose
 ) -> list[str]:
     """Return the running workers that lack the sealing key, unless they can load it from KMS."""
-    if keyring.is_kms_first:
+    if keyring.seals_with_kms_key:
         return []
-    params = {"check": keyring.checks(purpose)[0], "silence": WORKER_HEARTBEAT_TIMEOUT}
+    params = {"check": keyring.key_check_values(purpose)[0], "silence": WORKER_HEARTBEAT_TIMEOUT}
     return fetch_column(conn, _SQL.find_workers_without_key, params)
 
 
-def keyring_for_workers(conn: Connection[Any], keyring: Keyring, purpose: Purpose) -> Keyring:
+def keyring_with_shared_key(
+    conn: Connection[Any], keyring: Keyring, purpose: KeyPurpose
+) -> Keyring:
     """Return a keyring that encrypts with the first of its keys that the workers also have.
 
     Raises KeyUnavailableError if there is none.
     """
-    return keyring.preferring_worker_keys(conn.execute(_SQL.read_worker_keys).fetchall(), purpose)
+    return keyring.with_workers_key_first(conn.execute(_SQL.read_worker_keys).fetchall(), purpose)

@@ -17,14 +17,14 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import dict_row
 
-from fencepost.deliveries.causes import Causes, causes_from_tallies
+from fencepost.deliveries.causes import RankedCauses, causes_from_tallies
 from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups, FailureTally
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.models import MAX_ROWS_COUNTED, WORKER_HEARTBEAT_TIMEOUT
 from fencepost.stats.figures import TimeWindow
 from fencepost.store import lists
-from fencepost.store.each_node import earliest, latest, merge_by_key, sum_capped_counts
+from fencepost.store.each_node import earliest_time, latest_time, merge_by_key, sum_capped_counts
 from fencepost.store.history.deliveries import count_capped, find_scan_end, scan_limit
 from fencepost.store.lists import (
     fetch_all,
@@ -41,33 +41,33 @@ _SQL = load_sql_file("statistics/backlog.sql")
 COUNT_CAP_PER_SUBSCRIPTION: Final = 1_000
 """Where counting stops for each subscription, when many subscriptions are counted separately."""
 
-DELIVERY_PHASES: Final = ("waiting", "held", "sleeping", "in_flight")
-MAX_EXACT_COUNT: Final = 100_000
+BACKLOG_COUNT_FIELDS: Final = ("waiting", "held", "sleeping", "in_flight")
+MAX_EXACT_BACKLOG_SIZE: Final = 100_000
 SAMPLED_TABLE_PAGES: Final = 4_000
-"""A backlog above ``MAX_EXACT_COUNT`` is estimated from this many table pages, which are 32 MB."""
+"""A backlog that is too large to count is estimated from this many table pages (32 MB)."""
 
-RECENT_PERIOD: Final = timedelta(hours=1)
+RECENT_FAILURE_WINDOW: Final = timedelta(hours=1)
 
-RECENT_DELIVERIES_SEARCHED: Final = 50
+HEALTH_SCAN_DELIVERIES: Final = 50
 """How many of a subscription's deliveries are searched for its last failure or response."""
 
-STATUS_SAMPLE_SIZE: Final = 2_000
+HTTP_STATUS_SAMPLE_SIZE: Final = 2_000
 """The sample size of ``count_by_http_status``. Each row may cost a disk read."""
 
-_DISCARDED_SCAN_LIMIT: Final = 100
+_OLDEST_DLQ_SCAN_LIMIT: Final = 100
 
-MAX_DLQ_COUNTED_LIVE: Final = 10_000
+MAX_UNCACHED_DLQ_COUNT: Final = 10_000
 """Up to this many dead letters are counted on request (10 ms). Workers cache larger counts."""
 
 MAX_DLQ_GROUPS: Final = 50
 
-MAX_DLQ_GROUPS_MERGED: Final = 1_000
+MAX_DLQ_GROUPS_FOR_CAUSES: Final = 1_000
 """How many groups of dead letters are read to work out the causes of failures."""
 
-MAX_FAILURES_SEARCHED: Final = 3_000
+RETRYING_SCAN_LIMIT: Final = 3_000
 """How many of the newest failed deliveries are searched for those that are being retried."""
 
-_MAX_ROLLUPS_SEARCHED: Final = 1_000
+_LAST_SUCCESS_SCAN_LIMIT: Final = 1_000
 """How many rollups are searched for a subscription's last success. 1,000 hours are 41 days."""
 
 
@@ -80,7 +80,7 @@ class Backlog:
         held: waiting on a paused subscription or tenant.
         sleeping: not due yet.
         dead: in the DLQ and not discarded.
-        dead_lately: the part of ``dead`` that entered within ``RECENT_PERIOD``.
+        dead_lately: the part of ``dead`` that entered within ``RECENT_FAILURE_WINDOW``.
         oldest_due_at: ignores held deliveries.
         oldest_dead_at: also None if too many discarded deliveries precede it.
     """
@@ -96,14 +96,14 @@ class Backlog:
     oldest_dead_at: datetime | None
 
     @classmethod
-    def merged(cls, parts: Sequence[Backlog]) -> Backlog:
+    def merge_from_nodes(cls, parts: Sequence[Backlog]) -> Backlog:
         """Add up the backlogs of several nodes."""
-        counts = (*DELIVERY_PHASES, "dead", "dead_lately")
+        counts = (*BACKLOG_COUNT_FIELDS, "dead", "dead_lately")
         return cls(
             **_sum_capped_fields(parts, counts, MAX_ROWS_COUNTED),
-            oldest_due_at=earliest(part.oldest_due_at for part in parts),
-            next_due_at=earliest(part.next_due_at for part in parts),
-            oldest_dead_at=earliest(part.oldest_dead_at for part in parts),
+            oldest_due_at=earliest_time(part.oldest_due_at for part in parts),
+            next_due_at=earliest_time(part.next_due_at for part in parts),
+            oldest_dead_at=earliest_time(part.oldest_dead_at for part in parts),
         )
 
 
@@ -117,7 +117,7 @@ class SubscriptionBacklog:
     dead: int
 
     @classmethod
-    def merged(cls, parts: Sequence[SubscriptionBacklog]) -> SubscriptionBacklog:
+    def merge_from_nodes(cls, parts: Sequence[SubscriptionBacklog]) -> SubscriptionBacklog:
         """Merge one subscription's backlogs from several nodes."""
         return cls(
             parts[0].id,
@@ -136,7 +136,9 @@ class DueDeliveryCount:
     since: datetime
 
     @classmethod
-    def merged(cls, parts: Sequence[Sequence[DueDeliveryCount]]) -> Sequence[DueDeliveryCount]:
+    def merge_from_nodes(
+        cls, parts: Sequence[Sequence[DueDeliveryCount]]
+    ) -> Sequence[DueDeliveryCount]:
         """Add up several nodes' counts by subscription, largest first."""
 
         def sum_node_counts(node_counts: Sequence[DueDeliveryCount]) -> DueDeliveryCount:
@@ -178,7 +180,7 @@ class SubscriptionHealth:
     changed_at: datetime | None = None  # when the subscription was last edited
 
     @classmethod
-    def merged(cls, parts: Sequence[SubscriptionHealth]) -> SubscriptionHealth:
+    def merge_from_nodes(cls, parts: Sequence[SubscriptionHealth]) -> SubscriptionHealth:
         """Merge one subscription's health from several nodes. A pause on any node counts."""
         response_times = [(part.at, place) for place, part in enumerate(parts) if part.at]
         streaks = []
@@ -188,9 +190,9 @@ class SubscriptionHealth:
         latest_index = max(response_times)[1] if response_times else 0
         return replace(
             parts[latest_index],
-            paused_at=earliest(part.paused_at for part in parts),
+            paused_at=earliest_time(part.paused_at for part in parts),
             tenant_paused_at=parts[0].tenant_paused_at,
-            failing_since=FailureStreak.merged(streaks).failing_since,
+            failing_since=FailureStreak.merge_from_nodes(streaks).failing_since,
         )
 
 
@@ -204,19 +206,19 @@ class FailureStreak:
     last_failure_at: datetime | None  # None unless the subscription is failing
 
     @classmethod
-    def merged(cls, parts: Sequence[FailureStreak]) -> FailureStreak:
+    def merge_from_nodes(cls, parts: Sequence[FailureStreak]) -> FailureStreak:
         """Merge the streaks from several nodes. A success on any node ends earlier failures."""
 
         def failing_since_on_node(part: FailureStreak) -> datetime | None:
-            success = latest(other.last_success_at for other in parts if other is not part)
+            success = latest_time(other.last_success_at for other in parts if other is not part)
             is_over = success and part.last_failure_at and part.last_failure_at < success
-            return None if is_over else latest((part.failing_since, success))
+            return None if is_over else latest_time((part.failing_since, success))
 
         return cls(
             parts[0].id,
-            earliest(failing_since_on_node(part) for part in parts if part.failing_since),
-            latest(part.last_success_at for part in parts),
-            latest(part.last_failure_at for part in parts),
+            earliest_time(failing_since_on_node(part) for part in parts if part.failing_since),
+            latest_time(part.last_success_at for part in parts),
+            latest_time(part.last_failure_at for part in parts),
         )
 
 
@@ -229,9 +231,9 @@ class FencedWriteCount:
     last_id: UUID | None = None  # the delivery of the latest fenced write
 
     @classmethod
-    def merged(cls, parts: Sequence[FencedWriteCount]) -> FencedWriteCount:
+    def merge_from_nodes(cls, parts: Sequence[FencedWriteCount]) -> FencedWriteCount:
         """Add up the fenced writes of several nodes."""
-        last_at = latest(part.last_at for part in parts)
+        last_at = latest_time(part.last_at for part in parts)
         last_id = next((part.last_id for part in parts if part.last_at == last_at), None)
         return cls(
             last_at=last_at,
@@ -241,7 +243,7 @@ class FencedWriteCount:
 
 
 @dataclass(frozen=True, slots=True)
-class StatusCount:
+class HttpStatusCount:
     """The number of deliveries with this last HTTP status or, if they have none, this error."""
 
     status: int | None
@@ -249,7 +251,9 @@ class StatusCount:
     error: str | None = None
 
     @classmethod
-    def merged(cls, parts: Sequence[Sequence[StatusCount]]) -> Sequence[StatusCount]:
+    def merge_from_nodes(
+        cls, parts: Sequence[Sequence[HttpStatusCount]]
+    ) -> Sequence[HttpStatusCount]:
         """Add up several nodes' counts by status and error, most frequent first."""
         counts = Counter[tuple[int | None, str | None]]()
         for part in parts:
@@ -292,23 +296,25 @@ def read_backlog(
         "subs": list(read_rollup_ids(conn, sub, tenant)),
         "maximum": maximum,
         "max_dead": maximum if counts_dead else 0,
-        "lately": RECENT_PERIOD,
-        "few": _DISCARDED_SCAN_LIMIT,
+        "lately": RECENT_FAILURE_WINDOW,
+        "few": _OLDEST_DLQ_SCAN_LIMIT,
     }
     return cast("Backlog", fetch_one(conn, Backlog, query, params))
 
 
 def count_or_estimate_backlog(conn: Connection[Any]) -> Backlog:
-    """Return the whole backlog, without dead letters. Above ``MAX_EXACT_COUNT`` it is estimated."""
-    backlog = read_backlog(conn, counts_dead=False, cap=MAX_EXACT_COUNT)
-    capped_fields = [name for name in DELIVERY_PHASES if getattr(backlog, name) > MAX_EXACT_COUNT]
+    """Return the whole backlog, without dead letters. A large one is estimated."""
+    backlog = read_backlog(conn, counts_dead=False, cap=MAX_EXACT_BACKLOG_SIZE)
+    capped_fields = [
+        name for name in BACKLOG_COUNT_FIELDS if getattr(backlog, name) > MAX_EXACT_BACKLOG_SIZE
+    ]
     if not capped_fields:
         return backlog
     percent = cast("float", fetch_value(conn, _SQL.sample_percent, {"pages": SAMPLED_TABLE_PAGES}))
     with conn.cursor(row_factory=dict_row) as cur:
         (sample,) = cur.execute(_SQL.sample_backlog, {"percent": percent})
     estimates: dict[str, Any] = {
-        name: max(MAX_EXACT_COUNT + 1, round(int(sample[name]) * 100 / percent))
+        name: max(MAX_EXACT_BACKLOG_SIZE + 1, round(int(sample[name]) * 100 / percent))
         for name in capped_fields
     }
     return replace(backlog, **estimates)
@@ -351,8 +357,8 @@ def read_failure_streaks(
     """Return each subscription's failure streak. ``last_success_at`` may be rounded down."""
     params = {
         "subs": uuid_array(subs),
-        "newest": RECENT_DELIVERIES_SEARCHED,
-        "rollups": _MAX_ROLLUPS_SEARCHED,
+        "newest": HEALTH_SCAN_DELIVERIES,
+        "rollups": _LAST_SUCCESS_SCAN_LIMIT,
     }
     return {row.id: row for row in fetch_all(conn, FailureStreak, _SQL.read_streaks, params)}
 
@@ -363,7 +369,7 @@ def read_last_failures(conn: Connection[Any], subs: Collection[UUID]) -> Mapping
         conn,
         LastFailure,
         _SQL.read_last_failures,
-        {"subs": uuid_array(subs), "newest": RECENT_DELIVERIES_SEARCHED},
+        {"subs": uuid_array(subs), "newest": HEALTH_SCAN_DELIVERIES},
     )
     return {row.id: row for row in rows}
 
@@ -376,12 +382,12 @@ def read_subscription_health(
         conn,
         SubscriptionHealth,
         _SQL.read_health,
-        {"subs": uuid_array(subs), "newest": RECENT_DELIVERIES_SEARCHED},
+        {"subs": uuid_array(subs), "newest": HEALTH_SCAN_DELIVERIES},
     )
     return {row.id: row for row in rows}
 
 
-def has_workers(conn: Connection[Any]) -> bool:
+def has_running_workers(conn: Connection[Any]) -> bool:
     """Return whether any worker is running. This also works for a request bound to a tenant."""
     return bool(fetch_value(conn, _SQL.has_workers, {"silent_after": WORKER_HEARTBEAT_TIMEOUT}))
 
@@ -389,12 +395,12 @@ def has_workers(conn: Connection[Any]) -> bool:
 def count_fenced_writes(
     conn: Connection[Any], sub: UUID | None = None, *, tenant: str | None = None
 ) -> FencedWriteCount:
-    """Count the stale writes that fencing refused within ``RECENT_PERIOD``."""
+    """Count the stale writes that fencing refused within ``RECENT_FAILURE_WINDOW``."""
     params = {
         "sub": sub,
         "tenant": tenant,
         "maximum": COUNT_CAP_PER_SUBSCRIPTION + 1,
-        "lately": RECENT_PERIOD,
+        "lately": RECENT_FAILURE_WINDOW,
     }
     fenced_writes = cast(
         "FencedWriteCount", fetch_one(conn, FencedWriteCount, _SQL.count_fenced, params)
@@ -404,7 +410,7 @@ def count_fenced_writes(
     if (sub or tenant) and count_fenced_writes(conn).count > COUNT_CAP_PER_SUBSCRIPTION:
         now = read_database_time(conn)
         rollup_count = read_figures(
-            conn, TimeWindow(now - RECENT_PERIOD, now), sub, of=COUNTERS_ONLY, tenant=tenant
+            conn, TimeWindow(now - RECENT_FAILURE_WINDOW, now), sub, of=COUNTERS_ONLY, tenant=tenant
         ).fenced
         return replace(
             fenced_writes,
@@ -415,18 +421,18 @@ def count_fenced_writes(
 
 def count_by_http_status(
     conn: Connection[Any], sub: UUID, window: TimeWindow
-) -> Sequence[StatusCount]:
+) -> Sequence[HttpStatusCount]:
     """Count a sample of a window's newest deliveries by last status, most frequent first."""
     params = {
         "sub": sub,
         "since": window.since,
         "until": window.until,
-        "maximum": STATUS_SAMPLE_SIZE,
+        "maximum": HTTP_STATUS_SAMPLE_SIZE,
     }
-    return fetch_all(conn, StatusCount, _SQL.count_statuses, params)
+    return fetch_all(conn, HttpStatusCount, _SQL.count_statuses, params)
 
 
-def list_tenants_of(conn: Connection[Any], subs: Sequence[UUID]) -> Sequence[str]:
+def tenants_of_subscriptions(conn: Connection[Any], subs: Sequence[UUID]) -> Sequence[str]:
     """Return the tenants of these subscriptions, once each and in the same order."""
     if not subs:
         return []
@@ -486,7 +492,7 @@ def read_dead_letter_groups(
         params |= {
             "maximum": max(maximum + 1, tallies),
             "shown": maximum + 1,
-            "newest": MAX_DLQ_COUNTED_LIVE,
+            "newest": MAX_UNCACHED_DLQ_COUNT,
         }
         rows = cur.execute(query, params, binary=True).fetchall()
         for row in rows:
@@ -500,7 +506,7 @@ def read_dead_letter_groups(
         for row in rows[:maximum]
         if row["sample_id"] in samples  # drop a group whose example delivery was just deleted
     ]
-    truncated_at = truncated_at if is_complete_count else MAX_DLQ_COUNTED_LIVE
+    truncated_at = truncated_at if is_complete_count else MAX_UNCACHED_DLQ_COUNT
     columns = itemgetter(*(field.name for field in fields(FailureTally)))
     failure_tallies = [FailureTally(*columns(row)) for row in rows[:tallies]]
     return DeadGroups(
@@ -512,7 +518,9 @@ def read_dead_letter_groups(
     )
 
 
-def read_failure_causes(conn: Connection[Any], scope: DeliveryFilter, dead: DeadGroups) -> Causes:
+def read_failure_causes(
+    conn: Connection[Any], scope: DeliveryFilter, dead: DeadGroups
+) -> RankedCauses:
     """Group the dead letters in ``dead`` and the deliveries being retried by cause of failure."""
     scope = replace(
         lists.resolve_relative_times(conn, scope), state=(State.RETRIED,), discarded=None
@@ -525,7 +533,7 @@ def read_failure_causes(conn: Connection[Any], scope: DeliveryFilter, dead: Dead
     query = sql.SQL(_SQL.count_retrying).format(
         indexed=lists.filter_to_sql(indexed_filter)[0], conditions=conditions
     )
-    rows = conn.execute(query, params | {"newest": MAX_FAILURES_SEARCHED}).fetchall()
+    rows = conn.execute(query, params | {"newest": RETRYING_SCAN_LIMIT}).fetchall()
     oldest_ids = uuid_array(id_ for *_, id_, _ in rows if id_)
     first_attempt_times = dict(
         conn.execute(_SQL.read_first_attempts, {"ids": oldest_ids}).fetchall()
@@ -548,10 +556,10 @@ def read_failure_causes(conn: Connection[Any], scope: DeliveryFilter, dead: Dead
     origins = {id_: origin for id_, origin, _ in origin_rows}
     removed = {id_ for id_, _, is_removed in origin_rows if is_removed}
     is_dlq_count_exact = (
-        not (dead.as_of or dead.newest) and len(dead.tallies) < MAX_DLQ_GROUPS_MERGED
+        not (dead.as_of or dead.newest) and len(dead.tallies) < MAX_DLQ_GROUPS_FOR_CAUSES
     )
     is_exact = is_dlq_count_exact and all(row[-1] for row in rows)
-    return Causes(
+    return RankedCauses(
         causes_from_tallies(dead.tallies, retrying, origins, removed)[:MAX_DLQ_GROUPS], is_exact
     )
 
@@ -559,13 +567,13 @@ def read_failure_causes(conn: Connection[Any], scope: DeliveryFilter, dead: Dead
 def count_dead_letters(conn: Connection[Any]) -> tuple[int, datetime | None]:
     """Return the number of undiscarded dead letters, and when a worker counted them.
 
-    The time is None for a live count, which stops at ``MAX_DLQ_COUNTED_LIVE + 1``.
+    The time is None for a live count, which stops at ``MAX_UNCACHED_DLQ_COUNT + 1``.
     """
     conditions, params = _cached_count_conditions(DeliveryFilter())
     as_of = _read_cached_count_time(conn, conditions, params)
     if as_of is None:
         dead_letters = DeliveryFilter(state=(State.DLQ,), discarded=False)
-        return count_capped(conn, dead_letters, MAX_DLQ_COUNTED_LIVE), None
+        return count_capped(conn, dead_letters, MAX_UNCACHED_DLQ_COUNT), None
     return int(fetch_value(conn, _SQL.count_counted) or 0), as_of
 
 
@@ -594,7 +602,7 @@ def _cached_count_conditions(scope: DeliveryFilter) -> tuple[sql.Composed, dict[
     params = {
         "f_sub": list(scope.sub),
         "f_err": [str(error) for error in scope.stored_error_classes],
-        "f_answered": scope.has_5xx_status,
+        "f_answered": scope.requires_http_status,
         "f_code_low": [codes.low for codes in scope.code],
         "f_code_high": [codes.high for codes in scope.code],
     }
@@ -604,6 +612,6 @@ def _cached_count_conditions(scope: DeliveryFilter) -> tuple[sql.Composed, dict[
 def _read_cached_count_time(
     conn: Connection[Any], conditions: sql.Composed, params: Mapping[str, Any]
 ) -> datetime | None:
-    """Return the time of the cached count if it has more than ``MAX_DLQ_COUNTED_LIVE`` matches."""
+    """Return the time of the cached count, if that exceeds ``MAX_UNCACHED_DLQ_COUNT``."""
     query = sql.SQL(_SQL.read_counted).format(conditions=conditions)
-    return fetch_value(conn, query, {**params, "few": MAX_DLQ_COUNTED_LIVE})
+    return fetch_value(conn, query, {**params, "few": MAX_UNCACHED_DLQ_COUNT})

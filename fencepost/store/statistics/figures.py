@@ -48,7 +48,7 @@ from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID, MINUTE_ROLL
 
 _SQL = load_sql_file("statistics/figures.sql")
 
-ALL_MEASURES: Final = frozenset(DurationKind)
+ALL_DURATION_KINDS: Final = frozenset(DurationKind)
 
 COUNTERS_ONLY: Final = None
 """Pass as ``of`` to read only the counters and no duration histograms, which is much faster."""
@@ -56,14 +56,14 @@ COUNTERS_ONLY: Final = None
 _DLQ_REASON_CELL_COUNT: Final = len(figures.CELL_BY_DLQ_REASON) + 1
 """How many of a rollup's array cells count DLQ reasons, including ``OTHER_DLQ_REASON_CELL``."""
 
-DEFAULT_WINDOW: Final = timedelta(hours=24)
+DEFAULT_STATS_WINDOW: Final = timedelta(hours=24)
 
 _MAX_TRANSACTION_DURATION: Final = timedelta(hours=1)
 """An upper bound on the duration of a transaction that creates deliveries."""
 
 _ROLLUP_PERIODS: Final = (HALF_HOUR, *figures.ROLLUP_PERIOD_LENGTHS)
 
-_Sources: TypeAlias = Mapping[UUID, datetime | None]
+_RollupStartTimes: TypeAlias = Mapping[UUID, datetime | None]
 """The subscription ids whose rollups to read, each with the earliest time to include, if any."""
 
 
@@ -95,7 +95,7 @@ def read_rolled_up_until(conn: Connection[Any]) -> datetime:
     return cast("datetime", fetch_value(conn, _SQL.read_as_of))
 
 
-def read_change_checksum(
+def read_rollup_checksum(
     conn: Connection[Any], window: TimeWindow, sub: UUID | None = None, *, tenant: str | None = None
 ) -> int:
     """Return a cheap checksum that changes whenever the statistics of a time window do."""
@@ -114,7 +114,7 @@ def read_figures(
     window: TimeWindow,
     sub: UUID | None = None,
     *,
-    of: Collection[DurationKind] | None = ALL_MEASURES,
+    of: Collection[DurationKind] | None = ALL_DURATION_KINDS,
     tenant: str | None = None,
 ) -> Figures:
     """Return the counters and duration histograms of a time window."""
@@ -127,7 +127,7 @@ def read_subscription_figures(
     window: TimeWindow,
     subs: Iterable[UUID],
     *,
-    of: Collection[DurationKind] | None = ALL_MEASURES,
+    of: Collection[DurationKind] | None = ALL_DURATION_KINDS,
     tenant: str | None = None,
 ) -> Mapping[UUID, Figures]:
     """Return a time window's statistics for each of the subscriptions, including idle ones."""
@@ -144,7 +144,7 @@ def read_time_series(
     sub: UUID | None = None,
     *,
     begins_at: datetime,
-    of: Collection[DurationKind] = ALL_MEASURES,
+    of: Collection[DurationKind] = ALL_DURATION_KINDS,
     tenant: str | None = None,
 ) -> TimeSeries:
     """Return a time window's statistics in total and per time step, from one query.
@@ -155,12 +155,13 @@ def read_time_series(
     lengths = [
         length
         for length in _ROLLUP_PERIODS
-        if length == HOUR or (not step % length and figures.floor(begins_at, length) == begins_at)
+        if length == HOUR
+        or (not step % length and figures.round_down_to_period(begins_at, length) == begins_at)
     ]
     sources = read_rollup_ids(conn, sub, tenant)
     params = _rollup_params(conn, sources, window, lengths)
     sums = _query_figures(conn, _SQL.by_time, params | {"step": step, "begins_at": begins_at}, of)
-    total = Figures.added_up(sums.values())
+    total = Figures.sum_of(sums.values())
     step_count = -((begins_at - window.until) // step)  # ceiling division
     step_starts = (begins_at + n * step for n in range(step_count))
     return TimeSeries(total, [(at, sums.get(at, Figures())) for at in step_starts])
@@ -180,7 +181,9 @@ def read_subscription_series(
     return series
 
 
-def read_rollup_ids(conn: Connection[Any], sub: UUID | None, tenant: str | None) -> _Sources:
+def read_rollup_ids(
+    conn: Connection[Any], sub: UUID | None, tenant: str | None
+) -> _RollupStartTimes:
     """Return the ids of the rollups to read for a subscription, a tenant or everything."""
     subs = None if sub is None else [sub]
     return _query_rollup_ids(conn, subs, tenant)
@@ -188,7 +191,7 @@ def read_rollup_ids(conn: Connection[Any], sub: UUID | None, tenant: str | None)
 
 def _query_rollup_ids(
     conn: Connection[Any], subs: list[UUID] | None, tenant: str | None
-) -> _Sources:
+) -> _RollupStartTimes:
     if tenant is None:
         ids = [ALL_SUBSCRIPTIONS_ID] if subs is None else subs
         return dict.fromkeys(ids)
@@ -197,13 +200,13 @@ def _query_rollup_ids(
 
 def _rollup_params(
     conn: Connection[Any],
-    sources: _Sources,
+    sources: _RollupStartTimes,
     window: TimeWindow,
     lengths: Sequence[timedelta] = _ROLLUP_PERIODS,
 ) -> dict[str, Any]:
     """Return parameters that select the rollups of a window."""
     first, last = window.since, window.until
-    since, until = figures.floor(first, HOUR), figures.round_up_to_period(last, HOUR)
+    since, until = figures.round_down_to_period(first, HOUR), figures.round_up_to_period(last, HOUR)
     summed_upto = since
     # Sums of days and weeks cannot be split, so use hours if a subscription joined its tenant
     # within the window.
@@ -212,7 +215,7 @@ def _rollup_params(
         summed_upto = coverage.summed_upto
         since = max(since, coverage.kept_from or since)
         until = max(until, coverage.kept_from or until)
-    ranges = [PeriodRange(MINUTE, figures.floor(first, MINUTE), last)]
+    ranges = [PeriodRange(MINUTE, figures.round_down_to_period(first, MINUTE), last)]
     has_half_hour_sums = HALF_HOUR in lengths and list(sources) == [ALL_SUBSCRIPTIONS_ID]
     if has_half_hour_sums and last - first > 2 * HOUR:
         ranges = _use_half_hour_rollups(conn, ranges[0])
@@ -238,7 +241,7 @@ def _use_half_hour_rollups(conn: Connection[Any], minutes: PeriodRange) -> list[
         fetch_one(conn, TimeWindow, _SQL.read_halves, {"kept": MINUTE_ROLLUP_RETENTION}),
     )
     first = max(summed_range.since, figures.round_up_to_period(minutes.since, HALF_HOUR))
-    last = min(summed_range.until, figures.floor(minutes.until, HALF_HOUR))
+    last = min(summed_range.until, figures.round_down_to_period(minutes.until, HALF_HOUR))
     if first >= last:
         return [minutes]
     halves = PeriodRange(HALF_HOUR, first, last)
@@ -266,7 +269,7 @@ def _query_figures(
         with conn.cursor(row_factory=dict_row, binary=True) as cur:
             return {row.pop("key"): Figures(**row) for row in cur.execute(query, params)}
     cells = _SQL.some_cells if of else _SQL.reasons_alone
-    if ALL_MEASURES.issubset(of):
+    if ALL_DURATION_KINDS.issubset(of):
         cells = _SQL.all_cells
     low = int(min(of, default=0))
     high = int(max(of, default=0))
@@ -290,11 +293,11 @@ def resolve_time_window(
     since: datetime | timedelta | None = None,
     until: datetime | timedelta | None = None,
 ) -> TimeWindow:
-    """Resolve absolute or relative bounds. ``since`` defaults to ``DEFAULT_WINDOW`` earlier."""
+    """Resolve absolute or relative bounds. The default length is ``DEFAULT_STATS_WINDOW``."""
     now = read_database_time(conn)
-    bounds = DeliveryFilter(since=since, until=until).pinned(now)
+    bounds = DeliveryFilter(since=since, until=until).with_absolute_times(now)
     end = cast("datetime", bounds.until or now)
-    return TimeWindow(cast("datetime", bounds.since or end - DEFAULT_WINDOW), end)
+    return TimeWindow(cast("datetime", bounds.since or end - DEFAULT_STATS_WINDOW), end)
 
 
 def read_stats(
@@ -306,12 +309,12 @@ def read_stats(
     tenant: str | None = None,
 ) -> Stats:
     """Return the statistics of a window. Use a single snapshot if the parts must agree."""
-    return add_up_stats(
+    return sum_stats_across_nodes(
         sequential_node_reader(conn), resolve_time_window(conn, since, until), sub, tenant
     )
 
 
-def add_up_stats(
+def sum_stats_across_nodes(
     on_each_node: EachNodeReader, window: TimeWindow, sub: UUID | None, tenant: str | None
 ) -> Stats:
     """Add up a window's statistics from several nodes. The result is as of the slowest node.
@@ -330,7 +333,7 @@ def add_up_stats(
         )
     )
     states = {state: max(0, sum(counts[state] for counts, _ in parts)) for state in State}
-    return Stats(window, sub, min(times), states, Figures.added_up(part for _, part in parts))
+    return Stats(window, sub, min(times), states, Figures.sum_of(part for _, part in parts))
 
 
 def _find_rolled_up_hours(
@@ -343,7 +346,9 @@ def _find_rolled_up_hours(
     # Hourly rollups outlive their deliveries by up to a day and an hour.
     kept_from = (coverage.kept_from or coverage.begun_at) + MINUTE_ROLLUP_RETENTION + HOUR
     since = figures.round_up_to_period(max(window.since, begun_at, kept_from), HOUR)
-    until = figures.floor(min(window.until, coverage.as_of - _MAX_TRANSACTION_DURATION), HOUR)
+    until = figures.round_down_to_period(
+        min(window.until, coverage.as_of - _MAX_TRANSACTION_DURATION), HOUR
+    )
     return TimeWindow(since, until), coverage.as_of
 
 

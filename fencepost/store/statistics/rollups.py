@@ -36,12 +36,12 @@ from fencepost.stats import figures
 from fencepost.stats.figures import (
     CELLS_PER_MEASURE,
     DAY,
-    MEASURE_BY_SEGMENT_KIND,
-    MEASURE_BY_WAIT_REASON,
+    DURATION_KIND_BY_SEGMENT,
+    DURATION_KIND_BY_WAIT_REASON,
     MINUTE,
     ROLLUP_PERIOD_LENGTHS,
     DurationKind,
-    floor,
+    round_down_to_period,
 )
 from fencepost.stats.histograms import LOG_BUCKET_RATIO, OVERFLOW_BUCKET, ZERO_THRESHOLD_MS
 from fencepost.store.lists import fetch_one, fetch_value
@@ -66,7 +66,7 @@ _MAX_XID: Final = 2**63 - 1
 
 
 @dataclass(frozen=True, slots=True)
-class Progress:
+class RollupProgress:
     """How much of the trail has been counted into the rollups.
 
     Attributes:
@@ -93,13 +93,13 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class RollupResult:
-    """How many trail rows one ``roll_up`` counted, and whether none are left to count."""
+    """How many trail rows one rollup counted, and whether none are left to count."""
 
     rows: int
     is_caught_up: bool
 
 
-def read_time_since_last_run(conn: Connection[Any]) -> timedelta:
+def read_time_since_rollup(conn: Connection[Any]) -> timedelta:
     """Return the time since any worker last updated the rollups."""
     idle = fetch_value(conn, _SQL.read_idle_time)
     return timedelta.max if idle is None else idle
@@ -110,23 +110,23 @@ def try_lock_rollups(conn: Connection[Any]) -> bool:
     return bool(fetch_value(conn, _SQL.take_rollup))
 
 
-def read_progress(conn: Connection[Any]) -> Progress:
+def read_rollup_progress(conn: Connection[Any]) -> RollupProgress:
     """Return how much of the trail has been counted into the rollups."""
     params = {"kept": MINUTE_ROLLUP_RETENTION, "everything": ALL_SUBSCRIPTIONS_ID}
     progress = fetch_one(
-        conn, Progress, _SQL.read_progress.format(is_restored=_SQL.is_restored), params
+        conn, RollupProgress, _SQL.read_progress.format(is_restored=_SQL.is_restored), params
     )
     if progress is None:
         raise LookupError("webhook_rollup_progress is empty")
     return progress
 
 
-def roll_up(conn: Connection[Any], *, transactions: int) -> RollupResult:
+def roll_up_new_trail_rows(conn: Connection[Any], *, transactions: int) -> RollupResult:
     """Add new trail rows to the rollups, from at most ``transactions`` transactions.
 
     Also record the types of newly published events.
     """
-    progress = read_progress(conn)
+    progress = read_rollup_progress(conn)
     # Force index scans. Planner statistics are stale during a backlog, and a plan made for an empty
     # trail would scan the whole table.
     conn.execute(_SQL.pin_plan)
@@ -169,7 +169,7 @@ def write_day_and_longer_sums(conn: Connection[Any], day: datetime) -> None:
     """Write the rollups of a day, and of each longer period that ends with that day."""
     until = day + DAY
     for part, length in pairwise(ROLLUP_PERIOD_LENGTHS):
-        if floor(until, length) == until:
+        if round_down_to_period(until, length) == until:
             params = {"part": part // MINUTE, "length": length // MINUTE, "of_each": True}
             conn.execute(
                 _compose_sql("sum_up"), {**params, "since": until - length, "until": until}
@@ -191,14 +191,14 @@ def _compose_sql(name: str) -> sql.Composed:
         sql.SQL("({}, {}, {})").format(
             sql.Literal(str(rule.state)),
             sql.Literal(str(rule.part)),
-            int(MEASURE_BY_SEGMENT_KIND[rule.kind]),
+            int(DURATION_KIND_BY_SEGMENT[rule.kind]),
         )
         for rule in SEGMENT_RULES
     )
     parts = {
         "rules": rules,
-        **{kind.name.lower(): int(measure) for kind, measure in MEASURE_BY_SEGMENT_KIND.items()},
-        "waits": _case_branches_sql(MEASURE_BY_WAIT_REASON.items(), DurationKind.WAITING),
+        **{kind.name.lower(): int(measure) for kind, measure in DURATION_KIND_BY_SEGMENT.items()},
+        "waits": _case_branches_sql(DURATION_KIND_BY_WAIT_REASON.items(), DurationKind.WAITING),
         "reasons": _case_branches_sql(
             figures.CELL_BY_DLQ_REASON.items(), figures.OTHER_DLQ_REASON_CELL
         ),

@@ -11,7 +11,7 @@ from uuid import UUID
 from psycopg import Connection, sql
 
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.stats.figures import MINUTE, DurationKind, TimeWindow, floor
+from fencepost.stats.figures import MINUTE, DurationKind, TimeWindow, round_down_to_period
 from fencepost.stats.trends import MAX_BACKLOG_COUNTED, TREND_WINDOW, BacklogTrend
 from fencepost.store.lists import (
     fetch_all,
@@ -57,7 +57,7 @@ def read_backlog_trend(
     if not size:
         return BacklogTrend(0)
     now = read_database_time(conn)
-    window = TimeWindow(floor(now - TREND_WINDOW, MINUTE), now)
+    window = TimeWindow(round_down_to_period(now - TREND_WINDOW, MINUTE), now)
     recent_figures = read_figures(conn, window, sub, of=(DurationKind.PARKED,), tenant=tenant)
     return BacklogTrend.of(
         min(size, MAX_BACKLOG_COUNTED + 1),
@@ -66,7 +66,7 @@ def read_backlog_trend(
     )
 
 
-def list_overdue(
+def list_overdue_deliveries(
     conn: Connection[Any],
     sub: UUID | None = None,
     *,
@@ -92,7 +92,9 @@ def list_overdue(
     return fetch_all(conn, OverdueDelivery, query, params)
 
 
-def merge_overdue(parts: Sequence[Sequence[OverdueDelivery]]) -> Sequence[OverdueDelivery]:
+def merge_overdue_deliveries(
+    parts: Sequence[Sequence[OverdueDelivery]],
+) -> Sequence[OverdueDelivery]:
     """Merge the nodes' overdue deliveries, listing one that is moving between nodes only once."""
     rows = {row.id: row for part in parts for row in part}
     return sorted(rows.values(), key=lambda row: (row.next_attempt_at, row.id))

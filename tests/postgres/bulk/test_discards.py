@@ -19,7 +19,7 @@ from fencepost.store.history import deliveries
 from fencepost.store.history.audit import list_actions
 from fencepost.store.history.deliveries import get_delivery, read_trail
 from fencepost.store.sending import bulk
-from fencepost.worker.bulk import IDLE_POLL_SECONDS, DiscardStep
+from fencepost.worker.bulk import IDLE_POLL_SECONDS, BulkDiscardStep
 from fencepost.worker.loop import StepConnection
 from support.factories import make_deliveries, make_subscription, pass_time, trail
 from support.moves import acting_as, bury, deliver, fail, replay_during
@@ -34,9 +34,9 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 
 
 @pytest.fixture
-def step(db_url: str) -> Iterator[DiscardStep]:
+def step(db_url: str) -> Iterator[BulkDiscardStep]:
     link = StepConnection(db_url, name="test discard")
-    yield DiscardStep(link)
+    yield BulkDiscardStep(link)
     link.close()
 
 
@@ -52,12 +52,12 @@ def draft(db: Connection[Any], **params: list[str]) -> Discard:
 
 def start(db: Connection[Any], found: Discard, **more: Any) -> Discard:
     with acting_as(db, "dashboard"):
-        started = bulk.start(db, Discard, found.id, actor=EVE, **more)
+        started = bulk.start_action(db, Discard, found.id, actor=EVE, **more)
     db.commit()
     return started
 
 
-def finish(db: Connection[Any], step: DiscardStep, found: Discard) -> Discard:
+def finish(db: Connection[Any], step: BulkDiscardStep, found: Discard) -> Discard:
     now = found
     for _ in range(50):
         step()
@@ -85,9 +85,9 @@ def test_a_draft_counts_exactly_and_touches_nothing(db: Connection[Any]) -> None
 
 
 def test_what_was_counted_is_given_up_and_nothing_else(
-    db: Connection[Any], step: DiscardStep, monkeypatch: pytest.MonkeyPatch
+    db: Connection[Any], step: BulkDiscardStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bulk.discard_batch, "__defaults__", (2,))
+    monkeypatch.setattr(bulk.run_discard_batch, "__defaults__", (2,))
     other, sub = make_subscription(db), make_subscription(db)
     bury(db, others := make_deliveries(db, other, 3))
     bury(db, mine := make_deliveries(db, sub, 5))
@@ -112,7 +112,9 @@ def test_what_was_counted_is_given_up_and_nothing_else(
     assert step() == IDLE_POLL_SECONDS
 
 
-def test_it_passes_over_what_moved_since_the_draft(db: Connection[Any], step: DiscardStep) -> None:
+def test_it_passes_over_what_moved_since_the_draft(
+    db: Connection[Any], step: BulkDiscardStep
+) -> None:
     bury(db, made := make_deliveries(db, make_subscription(db), 3))
     found = draft(db)
     deliveries.replay_delivery(db, made[0], actor=DANA)
@@ -126,7 +128,7 @@ def test_it_passes_over_what_moved_since_the_draft(db: Connection[Any], step: Di
 
 
 def test_a_row_that_moves_while_its_batch_runs_is_skipped(
-    db: Connection[Any], superuser_url: str, step: DiscardStep
+    db: Connection[Any], superuser_url: str, step: BulkDiscardStep
 ) -> None:
     bury(db, dead := sorted(make_deliveries(db, make_subscription(db), 3)))
     found = draft(db)
@@ -137,7 +139,7 @@ def test_a_row_that_moves_while_its_batch_runs_is_skipped(
     assert get_delivery(db, dead[1]).current_state is State.RETRIED
 
 
-def test_it_may_name_waiting_states(db: Connection[Any], step: DiscardStep) -> None:
+def test_it_may_name_waiting_states(db: Connection[Any], step: BulkDiscardStep) -> None:
     sub = make_subscription(db)
     fail(db, made := make_deliveries(db, sub, 2))
     waiting = make_deliveries(db, sub)
@@ -154,25 +156,25 @@ def test_a_start_needs_a_reason_the_number_and_a_young_draft(db: Connection[Any]
     with db.transaction():
         found = bulk.draft_discard(db, DeliveryFilter(), actor=DANA)
     with pytest.raises(InvalidInputError) as caught:
-        bulk.start(db, Discard, found.id, actor=EVE)
+        bulk.start_action(db, Discard, found.id, actor=EVE)
     assert caught.value.field == "reason"
     with pytest.raises(InvalidInputError) as caught:
-        bulk.start(db, Discard, found.id, actor=EVE, reason="obsolete", confirm=3)
+        bulk.start_action(db, Discard, found.id, actor=EVE, reason="obsolete", confirm=3)
     assert caught.value.field == "confirm"
     with pytest.raises(NotFoundError):
-        bulk.start(db, Discard, uuid4(), actor=EVE)
+        bulk.start_action(db, Discard, uuid4(), actor=EVE)
     pass_time(db, 15 * 60)
     with pytest.raises(ConflictError, match="expired"):
-        bulk.start(db, Discard, found.id, actor=EVE, reason="late")
+        bulk.start_action(db, Discard, found.id, actor=EVE, reason="late")
 
 
-def test_started_twice_it_is_one_discard(db: Connection[Any], step: DiscardStep) -> None:
+def test_started_twice_it_is_one_discard(db: Connection[Any], step: BulkDiscardStep) -> None:
     bury(db, (made := make_deliveries(db, make_subscription(db))))
     found = draft(db)
     first = start(db, found)
     assert start(db, found) == first
     with pytest.raises(ConflictError, match="RUNNING"):
-        bulk.start(db, Discard, found.id, actor=EVE, reason="another")
+        bulk.start_action(db, Discard, found.id, actor=EVE, reason="another")
     db.rollback()
     finish(db, step, found)
     assert start(db, found).state == "DONE"
@@ -180,9 +182,9 @@ def test_started_twice_it_is_one_discard(db: Connection[Any], step: DiscardStep)
 
 
 def test_a_cancel_ends_it_between_two_batches(
-    db: Connection[Any], step: DiscardStep, monkeypatch: pytest.MonkeyPatch
+    db: Connection[Any], step: BulkDiscardStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bulk.discard_batch, "__defaults__", (2,))
+    monkeypatch.setattr(bulk.run_discard_batch, "__defaults__", (2,))
     bury(db, dead := make_deliveries(db, make_subscription(db), 6))
     found = draft(db)
     start(db, found)
@@ -194,14 +196,14 @@ def test_a_cancel_ends_it_between_two_batches(
     now = bulk.pause_resume_or_cancel(db, Discard, found.id, "cancel", actor=DANA)
     assert (now.state, now.discarded, now.remaining) == ("CANCELLED", 2, 4)
     with pytest.raises(ConflictError, match="not running"), db.transaction():
-        bulk.discard_batch(db, found)
+        bulk.run_discard_batch(db, found)
     assert [get_delivery(db, one).discarded_at is None for one in sorted(dead)].count(True) == 4
     with pytest.raises(ConflictError, match=r"(?i)cancelled"):
-        bulk.start(db, Discard, found.id, actor=EVE)
+        bulk.start_action(db, Discard, found.id, actor=EVE)
 
 
 def test_one_that_cannot_go_on_fails_and_is_in_nobodys_way(
-    db: Connection[Any], step: DiscardStep
+    db: Connection[Any], step: BulkDiscardStep
 ) -> None:
     bury(db, make_deliveries(db, make_subscription(db)))
     broken, sound = draft(db), draft(db)
@@ -217,7 +219,7 @@ def test_one_that_cannot_go_on_fails_and_is_in_nobodys_way(
 
 
 def test_two_workers_never_make_the_same_batch(
-    db: Connection[Any], superuser_url: str, step: DiscardStep
+    db: Connection[Any], superuser_url: str, step: BulkDiscardStep
 ) -> None:
     bury(db, make_deliveries(db, make_subscription(db), 3))
     found = draft(db)

@@ -16,9 +16,9 @@ from fencepost.shapes.convert import replay_json
 from fencepost.store.history import deliveries
 from fencepost.store.history.audit import list_actions
 from fencepost.store.sending import bulk
-from fencepost.store.sending.leases import reap_expired
+from fencepost.store.sending.leases import reclaim_expired_leases
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
-from fencepost.worker.bulk import ReplayStep
+from fencepost.worker.bulk import BulkReplayStep
 from support.factories import make_deliveries, make_subscription, stop_time
 from support.moves import DANA, attempt, bury, deliver, draft, fail, finish, lease, make_due, start
 
@@ -29,7 +29,9 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
         yield conn
 
 
-def test_outcomes_are_counted_as_they_come(db: Connection[Any], replay_step: ReplayStep) -> None:
+def test_outcomes_are_counted_as_they_come(
+    db: Connection[Any], replay_step: BulkReplayStep
+) -> None:
     bury(db, dead := sorted(make_deliveries(db, make_subscription(db), 6)))
     found = draft(db)
     start(db, found)
@@ -65,7 +67,7 @@ def test_outcomes_are_counted_as_they_come(db: Connection[Any], replay_step: Rep
 
 
 def test_one_that_another_replay_takes_over_is_that_ones(
-    db: Connection[Any], replay_step: ReplayStep
+    db: Connection[Any], replay_step: BulkReplayStep
 ) -> None:
     bury(db, dead := make_deliveries(db, make_subscription(db), 3))
     first = draft(db)
@@ -86,7 +88,9 @@ def test_one_that_another_replay_takes_over_is_that_ones(
     assert (after.delivered, after.passed_on, after.in_flight) == (2, 0, 0)
 
 
-def test_what_is_not_an_answer_is_no_failure(db: Connection[Any], replay_step: ReplayStep) -> None:
+def test_what_is_not_an_answer_is_no_failure(
+    db: Connection[Any], replay_step: BulkReplayStep
+) -> None:
     """A lease that ran out, and a delivery given back, say nothing of the receiver."""
     bury(db, dead := make_deliveries(db, make_subscription(db), 2))
     found = draft(db)
@@ -100,7 +104,7 @@ def test_what_is_not_an_answer_is_no_failure(db: Connection[Any], replay_step: R
     )
     attempt(db, make_due(db, dead))
     db.execute("UPDATE webhook_deliveries SET lease_expires_at = now() WHERE worker_id IS NOT NULL")
-    assert len(reap_expired(db, worker_id="w-2")) == 2
+    assert len(reclaim_expired_leases(db, worker_id="w-2")) == 2
     db.commit()
     replay_step()
     now = bulk.get_action(db, Replay, found.id)
@@ -108,7 +112,7 @@ def test_what_is_not_an_answer_is_no_failure(db: Connection[Any], replay_step: R
 
 
 def test_it_pauses_itself_when_most_of_its_last_attempts_failed(
-    db: Connection[Any], replay_step: ReplayStep
+    db: Connection[Any], replay_step: BulkReplayStep
 ) -> None:
     bury(db, dead := sorted(make_deliveries(db, make_subscription(db), 120)))
     found = draft(db)

@@ -16,7 +16,7 @@ from fencepost.models import Replay
 from fencepost.store.history import audit
 from fencepost.store.history.audit import list_actions
 from fencepost.store.sending import bulk
-from fencepost.worker.bulk import IDLE_POLL_SECONDS, ReplayStep
+from fencepost.worker.bulk import IDLE_POLL_SECONDS, BulkReplayStep
 from fencepost.worker.loop import StepConnection
 from support.factories import make_deliveries, make_subscription, stop_time, trail
 from support.moves import DANA, EVE, acting_as, bury, draft, finish, make_step, start, states
@@ -28,7 +28,7 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
         yield conn
 
 
-def test_started_twice_it_is_one_replay(db: Connection[Any], replay_step: ReplayStep) -> None:
+def test_started_twice_it_is_one_replay(db: Connection[Any], replay_step: BulkReplayStep) -> None:
     bury(db, made := make_deliveries(db, make_subscription(db)))
     found = draft(db)
     first = start(db, found, rate=5.0)
@@ -45,7 +45,7 @@ def test_started_twice_it_is_one_replay(db: Connection[Any], replay_step: Replay
 
 
 def test_it_keeps_its_pace_across_workers_and_pauses(
-    db: Connection[Any], replay_step: ReplayStep, db_url: str
+    db: Connection[Any], replay_step: BulkReplayStep, db_url: str
 ) -> None:
     bury(db, make_deliveries(db, make_subscription(db), 7))
     db.execute(
@@ -88,7 +88,7 @@ def test_it_keeps_its_pace_across_workers_and_pauses(
 
 
 def test_the_rate_is_that_of_each_subscription(
-    db: Connection[Any], replay_step: ReplayStep
+    db: Connection[Any], replay_step: BulkReplayStep
 ) -> None:
     subs = [make_subscription(db) for _ in range(3)]
     for sub in subs:
@@ -105,9 +105,9 @@ def test_the_rate_is_that_of_each_subscription(
 
 
 def test_it_pauses_resumes_and_is_cancelled(
-    db: Connection[Any], replay_step: ReplayStep, monkeypatch: pytest.MonkeyPatch
+    db: Connection[Any], replay_step: BulkReplayStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bulk, "MAX_BATCH_SIZE", 2)
+    monkeypatch.setattr(bulk, "MAX_REPLAY_BATCH_SIZE", 2)
     bury(db, dead := make_deliveries(db, make_subscription(db), 6))
     found = draft(db)
     start(db, found)
@@ -145,9 +145,9 @@ def test_it_pauses_resumes_and_is_cancelled(
 
 
 def test_several_take_turns(
-    db: Connection[Any], replay_step: ReplayStep, monkeypatch: pytest.MonkeyPatch
+    db: Connection[Any], replay_step: BulkReplayStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bulk, "MAX_BATCH_SIZE", 1)
+    monkeypatch.setattr(bulk, "MAX_REPLAY_BATCH_SIZE", 1)
     subs = [make_subscription(db), make_subscription(db)]
     for sub in subs:
         bury(db, make_deliveries(db, sub, 3))
@@ -170,7 +170,7 @@ def test_two_workers_never_make_the_same_batch(db: Connection[Any], superuser_ur
 
 
 def test_one_that_cannot_go_on_fails_and_is_in_nobodys_way(
-    db: Connection[Any], replay_step: ReplayStep
+    db: Connection[Any], replay_step: BulkReplayStep
 ) -> None:
     bury(db, made := make_deliveries(db, make_subscription(db)))
     broken, sound = draft(db), draft(db)
@@ -185,5 +185,5 @@ def test_one_that_cannot_go_on_fails_and_is_in_nobodys_way(
     assert trail(db, made[0]).count("REPLAYED") == 1
 
 
-def test_nothing_to_do_is_waited_for(replay_step: ReplayStep) -> None:
+def test_nothing_to_do_is_waited_for(replay_step: BulkReplayStep) -> None:
     assert replay_step() == IDLE_POLL_SECONDS

@@ -15,7 +15,7 @@ from fencepost.models import Replay
 from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import get_delivery, list_deliveries, read_trail
 from fencepost.store.sending import bulk
-from fencepost.worker.bulk import ReplayStep
+from fencepost.worker.bulk import BulkReplayStep
 from support.factories import make_deliveries, make_subscription, trail
 from support.moves import (
     DANA,
@@ -39,9 +39,9 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 
 
 def test_all_that_match_are_sent_again_and_nothing_else(
-    db: Connection[Any], replay_step: ReplayStep, monkeypatch: pytest.MonkeyPatch
+    db: Connection[Any], replay_step: BulkReplayStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bulk, "MAX_BATCH_SIZE", 3)
+    monkeypatch.setattr(bulk, "MAX_REPLAY_BATCH_SIZE", 3)
     sub, other = make_subscription(db), make_subscription(db)
     dead = make_deliveries(db, sub, 10)
     bury(db, dead)
@@ -70,12 +70,12 @@ def test_all_that_match_are_sent_again_and_nothing_else(
 @pytest.mark.parametrize("state", ["dlq", "delivered"])
 def test_it_goes_in_order(
     db: Connection[Any],
-    replay_step: ReplayStep,
+    replay_step: BulkReplayStep,
     monkeypatch: pytest.MonkeyPatch,
     state: str,
     newest_first: bool,  # noqa: FBT001
 ) -> None:
-    monkeypatch.setattr(bulk, "MAX_BATCH_SIZE", 4)
+    monkeypatch.setattr(bulk, "MAX_REPLAY_BATCH_SIZE", 4)
     made = sorted(make_deliveries(db, make_subscription(db), 10))
     if state == "delivered":
         deliver(db, made)
@@ -91,7 +91,7 @@ def test_it_goes_in_order(
 
 
 def test_rows_that_left_their_state_are_skipped_and_later_ones_left_alone(
-    db: Connection[Any], replay_step: ReplayStep
+    db: Connection[Any], replay_step: BulkReplayStep
 ) -> None:
     sub = make_subscription(db)
     bury(db, dead := make_deliveries(db, sub, 5))
@@ -109,7 +109,7 @@ def test_rows_that_left_their_state_are_skipped_and_later_ones_left_alone(
 
 
 def test_a_move_that_commits_after_the_draft_is_not_in_it(
-    db: Connection[Any], superuser_url: str, replay_step: ReplayStep
+    db: Connection[Any], superuser_url: str, replay_step: BulkReplayStep
 ) -> None:
     sub = make_subscription(db)
     bury(db, sound := make_deliveries(db, sub))
@@ -126,7 +126,7 @@ def test_a_move_that_commits_after_the_draft_is_not_in_it(
 
 
 def test_ids_from_a_dump_of_another_cluster_are_told_from_those_given_here(
-    db: Connection[Any], replay_step: ReplayStep
+    db: Connection[Any], replay_step: BulkReplayStep
 ) -> None:
     """Those from the dump may be higher."""
     bury(db, dead := sorted(make_deliveries(db, make_subscription(db), 4)))
@@ -151,7 +151,7 @@ def test_ids_from_a_dump_of_another_cluster_are_told_from_those_given_here(
 
 
 def test_a_row_that_moves_while_its_batch_runs_is_skipped(
-    db: Connection[Any], superuser_url: str, replay_step: ReplayStep
+    db: Connection[Any], superuser_url: str, replay_step: BulkReplayStep
 ) -> None:
     bury(db, dead := sorted(make_deliveries(db, make_subscription(db), 3)))
     found = draft(db)
@@ -164,7 +164,7 @@ def test_a_row_that_moves_while_its_batch_runs_is_skipped(
 
 
 def test_waiting_and_delivered_ones_are_sent_when_asked_for(
-    db: Connection[Any], replay_step: ReplayStep
+    db: Connection[Any], replay_step: BulkReplayStep
 ) -> None:
     sub = make_subscription(db)
     fail(db, waiting := make_deliveries(db, sub, 2))
@@ -177,9 +177,9 @@ def test_waiting_and_delivered_ones_are_sent_when_asked_for(
 
 
 def test_a_stretch_where_few_are_meant_is_looked_at_in_bounded_batches(
-    db: Connection[Any], replay_step: ReplayStep, monkeypatch: pytest.MonkeyPatch
+    db: Connection[Any], replay_step: BulkReplayStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bulk, "MAX_BATCH_SIZE", 4)
+    monkeypatch.setattr(bulk, "MAX_REPLAY_BATCH_SIZE", 4)
     made = sorted(make_deliveries(db, make_subscription(db), 11))
     bury(db, made)
     db.execute("UPDATE webhook_deliveries SET last_status = 500 WHERE id = %s", (made[9],))

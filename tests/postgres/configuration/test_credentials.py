@@ -10,9 +10,9 @@ from cryptography.hazmat.primitives import serialization
 from fencepost.errors import InvalidInputError
 from fencepost.store.configuration import subscriptions
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.credentials import MASK
+from fencepost.subscriptions.credentials import MASKED_VALUE
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.spec import read_change, read_spec
+from fencepost.subscriptions.spec import parse_subscription_change, parse_subscription_spec
 
 RULES = EndpointRules(allow_http=True)
 OAUTH2 = {
@@ -47,7 +47,7 @@ def with_password(pem):
 
 
 def spec(rules=RULES, **fields):
-    return read_spec({"name": "a", "url": "https://example.com/", **fields}, rules)
+    return parse_subscription_spec({"name": "a", "url": "https://example.com/", **fields}, rules)
 
 
 @pytest.fixture
@@ -60,7 +60,9 @@ def add(db, endpoint_keyring):
 @pytest.fixture
 def edit(db, endpoint_keyring):
     def change(sub, **fields):
-        wanted = read_change(fields, subscriptions.lock_subscription(db, sub.id), RULES)
+        wanted = parse_subscription_change(
+            fields, subscriptions.lock_subscription(db, sub.id), RULES
+        )
         subscriptions.update_subscription(db, endpoint_keyring, sub.id, wanted, actor="dana")
         return subscriptions.read_secrets(db, endpoint_keyring, sub.id)
 
@@ -101,14 +103,14 @@ def test_a_certificate_is_read_as_people_save_it():
     ("fields", "message"),
     [
         ({"oauth2": OAUTH2 | {"client_secret": ""}}, "client_secret is missing"),
-        ({"oauth2": OAUTH2 | {"client_secret": MASK}}, "client_secret is missing"),
+        ({"oauth2": OAUTH2 | {"client_secret": MASKED_VALUE}}, "client_secret is missing"),
         ({"oauth2": OAUTH2 | {"token_url": "https://10.0.0.1/"}}, "token_url: "),
         ({"oauth2": OAUTH2 | {"client_auth": "jwt"}}, "basic or body"),
         ({"oauth2": OAUTH2 | {"scopes": "a"}}, "did you mean scope?"),
         ({"oauth2": OAUTH2, "headers": {"authorization": "x"}}, "remove the other use"),
         ({"client_certificate": CERTIFICATE, "url": "http://example.com/"}, "needs an https URL"),
         ({"deadline_seconds": 301}, "from 0.1 to 300"),
-        ({"deadline_seconds": 31, "rules": RULES.for_customers()}, "from 0.1 to 30$"),
+        ({"deadline_seconds": 31, "rules": RULES.with_customer_safe_errors()}, "from 0.1 to 30$"),
         ({"user_agent": "Käse"}, "printable ASCII"),
         ({"success_statuses": [409], "retry_statuses": [409]}, "as a failure too"),
         ({"signature_scheme": "ed25519", "secret": signing.generate_secret()}, "whsk_"),
@@ -122,7 +124,7 @@ def test_other_options_are_checked_without_quoting_a_secret(fields, message):
 
 def test_credentials_are_sealed_kept_through_edits_and_removed(db, add, edit):
     sub, _ = add(oauth2=OAUTH2, client_certificate=CERTIFICATE)
-    assert sub.oauth2["client_secret"] == MASK
+    assert sub.oauth2["client_secret"] == MASKED_VALUE
     assert sub.certificate_subject.startswith("CN=fencepost")
     stored = edit(sub, name="b")
     assert edit(sub, oauth2=sub.oauth2) == stored

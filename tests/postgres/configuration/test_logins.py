@@ -232,18 +232,18 @@ def test_logging_out_ends_one_session_and_is_logged_once(db: Connection[Any]) ->
 @pytest.mark.parametrize("token", ["", "garbage", "\0", "\ud800", "x" * 5000])
 def test_a_made_up_session_is_nobodys(db: Connection[Any], token: str) -> None:
     assert logins.read_session(db, token) is None
-    assert logins.use_login_link(db, token) == logins.LoginResult()
+    assert logins.redeem_login_link(db, token) == logins.LoginResult()
 
 
 def test_a_login_link_is_good_once_and_not_for_long(db: Connection[Any]) -> None:
     user = add(db)
     older, link = (logins.make_login_link(db, user.id) for _ in range(2))
-    assert logins.use_login_link(db, older).user is None
-    assert logins.use_login_link(db, link).user == user
-    assert logins.use_login_link(db, link).user is None
+    assert logins.redeem_login_link(db, older).user is None
+    assert logins.redeem_login_link(db, link).user == user
+    assert logins.redeem_login_link(db, link).user is None
     late = logins.make_login_link(db, user.id, life=timedelta(minutes=5))
     wait(db, 301)
-    assert logins.use_login_link(db, late).user is None
+    assert logins.redeem_login_link(db, late).user is None
 
 
 def test_what_has_expired_is_dropped_at_the_next_login(db: Connection[Any]) -> None:

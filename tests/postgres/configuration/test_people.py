@@ -103,7 +103,7 @@ def test_a_change_of_a_user_logs_them_out_and_is_logged(db: Connection[Any], act
     CHANGES[action](db, user)
     assert logins.read_session(db, theirs) is None
     assert logins.read_session(db, not_theirs) == other
-    assert logins.use_login_link(db, link) == logins.LoginResult()
+    assert logins.redeem_login_link(db, link) == logins.LoginResult()
     logged = next(row for row in list_actions(db).rows if row.action == action)
     assert (logged.actor, logged.target) == (ACTOR, str(user.id))
     assert "argon2" not in str(logged)
@@ -128,7 +128,7 @@ def test_a_reset_password_is_chosen_anew_by_a_link(db: Connection[Any]) -> None:
     user = add(db)
     _, link = accounts.reset_password(db, user.id, hash_password(NEW_PASSWORD), actor=ACTOR)
     assert log_in(db, "dana").user is None
-    entered = logins.use_login_link(db, link)
+    entered = logins.redeem_login_link(db, link)
     assert entered.user == user
     assert [one.by_link for one in logins.list_sessions(db, user.id)] == [True]
     add(db, "root")

@@ -23,9 +23,9 @@ from fencepost.store.publishing.publish import publish_test_event
 from fencepost.store.sending.fanout import fan_out, read_outbox
 from fencepost.store.sending.leases import SealedEndpoint, read_endpoints
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.credentials import MASK
+from fencepost.subscriptions.credentials import MASKED_VALUE
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.spec import read_change, read_spec
+from fencepost.subscriptions.spec import parse_subscription_change, parse_subscription_spec
 from support.factories import make_subscription, pass_time
 from support.moves import acting_as
 
@@ -42,7 +42,7 @@ def db(superuser: Connection[Any]) -> Iterator[Connection[Any]]:
 @pytest.fixture
 def add(db: Connection[Any], endpoint_keyring: Keyring) -> Callable[..., tuple[Subscription, str]]:
     def make(**fields: object) -> tuple[Subscription, str]:
-        spec = read_spec({"name": "orders", "url": URL, **fields}, EndpointRules())
+        spec = parse_subscription_spec({"name": "orders", "url": URL, **fields}, EndpointRules())
         return subscriptions.add_subscription(db, endpoint_keyring, spec, actor=ACTOR)
 
     return make
@@ -56,7 +56,7 @@ def sealed(db: Connection[Any], subscription_id: UUID) -> SealedEndpoint:
 def valid_secrets(db: Connection[Any], keyring: Keyring, subscription_id: UUID) -> list[str]:
     found = sealed(db, subscription_id)
     return [
-        keyring.open(
+        keyring.unseal(
             blob, context=("signing-secret", str(subscription_id), str(secret_id))
         ).decode()
         for secret_id, blob in zip(found.secret_ids, found.secrets_sealed, strict=True)
@@ -82,10 +82,10 @@ def test_what_is_secret_is_sealed_for_its_own_row(
     found, secret = add(headers={"X-Token": "also-secret"})
     assert secret.startswith("whsec_")
     stored = sealed(db, found.id)
-    opened = endpoint_keyring.open(stored.endpoint_sealed, context=("endpoint", str(found.id)))
+    opened = endpoint_keyring.unseal(stored.endpoint_sealed, context=("endpoint", str(found.id)))
     assert opened.decode() == URL
     assert stored.headers_sealed is not None
-    headers = endpoint_keyring.open(stored.headers_sealed, context=("headers", str(found.id)))
+    headers = endpoint_keyring.unseal(stored.headers_sealed, context=("headers", str(found.id)))
     assert json.loads(headers) == {"X-Token": "also-secret"}
     assert valid_secrets(db, endpoint_keyring, found.id) == [secret]
     assert found.endpoint_origin == "https://example.com"
@@ -128,7 +128,7 @@ def patch(
     db: Connection[Any], keyring: Keyring, subscription_id: UUID, **fields: object
 ) -> Subscription:
     current = subscriptions.lock_subscription(db, subscription_id)
-    change = read_change(fields, current, EndpointRules())
+    change = parse_subscription_change(fields, current, EndpointRules())
     return subscriptions.update_subscription(db, keyring, current.id, change, actor=ACTOR)
 
 
@@ -159,7 +159,7 @@ def test_url_and_headers_are_replaced_as_a_whole(
     )
     assert (changed.endpoint_masked, changed.header_names) == ("https://example.org/x", ("X-C",))
     stored = sealed(db, found.id)
-    opened = endpoint_keyring.open(stored.endpoint_sealed, context=("endpoint", str(found.id)))
+    opened = endpoint_keyring.unseal(stored.endpoint_sealed, context=("endpoint", str(found.id)))
     assert opened == b"https://example.org/x"
     cleared = patch(db, endpoint_keyring, found.id, headers={})
     assert cleared.header_names == ()
@@ -176,7 +176,7 @@ def test_a_header_that_comes_back_masked_keeps_its_value(
     changed = patch(db, endpoint_keyring, found.id, headers=shown)
     assert changed.header_names == ("X-Token", "X-Team")
     stored = sealed(db, found.id).headers_sealed or b""
-    opened = endpoint_keyring.open(stored, context=("headers", str(found.id)))
+    opened = endpoint_keyring.unseal(stored, context=("headers", str(found.id)))
     assert json.loads(opened) == {"X-Token": "hunter2", "X-Team": "billing"}
 
 
@@ -185,7 +185,9 @@ def test_kept_headers_count_towards_the_limit(
 ) -> None:
     found, _ = add(headers={"X-Token": "x" * 4000})
     with pytest.raises(InvalidInputError, match="together longer"):
-        patch(db, endpoint_keyring, found.id, headers={"X-Token": MASK, "X-Team": "y" * 100})
+        patch(
+            db, endpoint_keyring, found.id, headers={"X-Token": MASKED_VALUE, "X-Team": "y" * 100}
+        )
 
 
 def test_a_scheme_that_the_secret_cannot_sign_in_is_refused(
@@ -405,7 +407,7 @@ def test_only_a_subscription_that_is_there_is_tested(db: Connection[Any], keyrin
 
 
 def test_a_change_needs_a_transaction(db_url: str, endpoint_keyring: Keyring) -> None:
-    spec = read_spec({"name": "a", "url": "https://example.com/"}, EndpointRules())
+    spec = parse_subscription_spec({"name": "a", "url": "https://example.com/"}, EndpointRules())
     with psycopg.connect(db_url, autocommit=True) as conn:
         with pytest.raises(NotInTransactionError):
             subscriptions.add_subscription(conn, endpoint_keyring, spec, actor=ACTOR)

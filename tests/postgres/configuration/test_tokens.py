@@ -20,7 +20,7 @@ pytestmark = pytest.mark.usefixtures("dashboards_rights")
 def test_a_token_is_known_by_its_text_alone(db: Connection[Any]) -> None:
     made, text = accounts.create_token(db, "ci", role="operator", actor=ACTOR)
     assert len(text) == len("fp_") + 32 + 1 + 43
-    found = accounts.read_token(db, text)
+    found = accounts.authenticate_token(db, text)
     assert found is not None
     assert (found.id, found.name, found.role) == (made.id, "ci", "operator")
     assert text[-43:] not in str(db.execute("SELECT * FROM webhook_api_tokens").fetchall())
@@ -30,17 +30,17 @@ def test_a_token_is_known_by_its_text_alone(db: Connection[Any]) -> None:
         "", "fp_", text[:-1], text + "x", text.upper(), f"fp_{other.id.hex}_{text[-43:]}",
         "Bearer " + text, text.replace("_", "-"), "fp_" + "0" * 32 + "_" + "A" * 43, "\0" * 79,
     ):  # fmt: skip
-        assert accounts.read_token(db, wrong) is None, wrong
+        assert accounts.authenticate_token(db, wrong) is None, wrong
 
 
 def test_a_token_expires_and_is_revoked(db: Connection[Any]) -> None:
     made, text = accounts.create_token(db, "ci", role="viewer", life=timedelta(days=1), actor=ACTOR)
     assert made.expires_at is not None
     wait(db, 86_400 + 1)
-    assert accounts.read_token(db, text) is None
+    assert accounts.authenticate_token(db, text) is None
     forever, text = accounts.create_token(db, "ci", role="viewer", actor=ACTOR)
     assert accounts.revoke_token(db, forever.id, actor=ACTOR).revoked_at is not None
-    assert accounts.read_token(db, text) is None
+    assert accounts.authenticate_token(db, text) is None
     for unknown in (forever.id, uuid4()):
         with pytest.raises(NotFoundError):
             accounts.revoke_token(db, unknown, actor=ACTOR)
@@ -51,7 +51,7 @@ def test_its_use_is_written_once_a_minute(db: Connection[Any]) -> None:
     _, text = accounts.create_token(db, "ci", role="viewer", actor=ACTOR)
 
     def used() -> object:
-        accounts.read_token(db, text)
+        accounts.authenticate_token(db, text)
         return accounts.list_tokens(db)[0].last_used_at
 
     first = used()
@@ -82,7 +82,7 @@ def test_a_bad_token_is_refused(db: Connection[Any], field: str, fields: dict[st
 def test_a_token_can_be_for_a_part_of_the_api(db: Connection[Any]) -> None:
     wanted = ["metrics", "events", "events"]
     _, text = accounts.create_token(db, "shop", role="operator", scopes=wanted, actor=ACTOR)
-    found = accounts.read_token(db, text)
+    found = accounts.authenticate_token(db, text)
     assert found is not None
     assert found.scopes == ["events", "metrics"]
     (logged,) = list_actions(db).rows

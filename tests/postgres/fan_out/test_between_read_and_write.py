@@ -11,9 +11,9 @@ from fencepost.publish import Producer, publish
 from fencepost.store.history.deliveries import search_exact_or_prefix
 from fencepost.store.sending import fanout
 from fencepost.store.sending.refused_rows import read_refused_groups
-from fencepost.worker.fanout import FanOut, IdleWait
+from fencepost.worker.fanout import FanOut, OutboxPollScheduler
 from fencepost.worker.loop import StepConnection
-from fencepost.worker.upkeep import IndexMissedReferencesStep
+from fencepost.worker.upkeep import IndexEventReferencesStep
 from support.factories import make_subscription, pass_time
 from support.invariants import check
 from support.postgres import rows_read
@@ -48,7 +48,7 @@ def worker(link, keyring):
             keyring=keyring,
             worker_id=name,
             on_new=lambda: None,
-            idle_wait=IdleWait(is_listening=lambda: False, clock=lambda: 0.0),
+            idle_wait=OutboxPollScheduler(is_listening=lambda: False, clock=lambda: 0.0),
             direct=write_late,
         )
 
@@ -147,13 +147,13 @@ def test_references_are_found_after_a_restore_has_lost_the_key_of_their_hashes(
 
 
 def test_references_without_their_key_are_indexed_by_a_worker_that_has_it(db, worker, link, tenant):
-    theirs = Keyring.parse(Keyring.generate())
+    theirs = Keyring.parse(Keyring.generate_key_setting())
     with db.transaction():
         event = publish(db, "a.b", {}, tenant=tenant, refs={"order": 1}, producer=Producer(theirs))
     worker("w")()
     assert (len(fanned_out(db)), found(db, theirs, "order:1")) == (1, set())
     pass_time(db, 61)
-    IndexMissedReferencesStep(link(), theirs)()
+    IndexEventReferencesStep(link(), theirs)()
     assert found(db, theirs, "order:1") == {event}
 
 
@@ -167,7 +167,7 @@ def test_plans_from_an_empty_database_read_only_the_batch(db, link, keyring, ten
         )
 
     connection = link()
-    idle_wait = IdleWait(is_listening=lambda: False, clock=lambda: 0.0)
+    idle_wait = OutboxPollScheduler(is_listening=lambda: False, clock=lambda: 0.0)
     step = FanOut(
         connection, keyring=keyring, worker_id="w", on_new=lambda: None, idle_wait=idle_wait
     )

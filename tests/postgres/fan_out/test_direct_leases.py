@@ -125,7 +125,7 @@ def test_tenants_share_the_slots_and_keep_to_their_room(conn, send, limits, leas
 def test_a_batch_with_too_many_deliveries_to_lease_is_untouched(
     conn, send, monkeypatch, maximum, outcome
 ):
-    monkeypatch.setattr(fanout, "MAX_DELIVERIES_PER_TENANT", maximum)
+    monkeypatch.setattr(fanout, "TENANT_DELIVERIES_PER_BATCH", maximum)
     make_subscription(conn)
     send(conn, 2)
     rows = [(row, None) for row in fanout.read_outbox(conn, 9)]
@@ -288,7 +288,7 @@ def test_an_outage_between_lease_and_attempt_sends_the_event_once(
             conn.execute("BEGIN")
         end = f"SELECT pg_terminate_backend({conn.info.backend_pid}, 30000)"
     with monkeypatch.context() as patch:
-        patch.setattr(hooks, "reach", lambda moment, _: moment == "claimed" and db.execute(end))
+        patch.setattr(hooks, "run_hook", lambda moment, _: moment == "claimed" and db.execute(end))
         with pytest.raises(DatabaseUnavailableError):
             worker.steps["fanout"]()
     assert len(sent) == 0
@@ -296,7 +296,7 @@ def test_an_outage_between_lease_and_attempt_sends_the_event_once(
         worker.steps[step]()
     deliver(worker)
     assert len(sent) == 1
-    assert worker.in_flight.wait_empty(0)
+    assert worker.in_flight.wait_until_no_leases(0)
     check(db)
 
 
@@ -306,13 +306,13 @@ def test_a_large_fan_out_keeps_no_claim_waiting_and_later_events_are_leased_agai
     db.execute(
         "INSERT INTO webhook_subscriptions (id, name, endpoint_sealed, endpoint_origin,"
         " endpoint_masked) SELECT gen_random_uuid(), n, '', '', '' FROM generate_series(0, %s) n",
-        [fanout.MAX_DELIVERIES_PER_TENANT],
+        [fanout.TENANT_DELIVERIES_PER_BATCH],
     )
     subscribe(db, endpoint_keyring, URL, tenant="acme")
     send(db)
     deliver(worker)
     states = db.execute("SELECT current_state, count(*) FROM webhook_deliveries GROUP BY 1")
-    assert states.fetchall() == [("ENCRYPTED", fanout.MAX_DELIVERIES_PER_TENANT + 1)]
+    assert states.fetchall() == [("ENCRYPTED", fanout.TENANT_DELIVERIES_PER_BATCH + 1)]
     send(db, tenant="nobody")
     deliver(worker)
     send(db, tenant="acme")

@@ -130,12 +130,10 @@ def test_a_filter_decides_who_gets_a_delivery(db, add, send, work, tenant, owner
     assert len(work()) == 4
     met = db.execute("SELECT event_id, subscription_id FROM webhook_deliveries").fetchall()
     assert set(met) == {(large, filtered), (large, plain), (small, plain), (in_clear, plain)}
-    assert [
-        bodies.list_filtered_subscriptions(db, event) for event in (large, small, in_clear)
-    ] == [
+    assert [bodies.list_filter_rejections(db, event) for event in (large, small, in_clear)] == [
         [],
-        [bodies.FilteredSubscription(filtered, "large", "payload.total > 100")],
-        [bodies.FilteredSubscription(filtered, "large", 'event.type.startsWith("invoice.")')],
+        [bodies.FilterRejection(filtered, "large", "payload.total > 100")],
+        [bodies.FilterRejection(filtered, "large", 'event.type.startsWith("invoice.")')],
     ]
     db.execute("UPDATE webhook_subscriptions SET updated_at = now() - interval '1 day'")
     check(db)
@@ -154,19 +152,19 @@ def test_payloads_are_opened_only_where_a_filter_reads_them(add, send, worker, m
     add(tenant="plain"), add(tenant="typed", filter="event.type == 'a'")
     add(tenant="deep", filter=LARGE), add(tenant="deep", filter="has(payload.a)")
     events = [send({"total": 1}, tenant=tenant) for tenant in ("plain", "typed", "deep")]
-    opened, real = [], Keyring.open_payload
+    opened, real = [], Keyring.unseal_payload
 
     def open_payload(ring, blob, **context):
         opened.append(context["event_id"])
         return real(ring, blob, **context)
 
-    monkeypatch.setattr(Keyring, "open_payload", open_payload)
+    monkeypatch.setattr(Keyring, "unseal_payload", open_payload)
     worker.steps["fanout"]()
     assert opened == [events[2], events[0]], "for its filters, and to be sent"
 
 
 def test_without_expressions_no_process_is_started(add, send, work, monkeypatch):
-    monkeypatch.delattr(Sandbox, "run_some")
+    monkeypatch.delattr(Sandbox, "run_within_time_budget")
     add(), send({})
     assert len(work()) == 1
 
@@ -222,7 +220,11 @@ def test_a_filter_holds_back_neither_a_retry_nor_an_event_for_this_subscription(
 
 
 def try_expressions(db, keyring, condition, transform, **options):
-    options = {"event_types": ["*"], "tenant": None, "limit": bodies.DEFAULT_TRIAL_EVENTS} | options
+    options = {
+        "event_types": ["*"],
+        "tenant": None,
+        "limit": bodies.DEFAULT_SAMPLE_EVENTS,
+    } | options
     samples = bodies.read_sample_events(db, keyring, **options)
     return bodies.try_expressions_on_samples(
         samples, SendingOptions(filter=condition, transform=transform), owner=""
@@ -288,7 +290,9 @@ def test_what_changed_while_a_delivery_waited_is_obeyed(db, add, send, work, wor
     elif change == "removal":
         db.execute("UPDATE webhook_subscriptions SET removed_at = now()")
     take(worker, "quick_lane")
-    assert list(worker.in_flight.room(9).shares.values()) == [1]  # so long a wait halves the share
+    assert list(worker.in_flight.available_capacity(9).shares.values()) == [
+        1
+    ]  # so long a wait halves the share
     sent = [request.body for request in work()]
     assert sent == {"transform": [b"[2]"], "none": [b"[1]"]}.get(change, [])
 
@@ -350,10 +354,10 @@ def test_only_the_holder_of_the_lease_stores_a_body(db, add, send, keyring):
         db, worker_id="w", lease=LEASE, room=FreeCapacity(slots=1, share=1)
     ).claimed
     id_, sent = claimed.lease.delivery_id, TransformedBody("text/plain", b"sent")
-    assert bodies.store_bodies(db, keyring, [(claimed, sent)]) == ({id_}, {})
+    assert bodies.store_transformed_bodies(db, keyring, [(claimed, sent)]) == ({id_}, {})
     for stale in ({"fencing_token": 0}, {"worker_id": "other"}):
         late = replace(claimed, lease=claimed.lease._replace(**stale))
-        stored, _ = bodies.store_bodies(
+        stored, _ = bodies.store_transformed_bodies(
             db, keyring, [(late, TransformedBody("text/plain", b"late"))]
         )
         assert not stored
@@ -378,10 +382,10 @@ def test_a_body_is_sealed_rotated_and_erased_with_its_payload(
     event = send({"id": "in_1"})
     (request,) = work()
     assert b"in_1" not in db.execute("SELECT sealed FROM webhook_bodies").fetchone()[0]
-    new = Keyring.generate().replace("key1", "key2", 1)
+    new = Keyring.generate_key_setting().replace("key1", "key2", 1)
     (kind,) = (kind for kind in keys.REWRAPPABLE_DATA_KINDS if kind.name == "transformed bodies")
     both = Keyring.parse(f"{new},{environ()['FENCEPOST_KEYS']}")
-    assert [batch.done for batch in keys.rewrap(db, both, kind)] == [1]
+    assert [batch.done for batch in keys.rewrap_in_batches(db, both, kind)] == [1]
     assert (
         bodies.read_transformed_body(db, Keyring.parse(new), request.lease.delivery_id).data
         == request.body
@@ -411,7 +415,7 @@ def test_expressions_are_tried_on_the_events_that_the_subscription_would_get(db,
 
 
 def test_a_trial_ends_when_its_time_is_spent(db, send, keyring, monkeypatch):
-    monkeypatch.setattr(bodies, "TRIAL_TIMEOUT_SECONDS", 0)
+    monkeypatch.setattr(bodies, "EXPRESSION_TRIAL_SECONDS", 0)
     send({}), send({})
     trials = try_expressions(db, keyring, "true", None)
     assert [trial.outcome for trial in trials] == ["sent", "not_tried"]

@@ -3,7 +3,7 @@
 import psycopg
 import pytest
 
-from fencepost.publish import Producer, publish, publish_own
+from fencepost.publish import Producer, publish, publish_internal_events
 from support.factories import make_subscription
 from support.fan_outs import fan_out_and_lease
 from support.postgres import rows_read
@@ -21,7 +21,7 @@ def test_an_edit_of_event_types_is_not_retroactive(db, keyring, whose, tenant):
     make_subscription(db, tenant=whose, event_type_patterns=["a.%"])
     for pattern, taken in (("a.%", "a"), ("b.x", "b"), ("%", "ab"), ("a.%", "a")):
         db.execute("UPDATE webhook_subscriptions SET event_type_patterns = %s", ([pattern],))
-        publish_own(db, [("fencepost.alert", {})], producer=producer)
+        publish_internal_events(db, [("fencepost.alert", {})], producer=producer)
         for each in "ab":
             event = publish(db, f"{each}.x", {}, tenant=tenant, producer=producer)
             wanted += [event] * (each in taken)

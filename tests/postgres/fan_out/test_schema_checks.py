@@ -19,9 +19,9 @@ from fencepost import (
     connections,
     publish,
 )
-from fencepost.catalogue.json_schemas import compile_schema, find_mismatch
+from fencepost.catalogue.json_schemas import compile_schema, find_schema_violation
 from fencepost.encryption.keyring import Keyring
-from fencepost.publish import NewEvent, Producer, publish_sealed_many
+from fencepost.publish import NewEvent, Producer, publish_event_batch
 from fencepost.store.history.events import get_event, list_schema_findings, read_schema_finding
 from fencepost.store.history.retention import expire_events
 from fencepost.store.publishing.publish import publish_test_event
@@ -51,7 +51,7 @@ def fan_out(db, keyring):
     db.execute("SET ROLE fencepost_worker")
     link = Mock(opened=0, use=lambda: nullcontext(db))
     fanout.FanOut(link, keyring=keyring, worker_id="w", on_new=Mock(), idle_wait=Mock())()
-    check = payload_checks.PayloadChecks(link, keyring=keyring, clock=time.monotonic)
+    check = payload_checks.PayloadSchemaCheckStep(link, keyring=keyring, clock=time.monotonic)
     while check() == 0:
         pass
     check.close()
@@ -99,7 +99,7 @@ def test_a_reference_reads_neither_files_nor_urls(tmp_path):
     ],
 )
 def test_a_finding_has_the_path_and_nothing_of_the_payload(schema, payload, path):
-    found = find_mismatch(compile_schema(schema), payload.encode())
+    found = find_schema_violation(compile_schema(schema), payload.encode())
     assert found.startswith(f"{path}: ")
     assert "4111" not in found
     assert found.isascii()
@@ -125,7 +125,7 @@ def test_one_mismatch_refuses_the_whole_batch(db, producer):
     describe(db, schema=SCHEMA, validation="refuse")
     good = NewEvent(TYPE, GOOD)
     with pytest.raises(PayloadMismatchError, match=r"^event 1002: "):
-        publish_sealed_many(db, [*[good] * 1001, NewEvent(TYPE, BAD), good], producer=producer)
+        publish_event_batch(db, [*[good] * 1001, NewEvent(TYPE, BAD), good], producer=producer)
     assert not db.execute("SELECT FROM webhook_events").rowcount
 
 
@@ -152,8 +152,8 @@ def test_a_stricter_schema_applies_in_five_seconds_and_a_looser_one_at_once(db, 
 def test_a_check_needs_no_round_trip(db, producer, keyring, monkeypatch):
     describe(db, schema=SCHEMA, validation="refuse")
     publish(db, TYPE, GOOD, producer=producer)
-    run = Mock(wraps=connections.join(db))
-    monkeypatch.setattr(connections, "join", Mock(return_value=run))
+    run = Mock(wraps=connections.join_transaction(db))
+    monkeypatch.setattr(connections, "join_transaction", Mock(return_value=run))
     publish(db, TYPE, GOOD, producer=producer)
     assert run.call_count == 1
     run.reset_mock()
@@ -183,14 +183,14 @@ def test_a_noted_event_is_delivered_and_only_checked_types_are_decrypted(db, pro
     describe(db, schema=SCHEMA, validation="note")
     describe(db, "other", schema=SCHEMA)
     events = [NewEvent(TYPE, GOOD), NewEvent(TYPE, BAD), NewEvent("other", BAD)]
-    ids = [each.id for each in publish_sealed_many(db, events, producer=producer)]
+    ids = [each.id for each in publish_event_batch(db, events, producer=producer)]
     watched = Mock(wraps=keyring)
     fan_out(db, watched)
     assert [read_schema_finding(db, id_) for id_ in ids] == [None, FINDING, None]
     assert [(each.event_id, each.message) for each in list_schema_findings(db, TYPE)] == [
         (ids[1], FINDING)
     ]
-    assert watched.open_payload.call_count == 2
+    assert watched.unseal_payload.call_count == 2
     assert db.execute("SELECT FROM webhook_deliveries").rowcount == 3
 
 
@@ -255,7 +255,7 @@ def test_published_types_include_history_and_late_events(db, producer, monkeypat
         factories.pass_time(db, seconds)
         db.execute("SET ROLE fencepost_worker")
         for _ in range(4):
-            rollups.roll_up(db, transactions=16)
+            rollups.roll_up_new_trail_rows(db, transactions=16)
         db.execute("RESET ROLE")
         return dict(db.execute("SELECT * FROM webhook_published_types").fetchall())
 

@@ -20,17 +20,17 @@ from fencepost.stats.figures import (
     CELL_BY_DLQ_REASON,
     CELLS_PER_MEASURE,
     DAY,
+    DURATION_KIND_BY_SEGMENT,
+    DURATION_KIND_BY_WAIT_REASON,
+    DURATION_KINDS_IN_SEGMENT,
     HOUR,
-    MEASURE_BY_SEGMENT_KIND,
-    MEASURE_BY_WAIT_REASON,
-    MEASURES_IN_SEGMENT,
     MINUTE,
     OTHER_DLQ_REASON_CELL,
     WEEK,
     DurationKind,
     Figures,
     TimeWindow,
-    floor,
+    round_down_to_period,
 )
 from fencepost.stats.histograms import (
     LOG_BUCKET_RATIO,
@@ -38,15 +38,15 @@ from fencepost.stats.histograms import (
     ZERO_THRESHOLD_MS,
     Histogram,
     bucket_duration_ms,
-    bucket_of,
+    bucket_of_duration,
 )
 from fencepost.store.lists import read_database_time
 from fencepost.store.statistics import rollups
 from fencepost.store.statistics.figures import (
     COUNTERS_ONLY,
-    read_change_checksum,
     read_figures,
     read_rolled_up_until,
+    read_rollup_checksum,
     read_subscription_figures,
     read_time_series,
 )
@@ -89,7 +89,7 @@ def kept(db: Connection[Any]) -> list[tuple[int, datetime]]:
 
 
 def in_flight(ms: float) -> int:
-    return DurationKind.IN_FLIGHT * CELLS_PER_MEASURE + bucket_of(ms)
+    return DurationKind.IN_FLIGHT * CELLS_PER_MEASURE + bucket_of_duration(ms)
 
 
 def test_a_window_begins_with_a_whole_minute_and_ends_before_its_end(db: Connection[Any]) -> None:
@@ -135,7 +135,10 @@ def test_folding_takes_turns_and_old_hours_go(
     window = TimeWindow(NOON, NOON + HOUR)
     assert [fold(db, NOON + HOUR) for _ in range(3)] == [False, False, True]
     found = read_figures(db, window, sub)
-    assert (found.delivered, found.histogram(DurationKind.IN_FLIGHT).total) == (60, 120)
+    assert (found.delivered, found.duration_histogram(DurationKind.IN_FLIGHT).total_count) == (
+        60,
+        120,
+    )
     assert kept(db) == [(60, NOON)]
     assert fold(db, NOON + KEEP)
     assert kept(db) == [(60, NOON)]
@@ -144,18 +147,18 @@ def test_folding_takes_turns_and_old_hours_go(
 
 
 def test_old_enough_minutes_are_noticed_once(db: Connection[Any]) -> None:
-    before = rollups.read_progress(db).fold_before
+    before = rollups.read_rollup_progress(db).fold_before
     assert before is not None
     fold(db, before)
-    assert rollups.read_progress(db).fold_before is None
+    assert rollups.read_rollup_progress(db).fold_before is None
     pass_time(db, 3600)
-    assert rollups.read_progress(db).fold_before == before + HOUR
+    assert rollups.read_rollup_progress(db).fold_before == before + HOUR
 
 
 def sum_up(db: Connection[Any]) -> list[datetime]:
     """Do what a worker does, day after day, and say which days it was."""
     done: list[datetime] = []
-    while (day := rollups.read_progress(db).whole_day) is not None:
+    while (day := rollups.read_rollup_progress(db).whole_day) is not None:
         with db.transaction(), acting_as(db, "worker"):
             assert rollups.try_lock_rollups(db)
             rollups.write_day_and_longer_sums(db, day)
@@ -194,11 +197,11 @@ def test_every_window_is_the_sum_of_its_minutes(db: Connection[Any], subs: list[
     assert fold(db, NOON + 10 * WEEK, keep=10 * WEEK)
     assert [read_subscription_figures(db, window, subs) for window in asked] == told
     days = sum_up(db)
-    assert days == [floor(NOON, DAY) + n * DAY for n in range(70)]
+    assert days == [round_down_to_period(NOON, DAY) + n * DAY for n in range(70)]
     assert {minutes for minutes, _ in kept(db)} == {60, 1440, 10080, 40320}
     assert [read_subscription_figures(db, window, subs) for window in asked] == told
     for window, step in product(asked, (HOUR, DAY, 2 * DAY, WEEK, 4 * WEEK)):
-        begins_at = floor(window.since, step)
+        begins_at = round_down_to_period(window.since, step)
         course = read_time_series(db, window, step, subs[0], begins_at=begins_at)
         assert course.whole == read_figures(db, window, subs[0])
         for at, figures in course.steps[:3]:
@@ -258,11 +261,13 @@ def test_a_course_has_every_step_and_adds_up_to_its_window(db: Connection[Any]) 
     assert [(at, one.delivered) for at, one in found.steps] == [
         (NOON, 3), (NOON + 5 * MINUTE, 0), (NOON + 10 * MINUTE, 4),
     ]  # fmt: skip
-    assert found.steps[0][1].histogram(DurationKind.IN_FLIGHT) == Histogram.of([1, 100, 100])
+    assert found.steps[0][1].duration_histogram(DurationKind.IN_FLIGHT) == Histogram.of(
+        [1, 100, 100]
+    )
     assert found.steps[2][1].dead_letters_by_reason == {"http_5xx": 4}
     assert found.whole == read_figures(db, window, sub)
     assert found.whole.delivered == 7
-    assert found.whole.histogram(DurationKind.IN_FLIGHT).total == 7
+    assert found.whole.duration_histogram(DurationKind.IN_FLIGHT).total_count == 7
     assert fold(db, NOON + HOUR)
     folded = read_time_series(db, window, 5 * MINUTE, sub, begins_at=NOON)
     assert [one.delivered for _, one in folded.steps] == [7, 0, 0]
@@ -274,7 +279,7 @@ def test_the_first_step_of_a_course_has_only_what_is_in_the_window(db: Connectio
     for n in range(8):
         add(db, sub, NOON + n * MINUTE, delivered=10**n, cells={in_flight(5): 1, 9: 1})
     window = TimeWindow(NOON + 3 * MINUTE, NOON + 8 * MINUTE)
-    for of in (MEASURES_IN_SEGMENT[SegmentKind.IN_FLIGHT], ()):
+    for of in (DURATION_KINDS_IN_SEGMENT[SegmentKind.IN_FLIGHT], ()):
         found = read_time_series(db, window, 5 * MINUTE, sub, begins_at=NOON, of=of)
         assert [one.delivered for _, one in found.steps] == [11000, 11100000]
         assert found.whole == read_figures(db, window, sub, of=of)
@@ -290,15 +295,15 @@ def test_the_first_step_of_a_course_has_only_what_is_in_the_window(db: Connectio
 def test_a_pulse_beats_with_whatever_is_counted(db: Connection[Any]) -> None:
     sub = make_subscription(db)
     window = TimeWindow(NOON, NOON + HOUR)
-    seen = [read_change_checksum(db, window, sub)]
+    seen = [read_rollup_checksum(db, window, sub)]
     for at in (NOON, NOON + MINUTE):
         add(db, sub, at, cells={in_flight(5): 1})
-        seen.append(read_change_checksum(db, window, sub))
+        seen.append(read_rollup_checksum(db, window, sub))
     db.execute("UPDATE webhook_rollups SET counts = '{2}' WHERE starts_at = %s", (NOON,))
-    seen.append(read_change_checksum(db, window, sub))
+    seen.append(read_rollup_checksum(db, window, sub))
     assert len(set(seen)) == 4
     add(db, sub, NOON + HOUR, cells={})
-    assert read_change_checksum(db, window, sub) == seen[-1]
+    assert read_rollup_checksum(db, window, sub) == seen[-1]
 
 
 def test_only_the_durations_that_are_asked_for_are_read(db: Connection[Any]) -> None:
@@ -306,9 +311,9 @@ def test_only_the_durations_that_are_asked_for_are_read(db: Connection[Any]) -> 
     waiting = DurationKind.WAITING_WORKER * CELLS_PER_MEASURE + 5
     add(db, sub, NOON, delivered=1, cells={8: 1, waiting: 2, in_flight(5): 3})
     window = TimeWindow(NOON, NOON + MINUTE)
-    found = read_figures(db, window, sub, of=MEASURES_IN_SEGMENT[SegmentKind.WAITING])
-    assert [one.kind for one in found.percentiles()] == ["waiting"]
-    assert [(one.kind, one.count) for one in found.waits()] == [("worker", 2)]
+    found = read_figures(db, window, sub, of=DURATION_KINDS_IN_SEGMENT[SegmentKind.WAITING])
+    assert [one.kind for one in found.segment_percentiles()] == ["waiting"]
+    assert [(one.kind, one.count) for one in found.wait_percentiles()] == [("worker", 2)]
     assert (found.delivered, found.dead_letters_by_reason) == (1, {"http_4xx": 1})
 
 
@@ -325,9 +330,9 @@ def test_everything_together_is_the_sum_of_all_subscriptions(db: Connection[Any]
         assert now - read_rolled_up_until(db) < MINUTE
     assert [each[sub].delivered for sub in subs] == [1, 2, 3]
     assert whole.delivered == 6
-    for parts in MEASURES_IN_SEGMENT.values():
-        merged = sum((each[sub].histogram(*parts) for sub in subs), Histogram())
-        assert merged == whole.histogram(*parts)
+    for parts in DURATION_KINDS_IN_SEGMENT.values():
+        merged = sum((each[sub].duration_histogram(*parts) for sub in subs), Histogram())
+        assert merged == whole.duration_histogram(*parts)
 
 
 def test_postgresql_and_python_agree_on_buckets(db: Connection[Any]) -> None:
@@ -339,14 +344,14 @@ def test_postgresql_and_python_agree_on_buckets(db: Connection[Any]) -> None:
     durations = [0.0, ZERO_THRESHOLD_MS, 1e300, *map(bucket_duration_ms, range(800))]
     durations += [10 ** chance.uniform(-4, 12) for _ in range(2000)]
     found = [row[0] for row in db.execute(query, (durations,))]
-    assert found == [bucket_of(ms) for ms in durations]
+    assert found == [bucket_of_duration(ms) for ms in durations]
 
 
 def test_every_number_means_one_thing() -> None:
     assert set(CELL_BY_DLQ_REASON) == set(ErrorClass)
     assert len({OTHER_DLQ_REASON_CELL, *CELL_BY_DLQ_REASON.values()}) == len(CELL_BY_DLQ_REASON) + 1
     assert max(CELL_BY_DLQ_REASON.values()) < CELLS_PER_MEASURE
-    assert set(MEASURE_BY_WAIT_REASON) == set(WaitReason)
-    assert set(MEASURE_BY_SEGMENT_KIND) == set(SegmentKind) - {SegmentKind.FENCED}
-    shown = [measure for parts in MEASURES_IN_SEGMENT.values() for measure in parts]
+    assert set(DURATION_KIND_BY_WAIT_REASON) == set(WaitReason)
+    assert set(DURATION_KIND_BY_SEGMENT) == set(SegmentKind) - {SegmentKind.FENCED}
+    shown = [measure for parts in DURATION_KINDS_IN_SEGMENT.values() for measure in parts]
     assert sorted(shown) == sorted(DurationKind)

@@ -14,13 +14,13 @@ from psycopg import Connection
 
 from conftest import MakeSettings
 from fencepost.encryption.keyring import Keyring
-from fencepost.stats.figures import TimeWindow, floor
+from fencepost.stats.figures import TimeWindow, round_down_to_period
 from fencepost.store.lists import read_database_time
 from fencepost.store.statistics import rollups
 from fencepost.store.statistics.figures import read_figures, read_rolled_up_until, read_time_series
 from fencepost.worker import upkeep
 from fencepost.worker.loop import StepConnection
-from fencepost.worker.upkeep import ROLLUP_INTERVAL, RollupStep
+from fencepost.worker.upkeep import ROLLUP_INTERVAL, StatisticsRollupStep
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time, subscribe
 from support.moves import deliver
@@ -28,7 +28,7 @@ from support.receiver import Receiver
 from support.waiting import eventually
 from support.workers import WorkerThread
 
-MakeStep = Callable[[], RollupStep]
+MakeStep = Callable[[], StatisticsRollupStep]
 
 
 @pytest.fixture
@@ -41,9 +41,9 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 def make_step(db_url: str) -> Iterator[MakeStep]:
     links: list[StepConnection] = []
 
-    def make() -> RollupStep:
+    def make() -> StatisticsRollupStep:
         links.append(StepConnection(db_url, name="rollup"))
-        return RollupStep(links[-1], keep=timedelta(days=30))
+        return StatisticsRollupStep(links[-1], keep=timedelta(days=30))
 
     yield make
     for link in links:
@@ -88,7 +88,7 @@ def test_who_comes_second_leaves_it_to_the_first(db: Connection[Any], make_step:
 def test_a_backlog_is_worked_off_at_once_and_in_larger_parts(
     db: Connection[Any], make_step: MakeStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(upkeep, "FIRST_ROLLUP_TRANSACTIONS", 4)
+    monkeypatch.setattr(upkeep, "INITIAL_TRANSACTIONS_PER_ROLLUP", 4)
     sub = make_subscription(db)
     step, as_of = make_step(), read_rolled_up_until(db)
     for _ in range(20):
@@ -138,7 +138,9 @@ def test_half_hours_are_summed_and_again_when_a_minute_changes(db, make_step):
     def read():
         steps = (timedelta(minutes=n) for n in (10, 30, 120))
         return [read_figures(db, window) for window in windows] + [
-            read_time_series(db, window, length, begins_at=floor(window.since, length))
+            read_time_series(
+                db, window, length, begins_at=round_down_to_period(window.since, length)
+            )
             for length, window in product(steps, windows[:-1])
         ]
 
@@ -165,18 +167,18 @@ def test_half_hours_are_summed_and_again_when_a_minute_changes(db, make_step):
 def test_parts_that_bring_too_much_or_take_too_long_become_smaller(
     db: Connection[Any], make_step: MakeStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(upkeep, "FIRST_ROLLUP_TRANSACTIONS", 64)
+    monkeypatch.setattr(upkeep, "INITIAL_TRANSACTIONS_PER_ROLLUP", 64)
     monkeypatch.setattr(upkeep, "TARGET_ROWS_PER_ROLLUP", 40)
     asked: list[int] = []
     limit = 0
-    roll_up = rollups.roll_up
+    roll_up = rollups.roll_up_new_trail_rows
 
     def limited(conn: Connection[Any], *, transactions: int) -> rollups.RollupResult:
         asked.append(transactions)
         conn.execute("SELECT set_config('statement_timeout', %s, true)", (f"{limit}us",))
         return roll_up(conn, transactions=transactions)
 
-    monkeypatch.setattr(rollups, "roll_up", limited)
+    monkeypatch.setattr(rollups, "roll_up_new_trail_rows", limited)
     sub, step = make_subscription(db), make_step()
     while step() == 0:
         pass
@@ -197,7 +199,7 @@ def test_parts_that_bring_too_much_or_take_too_long_become_smaller(
         step()
     limit = 0
     step()
-    assert asked[-1] == max(upkeep.MIN_ROLLUP_TRANSACTIONS, small // 4)
+    assert asked[-1] == max(upkeep.MIN_TRANSACTIONS_PER_ROLLUP, small // 4)
 
 
 @pytest.mark.slow

@@ -13,15 +13,15 @@ import pytest
 from psycopg import Connection
 
 from fencepost.deliveries.timeline import WaitReason
-from fencepost.stats.figures import MEASURES_IN_SEGMENT, DurationKind, Figures, TimeWindow
-from fencepost.stats.histograms import RELATIVE_ERROR, ZERO_THRESHOLD_MS, Histogram
+from fencepost.stats.figures import DURATION_KINDS_IN_SEGMENT, DurationKind, Figures, TimeWindow
+from fencepost.stats.histograms import MAX_PERCENTILE_ERROR, ZERO_THRESHOLD_MS, Histogram
 from fencepost.store.lists import read_database_time
-from fencepost.store.sending.leases import reap_expired
+from fencepost.store.sending.leases import reclaim_expired_leases
 from fencepost.store.statistics.figures import read_figures, read_stats, read_subscription_figures
 from fencepost.store.statistics.rollups import (
     RollupResult,
-    read_progress,
-    roll_up,
+    read_rollup_progress,
+    roll_up_new_trail_rows,
     try_lock_rollups,
 )
 from support.factories import make_deliveries, make_subscription, pass_time
@@ -63,19 +63,21 @@ def agree(found: Figures, told: Told) -> None:
     for name, count in told.counts.items():
         assert getattr(found, name) == count, name
     assert found.dead_letters_by_reason == dict(told.dead)
-    for kind, measures in MEASURES_IN_SEGMENT.items():
-        compare(found.histogram(*measures), told, kind)
+    for kind, measures in DURATION_KINDS_IN_SEGMENT.items():
+        compare(found.duration_histogram(*measures), told, kind)
     for reason in WaitReason:
         if reason is not WaitReason.PAUSED:
             measure = DurationKind[f"WAITING_{reason.upper()}"]
-            compare(found.histogram(measure), told, f"waiting_{reason}")
+            compare(found.duration_histogram(measure), told, f"waiting_{reason}")
 
 
 def compare(histogram: Histogram, told: Told, kind: str) -> None:
-    assert histogram.total == len(told.durations[kind]), kind
-    for share in SHARES if histogram.total else ():
+    assert histogram.total_count == len(told.durations[kind]), kind
+    for share in SHARES if histogram.total_count else ():
         assert histogram.percentile(share) == pytest.approx(
-            told.nearest_rank(kind, share), rel=RELATIVE_ERROR * (1 + 1e-6), abs=ZERO_THRESHOLD_MS
+            told.nearest_rank(kind, share),
+            rel=MAX_PERCENTILE_ERROR * (1 + 1e-6),
+            abs=ZERO_THRESHOLD_MS,
         ), (kind, share)
 
 
@@ -169,10 +171,10 @@ def test_a_commit_that_comes_late_is_added_to_its_own_minute(
         make_deliveries(db, sub)
         roll(db)
     assert (figures(db, sub).failed, figures(db, sub).delivered) == (0, 1)
-    assert read_progress(db).pending
+    assert read_rollup_progress(db).pending
     slow.execute("COMMIT")
     roll(db)
-    assert not read_progress(db).pending
+    assert not read_rollup_progress(db).pending
     then = TimeWindow(began, began + timedelta(minutes=2))
     found = read_figures(db, then, sub)
     assert (found.failed, found.attempts, found.retries) == (1, 2, 0)
@@ -198,7 +200,7 @@ def test_what_was_rolled_back_is_not_counted(db: Connection[Any], connect: Conne
     roll(db)
     slow.execute("ROLLBACK")
     roll(db)
-    assert (figures(db, sub).failed, read_progress(db).pending) == (0, [])
+    assert (figures(db, sub).failed, read_rollup_progress(db).pending) == (0, [])
 
 
 def test_only_one_of_two_workers_counts(db: Connection[Any], connect: Connect) -> None:
@@ -206,7 +208,7 @@ def test_only_one_of_two_workers_counts(db: Connection[Any], connect: Connect) -
     other = connect()
     with db.transaction():
         assert try_lock_rollups(db)
-        roll_up(db, transactions=ALL_TRANSACTIONS)
+        roll_up_new_trail_rows(db, transactions=ALL_TRANSACTIONS)
         with other.transaction():
             assert not try_lock_rollups(other)
         assert figures(other, sub).delivered == 0
@@ -221,7 +223,7 @@ def test_a_crash_between_leaves_all_of_it_to_the_next(
     dying = connect()
     dying.execute("BEGIN")
     assert try_lock_rollups(dying)
-    assert roll_up(dying, transactions=ALL_TRANSACTIONS).rows == 15
+    assert roll_up_new_trail_rows(dying, transactions=ALL_TRANSACTIONS).rows == 15
     db.execute("SELECT pg_terminate_backend(%s, 5000)", (dying.info.backend_pid,))
     with pytest.raises(psycopg.OperationalError):
         dying.execute("COMMIT")
@@ -234,7 +236,7 @@ def test_nothing_new_changes_nothing(db: Connection[Any]) -> None:
     sub = make_subscription(db)
     assert roll(db).is_caught_up
     assert figures(db, sub) == figures(db) == Figures()
-    assert figures(db).percentiles() == ()
+    assert figures(db).segment_percentiles() == ()
     deliver(db, make_deliveries(db, sub))
     roll(db)
     before = figures(db)
@@ -266,9 +268,9 @@ def test_every_visit_counts_by_itself(db: Connection[Any]) -> None:
     deliver(db, ids)
     roll(db)
     found = figures(db, sub)
-    assert found.histogram(DurationKind.IN_FLIGHT).total == 4
-    assert found.histogram(DurationKind.SLEEPING).total == 3
-    assert found.histogram(DurationKind.TOTAL).total == 1
+    assert found.duration_histogram(DurationKind.IN_FLIGHT).total_count == 4
+    assert found.duration_histogram(DurationKind.SLEEPING).total_count == 3
+    assert found.duration_histogram(DurationKind.TOTAL).total_count == 1
     assert (found.ended, found.retries, found.first_delivered) == (4, 3, 0)
     assert (found.retry_rate, found.first_try_rate, found.tries_per_delivery) == (0.75, 0, 4)
     agree(found, tell(db, ids))
@@ -280,7 +282,7 @@ def test_expiries_and_refused_writes_are_counted(db: Connection[Any]) -> None:
     attempt(db, ids)
     roll(db)
     pass_time(db, 60)
-    reap_expired(db, worker_id="b-1")
+    reclaim_expired_leases(db, worker_id="b-1")
     db.execute(
         "INSERT INTO webhook_fenced_writes (delivery_id, worker_id, fencing_token, would_write)"
         " VALUES (%s, 'a-1', 1, 'DELIVERED')",
@@ -301,7 +303,7 @@ def test_in_another_cluster_what_happened_since_the_restore_is_counted(db: Conne
     db.execute("UPDATE webhook_rollup_progress SET upto = 1::bigint << 40")
     deliver(db, make_deliveries(db, sub))
     while not roll(db).is_caught_up:
-        assert read_progress(db).upto < 1 << 40
+        assert read_rollup_progress(db).upto < 1 << 40
     assert figures(db).delivered == 1
     deliver(db, make_deliveries(db, sub))
     roll(db)
@@ -329,7 +331,7 @@ def test_what_an_older_version_wrote_is_left_out(db: Connection[Any]) -> None:
     deliver(db, ids)
     roll(db)
     assert (figures(db).received, figures(db).delivered) == (0, 1)
-    assert figures(db).histogram(DurationKind.WAITING_WORKER).total == 1
+    assert figures(db).duration_histogram(DurationKind.WAITING_WORKER).total_count == 1
 
 
 @pytest.mark.parametrize(

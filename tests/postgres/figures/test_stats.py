@@ -14,10 +14,10 @@ from psycopg import Connection
 
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
-from fencepost.deliveries.timeline import build
+from fencepost.deliveries.timeline import build_timeline
 from fencepost.shapes.convert import stats_json
 from fencepost.stats.figures import Figures
-from fencepost.stats.histograms import RELATIVE_ERROR
+from fencepost.stats.histograms import MAX_PERCENTILE_ERROR
 from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import list_deliveries, read_trail
 from fencepost.store.lists import read_database_time
@@ -136,16 +136,18 @@ def test_segments_take_as_long_as_in_the_timelines(db: Connection[Any], sub: UUI
     expected: dict[str, list[int]] = defaultdict(list)
     now = read_database_time(db)
     for delivery in list_deliveries(db, DeliveryFilter()).rows:
-        timeline = build(read_trail(db, delivery.id), delivery=delivery, fenced=(), now=now)
+        timeline = build_timeline(
+            read_trail(db, delivery.id), delivery=delivery, fenced=(), now=now
+        )
         for segment in timeline.segments:
             if not segment.is_open and segment.kind != "parked":
                 expected[segment.kind].append(segment.duration_ms)
-    found = {one.kind: one for one in read_stats(db).figures.percentiles()}
+    found = {one.kind: one for one in read_stats(db).figures.segment_percentiles()}
     assert found.keys() == expected.keys() | {"total"}
     assert {"held", "sleeping", "waiting", "in_flight"} <= found.keys()
     for kind, durations in expected.items():
         assert found[kind].count == len(durations), kind
-        longest = pytest.approx(max(durations), rel=RELATIVE_ERROR, abs=2)
+        longest = pytest.approx(max(durations), rel=MAX_PERCENTILE_ERROR, abs=2)
         assert found[kind].max_ms == longest, kind
         assert found[kind].p50_ms <= found[kind].p95_ms <= found[kind].p99_ms <= found[kind].max_ms
 

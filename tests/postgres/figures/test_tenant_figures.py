@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 from fencepost.health.alerts import AlertKind
-from fencepost.stats.figures import DAY, HOUR, TimeWindow, floor
+from fencepost.stats.figures import DAY, HOUR, TimeWindow, round_down_to_period
 from fencepost.store.health import alerts
 from fencepost.store.statistics import backlog, figures, rollups
 from support.factories import pass_time
@@ -18,14 +18,14 @@ def test_history_from_before_the_tenant_is_left_out(records):
     every = records.subscription(tenant="*")
     records.deliveries(old.id, 2)
     records.dead(old.id, 2)
-    noon = floor(now, DAY) - 3 * DAY + 12 * HOUR
+    noon = round_down_to_period(now, DAY) - 3 * DAY + 12 * HOUR
     conn.execute("UPDATE webhook_subscriptions SET tenant = 'acme' WHERE id = %s", (old.id,))
     conn.execute("UPDATE webhook_subscriptions SET tenant_since = %s WHERE id = %s", (noon, old.id))
     records.deliveries(old.id)
     for sub, hours, count in ((old, -1, 1000), (every, 1, 100), (old, 2, 10), (new, -2, 1)):
         add_minute(records, sub.id, noon + hours * HOUR, delivered=count)
     assert rollups.compact_minutes_to_hours(conn, before=now - DAY, keep=30 * DAY)
-    rollups.write_day_and_longer_sums(conn, floor(noon, DAY))
+    rollups.write_day_and_longer_sums(conn, round_down_to_period(noon, DAY))
     stats = figures.read_stats(conn, since=timedelta(days=7), tenant="acme")
     assert (stats.figures.delivered, stats.received) == (11, 1)
     week = TimeWindow(now - 7 * DAY, now)

@@ -38,7 +38,7 @@ def test_the_rollups_add_up_to_the_backlog_after_every_kind_of_move(records: Rec
         figures = read_figures(
             records.conn, TimeWindow(now - HOUR, now + HOUR), of=(DurationKind.PARKED,)
         )
-        assert (figures.growth, read_backlog_trend(records.conn).size) == (size, size)
+        assert (figures.backlog_growth, read_backlog_trend(records.conn).size) == (size, size)
 
 
 def test_each_subscription_has_its_own_trend(records: Records) -> None:

@@ -23,7 +23,7 @@ from fencepost.publish import Producer
 from fencepost.store.health import alerts
 from fencepost.store.health.diagnoses import ReleasedDelivery, record_release_reasons
 from fencepost.store.sending import fanout
-from fencepost.store.sending.workers import Beat, record_heartbeat
+from fencepost.store.sending.workers import HeartbeatReport, record_heartbeat
 from fencepost.worker.health import UpdateAlertsStep
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.worker import Worker
@@ -79,7 +79,7 @@ class Watch:
             "SELECT sealed FROM webhook_payloads WHERE event_id = %s", (row.event_id,)
         ).fetchone()
         assert found is not None
-        return self._keyring.open_payload(
+        return self._keyring.unseal_payload(
             found[0],
             event_id=row.event_id,
             content_type=row.content_type,
@@ -100,7 +100,8 @@ def report(conn: Connection[Any], *, ahead: float = 0) -> None:
     row = conn.execute("SELECT extract(epoch FROM clock_timestamp())::float8").fetchone()
     assert row is not None
     record_heartbeat(
-        conn, Beat("a-1", "a", "1", "curl", 1, 0, "running", 0, None, None, row[0] + ahead)
+        conn,
+        HeartbeatReport("a-1", "a", "1", "curl", 1, 0, "running", 0, None, None, row[0] + ahead),
     )
 
 

@@ -20,10 +20,10 @@ import pytest
 from fencepost.deliveries.states import Cause, State
 from fencepost.health.incidents import (
     AUTO_PAUSE_AFTER,
-    FAILING_TIME_TO_OPEN,
-    FAILURES_TO_OPEN,
-    NOTIFY_AFTER,
-    QUIET_TIME_TO_RECOVER,
+    FAILING_TIME_TO_OPEN_INCIDENT,
+    FAILURE_FREE_TIME_TO_RECOVER,
+    FAILURES_TO_OPEN_INCIDENT,
+    NOTIFY_AFTER_FAILING_FOR,
     RELAPSE_WINDOW,
 )
 from fencepost.models import ErrorClass
@@ -179,7 +179,7 @@ class World:
             " WHERE e.event_type = 'fencepost.endpoint.failing' AND e.tenant IS NULL"
         )
         opened = (
-            self.keyring.open_payload(
+            self.keyring.unseal_payload(
                 sealed, event_id=id_, event_type=kind, content_type="application/json"
             )
             for id_, kind, sealed in rows
@@ -202,8 +202,8 @@ class World:
                 "flapping is one incident"
             )
 
-        if len(streak) >= FAILURES_TO_OPEN or (
-            streak and streak[-1] - streak[0] >= FAILING_TIME_TO_OPEN
+        if len(streak) >= FAILURES_TO_OPEN_INCIDENT or (
+            streak and streak[-1] - streak[0] >= FAILING_TIME_TO_OPEN_INCIDENT
         ):
             assert last.is_open, "lasting failures are an incident"
         if len(failed_at) < 2 and not is_paused and not resumed_at:
@@ -213,7 +213,7 @@ class World:
             last
             and is_proven
             and not is_paused
-            and self.now - failed_at[-1] >= QUIET_TIME_TO_RECOVER
+            and self.now - failed_at[-1] >= FAILURE_FREE_TIME_TO_RECOVER
         ):
             assert not last.is_open, "a success ends it, whichever worker had it"
 
@@ -223,7 +223,7 @@ class World:
         if not is_paused and last and last.is_open and streak:
             began = max(streak[0], last.opened_at, resumed_at or streak[0])
             assert streak[-1] - began < AUTO_PAUSE_AFTER, "five days of failures pause it"
-            if self.now - last.began_at >= NOTIFY_AFTER:
+            if self.now - last.began_at >= NOTIFY_AFTER_FAILING_FOR:
                 assert last.told_at, "it is told after ten minutes"
 
     def check_account(self, incident):
@@ -235,14 +235,16 @@ class World:
             "                  AND a.state = 'FAILED' AND a.created_at BETWEEN %s AND %s)",
             *(incident.subscription_id, end, incident.began_at, end),
         )
-        account = incidents.count_by_outcome(self.db, incident.id)
-        assert account.missing >= lost
-        assert bool(incident.settled_at) == bool(incident.recovered_at and not account.missing)
+        account = incidents.count_affected_deliveries(self.db, incident.id)
+        assert account.waiting_or_dead >= lost
+        assert bool(incident.settled_at) == bool(
+            incident.recovered_at and not account.waiting_or_dead
+        )
 
 
 @pytest.mark.parametrize("seed", range(STORIES))
 def test_incidents_agree_with_the_trail(records, db_url, keyring, seed, monkeypatch):
-    monkeypatch.setattr(tracking, "BATCH_ROWS", (7, 50_000)[seed % 2])
+    monkeypatch.setattr(tracking, "TRAIL_ROWS_PER_BATCH", (7, 50_000)[seed % 2])
     with ExitStack() as stack:
         world = World(records, db_url, keyring, stack, seed)
         for _ in range(STEPS):

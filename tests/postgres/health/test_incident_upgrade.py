@@ -32,7 +32,7 @@ SELECT e.id, e.event_type, p.sealed FROM webhook_events e
 def told(db, keyring):
     payloads = (
         json.loads(
-            keyring.open_payload(
+            keyring.unseal_payload(
                 sealed, event_id=id_, event_type=kind, content_type="application/json"
             )
         )
@@ -102,7 +102,11 @@ def test_what_the_release_before_has_begun_goes_on(
         found = incidents.list_incidents(db, IncidentFilter(), limit=10).rows
         stages = {each.subscription_id: each.stage for each in found}
         assert stages == {early: "told", late: "told", paused: "paused"}
-        assert [incidents.count_by_outcome(db, each.id).dead for each in found] == [1, 1, 1]
+        assert [incidents.count_affected_deliveries(db, each.id).dead for each in found] == [
+            1,
+            1,
+            1,
+        ]
         assert told(db, keyring) == [("gone", "gone"), ("late", "failing")]
 
         # The worker before reads the same from its own tables.

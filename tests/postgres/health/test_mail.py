@@ -23,7 +23,7 @@ from fencepost.deliveries.customer_wording import NO_TLS_MESSAGE
 from fencepost.errors import InvalidInputError, SettingsError
 from fencepost.health.alerts import AlertKind, Measurement
 from fencepost.models import ErrorClass
-from fencepost.publish import Producer, publish_own
+from fencepost.publish import Producer, publish_internal_events
 from fencepost.shapes.convert import alert_json
 from fencepost.store.configuration import tenants
 from fencepost.store.configuration.subscriptions import resume_subscription
@@ -32,7 +32,7 @@ from fencepost.store.sending.settlements import pause_after_410_gone
 from fencepost.worker import smtp
 from fencepost.worker.health import SendNoticesStep, UpdateAlertsStep
 from fencepost.worker.loop import StepConnection
-from fencepost.worker.mail import SendMail
+from fencepost.worker.mail import SendMailStep
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time
 from support.moves import bury, deliver, fail, follow_alerts, roll, tracker
@@ -126,7 +126,7 @@ def at(db, db_url, keyring, configured, inbox):
 
         def run(seconds, **more):
             pass_time(db, seconds)
-            known, send = len(inbox.messages), SendMail(link, configured(**more))
+            known, send = len(inbox.messages), SendMailStep(link, configured(**more))
             SendNoticesStep(link, Producer(keyring), incidents=tracker(link), operators=())()
             while send() == 0:
                 pass
@@ -337,11 +337,14 @@ def test_a_test_message_says_what_the_server_said_and_hastens_the_others(db, at,
         assert at(seconds) == []
     failed = mail.queue_test_message(db, "me@shop.test")
     assert at(1001) == []
-    assert "Relay access denied" in mail.read_test_status(db, failed).last_error
+    assert "Relay access denied" in mail.read_test_message_status(db, failed).last_error
     inbox.refusal = None
     sent = mail.queue_test_message(db, "me@shop.test")
     assert at(1002) == ["This is a test message", "Your webhook endpoint erp was paused"]
-    assert [mail.read_test_status(db, each).state for each in (failed, sent)] == ["failed", "sent"]
+    assert [mail.read_test_message_status(db, each).state for each in (failed, sent)] == [
+        "failed",
+        "sent",
+    ]
     assert not [*check_unsent_mail(db), *check_recent_mail_attempt(db, configured())]
 
 
@@ -409,7 +412,7 @@ def test_the_manuals_recipe_for_pagerduty(records, db_url, settings, keyring):
                     ("fencepost.endpoint.paused", {}),
                     (alert.kind.event_type, alert_json(alert)),
                 ]
-                publish_own(db, events, producer=Producer(keyring))
+                publish_internal_events(db, events, producer=Producer(keyring))
         with WorkerThread(Worker(settings(db_url))):
             opened, closed = (json.loads(each.body) for each in pagerduty.wait_for(2)[:2])
     assert (opened["event_action"], closed["event_action"]) == ("trigger", "resolve")

@@ -15,8 +15,8 @@ from fencepost.store.lists import read_database_time
 from fencepost.store.sending import bulk
 from fencepost.store.sending.refused_rows import delete_stale_refusals, read_refused_groups
 from fencepost.store.sending.settlements import read_missing_keys, record_missing_keys
-from fencepost.worker.bulk import DiscardStep
-from fencepost.worker.fanout import NO_NOTIFY_POLL_SECONDS, FanOut, IdleWait
+from fencepost.worker.bulk import BulkDiscardStep
+from fencepost.worker.fanout import NO_NOTIFY_POLL_SECONDS, FanOut, OutboxPollScheduler
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.upkeep import DeleteStaleRecordsStep
 from support.factories import (
@@ -57,8 +57,8 @@ def link(db_url):
 
 @pytest.fixture(params=MOVES)
 def kind(request, monkeypatch):
-    monkeypatch.setattr(bulk, "MAX_BATCH_SIZE", 3)
-    monkeypatch.setattr(bulk.discard_batch, "__defaults__", (3,))
+    monkeypatch.setattr(bulk, "MAX_REPLAY_BATCH_SIZE", 3)
+    monkeypatch.setattr(bulk.run_discard_batch, "__defaults__", (3,))
     return request.param
 
 
@@ -73,15 +73,15 @@ def start(db, kind, count):
             draft = bulk.draft_replay(db, scope, reason="r", rate=None, actor=DANA)
             return bulk.start_replay(db, draft.id, actor=DANA), sorted(dead)
         draft = bulk.draft_discard(db, scope, reason="r", actor=DANA)
-        return bulk.start(db, Discard, draft.id, actor=DANA), sorted(dead)
+        return bulk.start_action(db, Discard, draft.id, actor=DANA), sorted(dead)
 
 
 def work(db, link, run):
-    step = make_step(link) if run.thing == "replay" else DiscardStep(link)
+    step = make_step(link) if run.thing == "replay" else BulkDiscardStep(link)
     for _ in range(8):
         step()
     found = bulk.get_action(db, type(run), run.id)
-    return found.state, found.done, found.skipped
+    return found.state, found.processed_count, found.skipped
 
 
 def noted(db):
@@ -103,7 +103,7 @@ def test_an_event_that_cannot_be_fanned_out_waits_alone(db, other, link, keyring
         db.execute(f"ALTER TABLE webhook_payloads ADD CONSTRAINT odd CHECK (event_id <> '{bad}')")
     else:
         other.execute("SELECT FROM webhook_events WHERE id = %s FOR UPDATE", (bad,))
-    idle_wait = IdleWait(is_listening=lambda: False, clock=lambda: 0.0)
+    idle_wait = OutboxPollScheduler(is_listening=lambda: False, clock=lambda: 0.0)
     step = FanOut(link, keyring=keyring, worker_id="w", on_new=lambda: None, idle_wait=idle_wait)
     began = read_database_time(db)
     for seconds in (0, 1000):
@@ -164,7 +164,7 @@ def test_the_role_of_the_command_line_can_set_a_delivery_aside(db):
     run, dead = start(db, "discard", 3)
     refuse(db, "INSERT ON webhook_delivery_attempts", f"NEW.delivery_id = '{dead[0]}'")
     with db.transaction(), acting_as(db, "dashboard"):
-        run = bulk.discard_batch(db, bulk.discard_batch(db, run))
+        run = bulk.run_discard_batch(db, bulk.run_discard_batch(db, run))
     assert (run.state, run.discarded, run.skipped) == ("DONE", 2, 1)
 
 

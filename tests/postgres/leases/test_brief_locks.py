@@ -73,7 +73,7 @@ class Scene:
 
 @pytest.fixture
 def scene(records, db_url, superuser_url, settings, endpoint_keyring, monkeypatch):
-    monkeypatch.setattr("fencepost.worker.settle.IDLE_WAIT_SECONDS", 0)
+    monkeypatch.setattr("fencepost.worker.settle.EMPTY_QUEUE_WAIT_SECONDS", 0)
     terms = {"transform": '{"a": 1}', "max_attempts": 1}
     subscribe(records.conn, endpoint_keyring, "https://example.com/", **terms)
     with closing(StepConnection(db_url, name="w")) as link, psycopg.connect(superuser_url) as other:

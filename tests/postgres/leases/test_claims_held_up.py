@@ -6,9 +6,9 @@ import psycopg
 import pytest
 
 from fencepost.deliveries.states import Cause
-from fencepost.store.sending.leases import START_CURSOR, FreeCapacity, claim_due_deliveries
+from fencepost.store.sending.leases import FIRST_CLAIM_CURSOR, FreeCapacity, claim_due_deliveries
 from fencepost.store.sending.refused_rows import read_refused_groups
-from fencepost.worker.claim import Backlogs
+from fencepost.worker.claim import BacklogTracker
 from support.factories import make_deliveries, make_subscription, pass_time, publish
 from support.moves import LEASE, attempt_claimed, claim, settle
 
@@ -76,7 +76,7 @@ def test_a_subscription_that_is_refused_entirely_does_not_keep_the_turn(db):
     make_deliveries(db, bad, 10)
     others = make_deliveries(db, good, 2)
     refuse(db, f"subscription_id = '{bad}'")
-    cursor = START_CURSOR
+    cursor = FIRST_CLAIM_CURSOR
     for expected in ([], others):
         found = claim_due_deliveries(
             db, worker_id="a", lease=LEASE, room=FreeCapacity(2, 2), cursor=cursor
@@ -100,7 +100,7 @@ class Worker:
 
     def __init__(self, db):
         self.db, self.seconds = db, 0
-        self.backlogs = Backlogs(lambda: self.seconds)
+        self.backlogs = BacklogTracker(lambda: self.seconds)
 
     def wait(self, seconds):
         self.seconds += seconds
@@ -108,11 +108,11 @@ class Worker:
 
     def work(self, cause=Cause.REFUSE, **more):
         self.wait(2)
-        live = self.backlogs.live(self.db)
+        live = self.backlogs.find_where_backlogs_end(self.db)
         found = claim_due_deliveries(
             self.db, worker_id="a", lease=LEASE, room=FreeCapacity(64, 10), live=live
         )
-        self.backlogs.note_claim(found)
+        self.backlogs.record_claim_result(found)
         if cause is Cause.RETRY:
             attempt_claimed(self.db, *found.claimed)
         for one in found.claimed:
@@ -165,7 +165,7 @@ def test_live_deliveries_keep_four_fifths_and_a_backlog_gets_the_rest(db, pile_u
     shares = [(len(got & live), len(got - live)) for got in rounds]
     assert shares == [(8, 2), (8, 2), (3, 7), (0, 9)]
     worker.work()
-    assert worker.backlogs.live(db) == {}
+    assert worker.backlogs.find_where_backlogs_end(db) == {}
 
 
 def test_a_backlog_alone_is_claimed_oldest_first(db):

@@ -14,15 +14,15 @@ from psycopg.rows import namedtuple_row
 
 from fencepost.deliveries import crashes
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.deliveries.retry import PRESETS, RetryPolicy
+from fencepost.deliveries.retry import RETRY_PRESETS, RetryPolicy
 from fencepost.deliveries.states import Cause
 from fencepost.errors import DatabaseUnavailableError
 from fencepost.models import AttemptResult, ErrorClass
 from fencepost.store.history.deliveries import replay_delivery
-from fencepost.store.sending.leases import reap_expired
+from fencepost.store.sending.leases import reclaim_expired_leases
 from fencepost.store.statistics.backlog import DeadGroups, read_failure_causes
 from fencepost.worker import hooks
-from fencepost.worker.in_flight import CRASH_SUSPECT_GAP_SECONDS
+from fencepost.worker.in_flight import SUSPECT_CLAIM_INTERVAL_SECONDS
 from support.factories import (
     fan_out,
     make_deliveries,
@@ -51,8 +51,8 @@ TERMS = (
 
 @pytest.fixture
 def simulation(fresh_database, settings, endpoint_keyring, monkeypatch):
-    monkeypatch.setattr("fencepost.worker.settle.IDLE_WAIT_SECONDS", 0)
-    monkeypatch.setattr(hooks, "_listeners", {})
+    monkeypatch.setattr("fencepost.worker.settle.EMPTY_QUEUE_WAIT_SECONDS", 0)
+    monkeypatch.setattr(hooks, "_callbacks_by_hook", {})
     with (
         fresh_database() as url,
         closing(Simulation(url, settings, endpoint_keyring)) as simulation,
@@ -129,7 +129,7 @@ def test_a_fault_at_any_moment_costs_no_attempt_and_no_place(simulation, moment,
         def is_victims_turn(other=simulation.workers[1]):
             return simulation.workers[1] is not other
 
-        hooks.listen(moment, strike)
+        hooks.register_hook(moment, strike)
         with suppress(CrashError, DatabaseUnavailableError):
             live(simulation, worker)
         assert len(times) == 1, f"no worker gets to {moment!r} here"
@@ -216,7 +216,7 @@ def claimed_and_killed(simulation, *, attempts=False):
     if attempts:
         attempt_claimed(simulation.root, held)
     simulation.wait(AWAY / 2)
-    assert reap_expired(simulation.root, worker_id="r")
+    assert reclaim_expired_leases(simulation.root, worker_id="r")
 
 
 def attempted_and_killed(simulation):
@@ -286,7 +286,7 @@ def test_suspects_do_not_wait_for_those_that_hang(simulation):
     for wait, sent in (
         (0, crashes.MAX_SUSPECTS_PER_CLAIM),
         (0, crashes.MAX_SUSPECTS_PER_CLAIM),
-        (CRASH_SUSPECT_GAP_SECONDS, 100),
+        (SUSPECT_CLAIM_INTERVAL_SECONDS, 100),
     ):
         simulation.wait(wait)
         simulation.work(worker)
@@ -308,7 +308,7 @@ class Crashes:
         attempt_claimed(self.db, *held)
         pass_time(self.db, 86400 * self.days - 86000)
         with acting_as(self.db, "worker"):
-            assert (reap or reap_expired)(self.db, worker_id="r")
+            assert (reap or reclaim_expired_leases)(self.db, worker_id="r")
         pass_time(self.db, 86400 * self.days)
         return held
 
@@ -331,11 +331,12 @@ def test_a_suspect_waits_longer_each_time_and_dies_when_its_schedule_ends(db, at
     assert row_of(db, id_)["dead_reason"] == "crash_loop"
 
 
-@pytest.mark.parametrize("preset", sorted(PRESETS))
+@pytest.mark.parametrize("preset", sorted(RETRY_PRESETS))
 def test_a_suspect_lives_as_long_as_its_preset_promises(preset):
-    policy, rng = RetryPolicy(PRESETS[preset].max_attempts, preset=preset), Random(1)
+    policy, rng = RetryPolicy(RETRY_PRESETS[preset].max_attempts, preset=preset), Random(1)
     waits = [
-        crashes.wait_after_expiry(policy, expiries=n, crashes=n, random=rng) for n in range(40)
+        crashes.wait_after_lease_expiry(policy, expiries=n, crashes=n, random=rng)
+        for n in range(40)
     ]
     assert timedelta(days=3) <= sum(waits[: waits.index(None)], timedelta()) < timedelta(days=7)
 
@@ -358,7 +359,7 @@ def test_the_time_without_a_worker_is_given_back_to_the_schedule(db):
     (id_,) = make_deliveries(db, make_subscription(db, retry_preset="three-days"))
     attempt_claimed(db, *claim(db))
     pass_time(db, 4 * 86400)
-    reap_expired(db, worker_id="r")
+    reclaim_expired_leases(db, worker_id="r")
     row = row_of(db, id_)
     assert (row["current_state"], row["first_attempt_at"]) == ("RETRIED", row["updated_at"])
 
@@ -372,7 +373,7 @@ def test_a_cause_began_at_its_first_attempt_although_the_schedule_has_moved(db):
         settle(db, held.lease, Cause.RETRY, status=503, error=ErrorClass.HTTP_5XX)
         pass_time(db, AWAY)
     (cause,) = read_failure_causes(db, DeliveryFilter(), DeadGroups([])).rows
-    assert cause.first_at == times[0]
+    assert cause.first_failure_at == times[0]
 
 
 def test_a_group_of_suspects_halves_with_each_crash(db):

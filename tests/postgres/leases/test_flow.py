@@ -19,7 +19,7 @@ from fencepost.store.sending.leases import (
     ClaimResult,
     FreeCapacity,
     claim_due_deliveries,
-    reap_expired,
+    reclaim_expired_leases,
     record_attempt_starts,
 )
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
@@ -85,7 +85,7 @@ def test_an_expired_lease_counts_until_it_is_taken_back(db: Connection[Any]) -> 
     assert len(claim(db, "a").claimed) == 1
     pass_time(db, 31)
     assert claim(db, "b").claimed == ()
-    reap_expired(db, worker_id="b")
+    reclaim_expired_leases(db, worker_id="b")
     assert len(claim(db, "b").claimed) == 1
 
 

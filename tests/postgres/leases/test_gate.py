@@ -13,7 +13,7 @@ from fencepost.store.configuration.subscriptions import find_subscription
 from fencepost.store.schema import head_revision
 from fencepost.store.sending.leases import FreeCapacity, claim_due_deliveries
 from fencepost.subscriptions.options import OPTIONS
-from fencepost.worker.prepare import Preparer
+from fencepost.worker.prepare import DeliveryPreparer
 from support.commands import Commands
 from support.fan_outs import fan_out_and_lease
 from support.moves import LEASE
@@ -80,10 +80,10 @@ def test_an_edit_after_the_claim_releases_the_delivery(
     records.give_payload(*records.deliveries(sub.id), b"{}")
     claimed = claim(records)
     need(records, sub, "9999")
-    preparer = Preparer(
+    preparer = DeliveryPreparer(
         settings(db_url), keyring=keyring, endpoint_keyring=endpoint_keyring, clock=time.monotonic
     )
-    ready, released = preparer.prepare(records.conn, claimed)
+    ready, released = preparer.prepare_deliveries(records.conn, claimed)
     assert (ready, [one.reason for one in released]) == ([], ["unsupported"])
 
 

@@ -13,11 +13,11 @@ import pytest
 from psycopg import Connection
 
 from conftest import MakeSettings
-from fencepost.expressions.lanes import Lanes
+from fencepost.expressions.lanes import EvaluationScheduler
 from fencepost.store.sending.leases import FreeCapacity, claim_due_deliveries
 from fencepost.worker.claim import (
-    IDLE_SECONDS_PER_CLAIM,
-    MIN_WAIT_SECONDS,
+    MIN_CLAIM_INTERVAL_SECONDS,
+    WAIT_PER_EMPTY_CLAIM_SECONDS,
     ClaimStep,
     ReplayThrottle,
 )
@@ -26,7 +26,7 @@ from fencepost.worker.in_flight import InFlight
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.oauth import TokenCache
 from fencepost.worker.payloads import PayloadMemoryBudget
-from fencepost.worker.prepare import Preparer
+from fencepost.worker.prepare import DeliveryPreparer
 from fencepost.worker.send import Sender
 from fencepost.worker.start import DeliveryStarter
 from fencepost.worker.transport import make_transport
@@ -54,7 +54,7 @@ def claim(db_url: str, settings: MakeSettings) -> Iterator[ClaimStep]:
         worker_id="w",
         lease=timedelta(seconds=30),
         in_flight=in_flight,
-        preparer=Preparer(
+        preparer=DeliveryPreparer(
             chosen,
             keyring=chosen.keyring(),
             endpoint_keyring=endpoint_keyring,
@@ -62,7 +62,7 @@ def claim(db_url: str, settings: MakeSettings) -> Iterator[ClaimStep]:
         ),
         payloads=PayloadMemoryBudget(in_flight, budget=chosen.max_bytes_in_flight),
         expressions=ExpressionQueue(
-            Lanes(),
+            EvaluationScheduler(),
             keyring=chosen.keyring(),
             in_flight=in_flight,
             wake=lambda _: None,
@@ -149,7 +149,7 @@ def test_what_is_due_and_cannot_start_is_not_waited_for(db: Connection[Any]) -> 
 
 @pytest.mark.parametrize(
     ("seconds", "wait"),
-    [(60, IDLE_SECONDS_PER_CLAIM), (0.125, 0.125), (0.001, MIN_WAIT_SECONDS)],
+    [(60, WAIT_PER_EMPTY_CLAIM_SECONDS), (0.125, 0.125), (0.001, MIN_CLAIM_INTERVAL_SECONDS)],
 )
 def test_an_idle_worker_looks_again_when_a_retry_is_due(
     db: Connection[Any], claim: ClaimStep, seconds: float, wait: float

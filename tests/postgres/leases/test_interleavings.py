@@ -16,17 +16,17 @@ from psycopg import Connection
 from fencepost.deliveries.states import Cause, State
 from fencepost.models import ErrorClass, Lease
 from fencepost.store.sending.leases import (
-    START_CURSOR,
+    FIRST_CLAIM_CURSOR,
     ClaimedDelivery,
     ClaimResult,
     FreeCapacity,
     claim_due_deliveries,
-    reap_expired,
-    renew_many,
+    reclaim_expired_leases,
+    renew_leases,
 )
 from fencepost.store.sending.settlements import (
     LeaseOutcome,
-    SettleResult,
+    OutcomeWriteResult,
     pause_after_410_gone,
     record_lease_outcomes,
 )
@@ -45,7 +45,7 @@ def delivered(lease: Lease) -> LeaseOutcome:
     return LeaseOutcome(lease, State.ATTEMPTED, Cause.SUCCEED, status=200, latency_ms=1)
 
 
-def settle(db: Connection[Any], *settlements: LeaseOutcome) -> list[SettleResult]:
+def settle(db: Connection[Any], *settlements: LeaseOutcome) -> list[OutcomeWriteResult]:
     return record_lease_outcomes(db, settlements, worker_id=settlements[0].lease.worker_id)
 
 
@@ -57,7 +57,7 @@ class Traffic:
 
     def __init__(self, db: Connection[Any], *, share: int) -> None:
         self._db, self._share = db, share
-        self._cursor, self._chance = START_CURSOR, random.Random(1)
+        self._cursor, self._chance = FIRST_CLAIM_CURSOR, random.Random(1)
 
     def claim(self, slots: int) -> Sequence[ClaimedDelivery]:
         found = claim_due_deliveries(
@@ -118,7 +118,7 @@ def twice(db: Connection[Any]) -> tuple[Lease, Lease]:
     (old,) = claim(db)
     attempt_claimed(db, old)
     pass_time(db, 31)
-    reap_expired(db, worker_id="a")
+    reclaim_expired_leases(db, worker_id="a")
     (new,) = claim(db)
     attempt_claimed(db, new)
     return old.lease, new.lease
@@ -126,7 +126,7 @@ def twice(db: Connection[Any]) -> tuple[Lease, Lease]:
 
 def test_a_heartbeat_tells_the_lost_lease_from_the_one_that_followed(db: Connection[Any]) -> None:
     old, new = twice(db)
-    assert renew_many(db, [old, new], worker_id="a", lease=LEASE) == {old}
+    assert renew_leases(db, [old, new], worker_id="a", lease=LEASE) == {old}
 
 
 def test_a_lease_found_lost_leaves_its_successor_alone() -> None:
@@ -138,10 +138,16 @@ def test_a_lease_found_lost_leaves_its_successor_alone() -> None:
     )
     now = datetime(2026, 11, 30, tzinfo=UTC)
     found = ClaimResult(
-        (old, new), now, visited=1, cursor=START_CURSOR, kept_back={}, ready_in=None, due_in=None
+        (old, new),
+        now,
+        visited=1,
+        cursor=FIRST_CLAIM_CURSOR,
+        kept_back={},
+        ready_in=None,
+        due_in=None,
     )
-    board.take(found, until=9)
-    assert board.lose([old.lease]) == [old.lease]
+    board.register_claim_and_limits(found, until=9)
+    assert board.mark_leases_lost([old.lease]) == [old.lease]
     assert board.leases_to_renew() == [new.lease]
 
 
@@ -163,7 +169,7 @@ def test_what_its_own_reaper_wrote_is_no_outcome_of_a_worker(
     (old,) = claim(db)
     attempt_claimed(db, old)
     pass_time(db, 31)
-    reap_expired(db, worker_id="a")
+    reclaim_expired_leases(db, worker_id="a")
     late = (
         failed(old.lease)
         if cause is Cause.RETRY

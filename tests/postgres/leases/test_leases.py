@@ -13,7 +13,11 @@ from psycopg import Connection
 
 from fencepost.deliveries.states import Cause, State
 from fencepost.models import Lease
-from fencepost.store.sending.leases import reap_expired, record_attempt_starts, renew_many
+from fencepost.store.sending.leases import (
+    reclaim_expired_leases,
+    record_attempt_starts,
+    renew_leases,
+)
 from fencepost.store.sending.refused_rows import write_batch_bisecting
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from fencepost.worker.heartbeat import ExpiredLeaseReaper
@@ -67,14 +71,14 @@ def test_a_stale_worker_writes_nothing_and_is_noted(
     if cause not in (Cause.RELEASE, Cause.REFUSE):
         attempt_claimed(db, old)
     pass_time(db, 31)
-    reap_expired(db, worker_id="b")
+    reclaim_expired_leases(db, worker_id="b")
     (new,) = claim(db, "b")
     if has_moved_on:
         attempt_claimed(db, new)
     before, told = row_of(db, id_), trail(db, id_)
     assert settle(db, old.lease, cause) == (False, True)
     assert all(row.is_repeat for row in attempt_claimed(db, old).values())  # nothing may be sent
-    assert renew_many(db, [old.lease], worker_id="a", lease=LEASE) == {old.lease}
+    assert renew_leases(db, [old.lease], worker_id="a", lease=LEASE) == {old.lease}
     assert row_of(db, id_) == before
     assert trail(db, id_) == told
     assert fenced(db) == [("a", 1, would)]
@@ -115,7 +119,7 @@ def test_the_same_worker_with_an_older_token_is_as_stale_as_another(db: Connecti
     (old,) = claim(db, "a")
     attempt_claimed(db, old)
     pass_time(db, 31)
-    reap_expired(db, worker_id="a")
+    reclaim_expired_leases(db, worker_id="a")
     (new,) = claim(db, "a")
     attempt_claimed(db, new)
     assert settle(db, old.lease, Cause.SUCCEED) == (False, True)
@@ -137,7 +141,7 @@ def test_each_part_of_a_lease_is_asked_for(
     before = row_of(db, id_)
     wrong = Lease(id_, worker, token)
     assert record_attempt_starts(db, [(wrong, "u", 1)], worker_id=worker, lease=LEASE) == {}
-    assert renew_many(db, [wrong], worker_id=worker, lease=LEASE) == {wrong}
+    assert renew_leases(db, [wrong], worker_id=worker, lease=LEASE) == {wrong}
     causes = (Cause.SUCCEED, Cause.RETRY) if attempted else (Cause.RELEASE, Cause.REFUSE)
     for cause in causes:
         assert settle(db, wrong, cause)[0] is False
@@ -161,12 +165,12 @@ def test_a_heartbeat_extends_both_held_states_and_finds_what_is_lost(
     attempt_claimed(db, second)
     leases = [first.lease, second.lease]
     pass_time(db, 20)
-    assert renew_many(db, leases, worker_id="a", lease=LEASE) == frozenset()
+    assert renew_leases(db, leases, worker_id="a", lease=LEASE) == frozenset()
     pass_time(db, 45)
-    assert reap_expired(db, worker_id="b") == []
+    assert reclaim_expired_leases(db, worker_id="b") == []
     pass_time(db, 51)
-    assert len(reap_expired(db, worker_id="b")) == 2
-    assert renew_many(db, leases, worker_id="a", lease=LEASE) == set(leases)
+    assert len(reclaim_expired_leases(db, worker_id="b")) == 2
+    assert renew_leases(db, leases, worker_id="a", lease=LEASE) == set(leases)
 
 
 def test_an_expired_lease_still_counts_until_a_reaper_has_taken_it(db: Connection[Any]) -> None:
@@ -183,7 +187,7 @@ def test_an_expiry_names_the_old_holder_and_the_reaper(db: Connection[Any]) -> N
     (claimed,) = claim(db, "a")
     attempt_claimed(db, claimed)
     pass_time(db, 31)
-    (row,) = reap_expired(db, worker_id="b")
+    (row,) = reclaim_expired_leases(db, worker_id="b")
     assert (row.id, row.holder, row.from_state, row.current_state) == (
         id_, "a", "ATTEMPTED", "RETRIED",
     )  # fmt: skip
@@ -202,7 +206,7 @@ def expire(db: Connection[Any], seconds: float, *, attempted: bool, worker: str 
     if attempted:
         attempt_claimed(db, claimed)
     pass_time(db, seconds)
-    (row,) = reap_expired(db, worker_id="r")
+    (row,) = reclaim_expired_leases(db, worker_id="r")
     return row.current_state
 
 
@@ -235,7 +239,7 @@ def test_a_lease_that_changed_after_the_reaper_found_it_stays(db, monkeypatch, m
     def write_later(*args):
         monkeypatch.undo()
         if meanwhile == "renewed":
-            renew_many(db, [claimed.lease], worker_id="a", lease=LEASE)
+            renew_leases(db, [claimed.lease], worker_id="a", lease=LEASE)
         else:
             settle(db, claimed.lease, Cause.RELEASE, delay=timedelta())
             claim(db, "b")
@@ -243,7 +247,7 @@ def test_a_lease_that_changed_after_the_reaper_found_it_stays(db, monkeypatch, m
         return write_batch_bisecting(*args)
 
     monkeypatch.setattr("fencepost.store.sending.leases.write_batch_bisecting", write_later)
-    assert reap_expired(db, worker_id="r") == []
+    assert reclaim_expired_leases(db, worker_id="r") == []
 
 
 def test_an_outcome_clears_the_suspicion(db: Connection[Any]) -> None:
@@ -263,7 +267,7 @@ def test_the_reaper_works_through_any_number_in_batches(db: Connection[Any]) -> 
     make_deliveries(db, make_subscription(db), 450)
     claim(db, slots=450, share=450)
     pass_time(db, 31)
-    sizes = [len(reap_expired(db, worker_id="r", batch=200)) for _ in range(4)]
+    sizes = [len(reclaim_expired_leases(db, worker_id="r", batch=200)) for _ in range(4)]
     assert sizes == [200, 200, 50, 0]
 
 

@@ -25,7 +25,7 @@ from fencepost.store.schema import head_revision
 from fencepost.store.sending.leases import (
     _CLAIM_SQL,
     _CLAIM_WITH_TENANTS_SQL,
-    START_CURSOR,
+    FIRST_CLAIM_CURSOR,
     FreeCapacity,
     claim_due_deliveries,
     record_attempt_starts,
@@ -89,7 +89,7 @@ def parameters(conn: Connection[Any], name: str, ids: list[UUID]) -> dict[str, A
             "worker_id": "w",
             "lease": LEASE,
             "revision": head_revision(),
-            "cursor": START_CURSOR,
+            "cursor": FIRST_CLAIM_CURSOR,
             "tenant_cursor": "",
             "common_room": BATCH,
             "depth": 16,

@@ -28,7 +28,7 @@ def simulation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> Iterator[Simulation]:
     monkeypatch.setattr(
-        "fencepost.worker.settle.IDLE_WAIT_SECONDS", 0
+        "fencepost.worker.settle.EMPTY_QUEUE_WAIT_SECONDS", 0
     )  # nobody else lays anything down
     with closing(Simulation(db_url, settings, endpoint_keyring)) as found:
         for worker in found.workers:  # what waits for a lock gives up sooner

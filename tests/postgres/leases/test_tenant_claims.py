@@ -20,19 +20,19 @@ from fencepost.store.fleet.moves import _LIST_BACKLOG_SQL
 from fencepost.store.health.alerts import _compose_rule_query
 from fencepost.store.history.timelines import read_detailed_delivery
 from fencepost.store.sending.leases import (
-    START_CURSOR,
+    FIRST_CLAIM_CURSOR,
     BacklogEnd,
     FreeCapacity,
     claim_due_deliveries,
     find_backlog_ends,
 )
 from fencepost.worker.in_flight import (
-    REDUCED_CLAIM_LIMIT,
+    CONTENDED_TENANT_CLAIM_LIMIT,
     TENANT_CLAIM_LIMIT,
-    AdaptiveLimits,
+    AdaptiveConcurrencyLimits,
     InFlight,
 )
-from fencepost.worker.prepare import Preparer
+from fencepost.worker.prepare import DeliveryPreparer
 from support import factories
 from support.factories import make_deliveries, make_subscription, refuse, stop_time
 from support.moves import LEASE, acting_as, deliver
@@ -86,7 +86,7 @@ def by_subscription(claims):
 def test_tenants_take_turns_and_so_do_their_subscriptions(db, visits):
     big = endpoints(db, "acme", 2) + endpoints(db, "acme", ordered=True)
     others = endpoints(db, "*") + endpoints(db, "zeta")
-    served, cursor = Counter(), START_CURSOR
+    served, cursor = Counter(), FIRST_CLAIM_CURSOR
     for _ in range(30):
         claims = claim(db, FreeCapacity(slots=1, share=5), cursor=cursor, visits=visits)
         served, cursor = served + by_subscription(claims), claims.cursor
@@ -100,13 +100,15 @@ def test_tenants_whose_receivers_hang_leave_slots_to_others(db, hanging):
     for tenant in hanging:
         endpoints(db, tenant, 20, each=2)
     in_flight = InFlight(concurrency=30, share=32, backlog=100, clock=lambda: 0.0)
-    while in_flight.take(claim(db, in_flight.room(400)), until=1):
+    while in_flight.register_claim_and_limits(
+        claim(db, in_flight.available_capacity(400)), until=1
+    ):
         pass
     assert 20 <= in_flight.slots_used <= 26
     endpoints(db, "zeta", each=1)
-    assert by_tenant(claim(db, in_flight.room(400))) == {"zeta": 1}
-    in_flight.drop(in_flight.leases_to_renew())
-    assert in_flight.room(400).tenant_rooms == {}
+    assert by_tenant(claim(db, in_flight.available_capacity(400))) == {"zeta": 1}
+    in_flight.remove_leases(in_flight.leases_to_renew())
+    assert in_flight.available_capacity(400).tenant_rooms == {}
 
 
 def test_turns_are_short_while_others_are_served(db):
@@ -114,22 +116,22 @@ def test_turns_are_short_while_others_are_served(db):
     in_flight = InFlight(concurrency=1000, share=32, backlog=100, clock=lambda: now)
     for pause, tenant, turn in (
         (0, "acme", TENANT_CLAIM_LIMIT),
-        (1, "zeta", REDUCED_CLAIM_LIMIT),
-        (1, "acme", REDUCED_CLAIM_LIMIT),
+        (1, "zeta", CONTENDED_TENANT_CLAIM_LIMIT),
+        (1, "acme", CONTENDED_TENANT_CLAIM_LIMIT),
         (60, "acme", TENANT_CLAIM_LIMIT),
     ):
         now += pause
         endpoints(db, tenant)
-        in_flight.take(claim(db), until=now)
-        assert in_flight.room(400).tenant_rooms["acme"] == turn
+        in_flight.register_claim_and_limits(claim(db), until=now)
+        assert in_flight.available_capacity(400).tenant_rooms["acme"] == turn
 
 
 def test_an_endpoint_that_timed_out_does_not_queue_behind_all_of_another_tenant():
-    limits, other = AdaptiveLimits(maximum=32, concurrency=8), uuid4()
+    limits, other = AdaptiveConcurrencyLimits(maximum=32, concurrency=8), uuid4()
     for _ in range(100):
-        limits.failed(uuid4(), timed_out=True, tenant="acme")
-    limits.failed(other, timed_out=True, tenant="zeta")
-    assert limits.all({})[other] == 1
+        limits.record_failure(uuid4(), timed_out=True, tenant="acme")
+    limits.record_failure(other, timed_out=True, tenant="zeta")
+    assert limits.non_default_shares({})[other] == 1
 
 
 def test_a_due_delivery_is_found_behind_subscriptions_that_cannot_start(db):
@@ -268,7 +270,7 @@ def test_other_searches_of_a_tenants_backlog_stop_at_their_limit_too(own, search
     change(own, "paused_reason = 'operator', paused_at = now()")
     query, params = {
         "alert": (_compose_rule_query(AlertKind.TENANT_PAUSED), {"least": 0}),
-        "move": (_LIST_BACKLOG_SQL, {"tenant": "acme", "after": START_CURSOR, "maximum": 1}),
+        "move": (_LIST_BACKLOG_SQL, {"tenant": "acme", "after": FIRST_CLAIM_CURSOR, "maximum": 1}),
     }[search]
     with own.transaction():
         before = rows_read(own, "webhook_deliveries")
@@ -431,7 +433,7 @@ def test_a_removal_and_an_edit_of_a_subscription_do_not_deadlock(own, superuser_
 @pytest.fixture
 def preparer(settings, db_url):
     chosen = settings(db_url)
-    return Preparer(
+    return DeliveryPreparer(
         chosen,
         keyring=chosen.keyring(),
         endpoint_keyring=chosen.endpoint_keyring(),
@@ -445,7 +447,7 @@ def test_a_pause_between_claim_and_request_uses_no_attempt(own, preparer):
     factories.fan_out(own)
     claimed = claim(own).claimed
     change(own, "paused_reason = 'unpaid'")
-    ready, (released,) = preparer.prepare(own, claimed)
+    ready, (released,) = preparer.prepare_deliveries(own, claimed)
     assert (ready, released.cause, released.reason) == ([], Cause.RELEASE, "tenant_paused")
 
 
@@ -454,5 +456,5 @@ def test_a_removed_tenant_is_dead_lettered_despite_its_pause_and_limits(own, pre
     with own.transaction():
         remove_tenant(own, "acme", actor="test")
     change(own, "paused_reason = 'unpaid', max_in_flight = 1, rate_limit_per_second = 0.1")
-    _, refused = preparer.prepare(own, claim(own).claimed)
+    _, refused = preparer.prepare_deliveries(own, claim(own).claimed)
     assert [one.reason for one in refused] == ["subscription_removed"] * 10

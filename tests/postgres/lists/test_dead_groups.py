@@ -45,7 +45,7 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 @pytest.fixture
 def few(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two are many already."""
-    monkeypatch.setattr(backlog, "MAX_DLQ_COUNTED_LIVE", 1)
+    monkeypatch.setattr(backlog, "MAX_UNCACHED_DLQ_COUNT", 1)
 
 
 def counted(conn: Connection[Any], **params: list[str]) -> list[tuple[object, ...]]:
@@ -89,7 +89,7 @@ def test_a_group_is_a_filter_that_finds_its_rows(conn: Connection[Any]) -> None:
     make_some(conn)
     chosen = DeliveryFilter.from_params({"state": ["dlq"], "discarded": ["0"]})
     for row in read_dead_letter_groups(conn, chosen).rows:
-        scope = row.scope(chosen)
+        scope = row.narrow_filter(chosen)
         assert scope is not None
         assert len(list_deliveries(conn, scope).rows) == row.count
 
@@ -153,7 +153,7 @@ def test_a_recount_forgets_what_is_gone_and_writes_only_what_changed(
 def test_it_is_counted_every_ten_seconds_over_all_workers(
     db: Connection[Any], db_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backlog, "MAX_DLQ_COUNTED_LIVE", 0)
+    monkeypatch.setattr(backlog, "MAX_UNCACHED_DLQ_COUNT", 0)
     link = StepConnection(db_url, name="test")
     one, other = CountDeadLettersStep(link), CountDeadLettersStep(link)
     shop = make_subscription(db)
@@ -232,7 +232,7 @@ def test_a_page_of_groups_and_the_rows_of_one_touch_few_pages(crowd: Explained) 
     assert crowd.whole_tables() == []
     assert crowd.blocks() < 2_000
     for row in (found.rows[0], found.rows[-1]):
-        scope = row.scope(chosen)
+        scope = row.narrow_filter(chosen)
         assert scope is not None
         crowd.plans.clear()
         place = None

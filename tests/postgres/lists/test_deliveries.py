@@ -54,7 +54,9 @@ def walk(
     pages, place = [], None
     if back:
         *_, last = walk(db, scope, limit)
-        place = KeysetPosition(last[-1].id, last[-1].dead_at if scope.is_by_entry else None)
+        place = KeysetPosition(
+            last[-1].id, last[-1].dead_at if scope.is_sorted_by_dlq_time else None
+        )
     while True:
         after, before = (None, place) if back else (place, None)
         page = list_deliveries(db, scope, limit=limit, after=after, before=before)
@@ -308,5 +310,5 @@ def test_there_is_no_delivery_with_an_unknown_id(db: Connection[Any]) -> None:
 def test_the_deliveries_of_an_event_are_found(db: Connection[Any]) -> None:
     (made,) = make_deliveries(db, make_subscription(db))
     event = get_delivery(db, made).event_id
-    assert [row.id for row in deliveries.list_of_event(db, event)] == [made]
+    assert [row.id for row in deliveries.list_event_deliveries(db, event)] == [made]
     assert read_database_time(db) > get_delivery(db, made).created_at

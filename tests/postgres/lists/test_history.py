@@ -88,7 +88,7 @@ def test_its_figures_are_those_that_a_worker_keeps(history: Connection[Any]) -> 
     history.execute("UPDATE webhook_rollup_progress SET upto = 0")
     with history.transaction():
         assert rollups.try_lock_rollups(history)
-        done = rollups.roll_up(history, transactions=10**9)
+        done = rollups.roll_up_new_trail_rows(history, transactions=10**9)
     assert done.is_caught_up
     assert _sums(history) == made_up
 
@@ -108,7 +108,7 @@ def test_every_page_and_region_opens_on_it(
     client = app.test_client()
     client.set_cookie("fencepost_session", session)
     request.addfinalizer(lambda: _close(app))
-    waiting = list(addresses(app, samples, settings(db_url).secret()))
+    waiting = list(addresses(app, samples, settings(db_url).cookie_signing_key()))
     seen = set()
     for address in waiting:
         if (url := address.urls[0]) in seen:

@@ -181,8 +181,8 @@ def test_what_nobody_matches_is_looked_for_no_further_than_said(
     explained: Explained, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deliveries, "PAGE_SCAN_LIMIT", 2_000)
-    monkeypatch.setattr(deliveries, "SCATTERED_SCAN_LIMIT", 400)
-    monkeypatch.setattr(deliveries, "TRAIL_SCAN_LIMIT", 200)
+    monkeypatch.setattr(deliveries, "SCATTERED_ROWS_SCAN_LIMIT", 400)
+    monkeypatch.setattr(deliveries, "TRAIL_LOOKUP_SCAN_LIMIT", 200)
     params = dict(JUDGED[name])
     if "sub" in params:
         params["sub"] = [str(explained.subs[int(n)]) for n in params["sub"]]
@@ -324,17 +324,17 @@ def test_batches_of_a_replay_do_not_grow_with_what_is_done(
 def test_batches_of_a_discard_do_not_read_the_table(explained: Explained) -> None:
     conn = explained.conn
     draft = bulk.draft_discard(conn, DeliveryFilter(), reason="r", actor="a")
-    run = bulk.start(conn, Discard, draft.id, actor="a")
+    run = bulk.start_action(conn, Discard, draft.id, actor="a")
     explained.plans.clear()
     for batch in range(1, 8):
-        run = bulk.discard_batch(conn, run)
+        run = bulk.run_discard_batch(conn, run)
         assert run.discarded == 500 * batch
     assert explained.whole_tables() == []
 
 
 def test_an_events_deliveries_and_a_replay_are_found_by_index(explained: Explained) -> None:
     conn = explained.conn
-    assert deliveries.list_of_event(conn, uuid4()) == []
+    assert deliveries.list_event_deliveries(conn, uuid4()) == []
     draft = bulk.draft_discard(conn, DeliveryFilter(replay=uuid4()), actor="a")
     assert draft.matched == 0
     now = read_database_time(conn)

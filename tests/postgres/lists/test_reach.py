@@ -81,8 +81,8 @@ def test_short_pages_lead_through_the_whole_list(
     assert count_within_scan_limit(db, scope) == CappedCount(len(expected), is_whole=True)
     assert expected or params == {"worker": ["worker-a"]}
     monkeypatch.setattr(deliveries, "PAGE_SCAN_LIMIT", 3)
-    monkeypatch.setattr(deliveries, "SCATTERED_SCAN_LIMIT", 3)
-    monkeypatch.setattr(deliveries, "TRAIL_SCAN_LIMIT", 2)
+    monkeypatch.setattr(deliveries, "SCATTERED_ROWS_SCAN_LIMIT", 3)
+    monkeypatch.setattr(deliveries, "TRAIL_LOOKUP_SCAN_LIMIT", 2)
     forth = walk(db, scope, back=False)
     assert [row.id for page in forth for row in page.rows] == expected
     back = walk(db, scope, back=True)
@@ -113,7 +113,7 @@ def test_groups_say_how_many_were_looked_at(
     scope = DeliveryFilter.from_params({"type": ["rare.*"]})
     found = read_dead_letter_groups(db, scope)
     assert (found.newest, [group.count for group in found.rows]) == (None, [2, 2])
-    monkeypatch.setattr(deliveries, "SCATTERED_SCAN_LIMIT", 7)
+    monkeypatch.setattr(deliveries, "SCATTERED_ROWS_SCAN_LIMIT", 7)
     found = read_dead_letter_groups(db, scope)
     assert (found.newest, [group.count for group in found.rows]) == (7, [2])
     nothing = read_dead_letter_groups(db, DeliveryFilter.from_params({"type": ["nothing.*"]}))

@@ -15,16 +15,16 @@ from fencepost.errors import DatabaseUnavailableError
 from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
 from fencepost.worker.fanout import (
-    BUSY_BURST_EVENTS,
     BUSY_POLL_SECONDS,
     FALLBACK_POLL_SECONDS,
     IGNORE_NOTIFY_SECONDS,
+    MAX_BURST_EVENTS_BEFORE_POLLING,
     NO_NOTIFY_POLL_SECONDS,
     NOTIFY_REQUEST_TTL_SECONDS,
-    NOTIFY_SELF_TEST_SECONDS,
+    NOTIFY_TEST_INTERVAL_SECONDS,
     FanOut,
-    IdleWait,
     NotifyListener,
+    OutboxPollScheduler,
 )
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.worker import Worker
@@ -82,14 +82,16 @@ class Sleeper:
     def __init__(self, conn: Connection[Any]) -> None:
         self._conn = conn
         self.now, self.hears = 100.0, True
-        self._idle_wait = IdleWait(is_listening=lambda: self.hears, clock=lambda: self.now)
+        self._idle_wait = OutboxPollScheduler(
+            is_listening=lambda: self.hears, clock=lambda: self.now
+        )
 
     def look(self) -> float | None:
         """Look once: None, something was there, or the seconds until the next look."""
         seen = fanout.poll_outbox(self._conn)
         if not seen.is_waiting:
-            return self._idle_wait.rest(self._conn, seen)
-        self._idle_wait.wake(self._conn, seen)
+            return self._idle_wait.wait_seconds_when_idle(self._conn, seen)
+        self._idle_wait.cancel_notify_request(self._conn, seen)
         return None
 
     def fall_asleep(self) -> None:
@@ -282,7 +284,7 @@ def test_the_fan_out_falls_asleep_where_the_bell_works(
         keyring=keyring,
         worker_id="w",
         on_new=lambda: None,
-        idle_wait=IdleWait(is_listening=lambda: hears[0], clock=lambda: now[0]),
+        idle_wait=OutboxPollScheduler(is_listening=lambda: hears[0], clock=lambda: now[0]),
     )
     assert step() == NO_NOTIFY_POLL_SECONDS
     assert not fanout.poll_outbox(db).is_marked
@@ -293,7 +295,7 @@ def test_the_fan_out_falls_asleep_where_the_bell_works(
     publish(db)
     assert step() == FALLBACK_POLL_SECONDS  # few events: producers go on notifying
     assert fanout.poll_outbox(db).is_marked
-    for _ in range(BUSY_BURST_EVENTS):
+    for _ in range(MAX_BURST_EVENTS_BEFORE_POLLING):
         publish(db)
     assert step() == BUSY_POLL_SECONDS
     assert step() == BUSY_POLL_SECONDS
@@ -317,7 +319,7 @@ def test_who_cannot_fan_out_leaves_the_mark_to_who_does(
         keyring=keyring,
         worker_id="w",
         on_new=lambda: None,
-        idle_wait=IdleWait(is_listening=lambda: True, clock=lambda: 100),
+        idle_wait=OutboxPollScheduler(is_listening=lambda: True, clock=lambda: 100),
     )
     step()
     publish(db)
@@ -335,35 +337,39 @@ def test_the_bell_is_trusted_while_its_own_ring_is_heard(
     bell = NotifyListener(
         links("bell"), links("ringer"), on_notify=lambda: rung.append(1), clock=lambda: now[0]
     )
-    assert not bell.works
-    assert bell.wait(3600) == 0  # from now on it listens: one look for what came before
-    eventually(lambda: bell.wait(0) == 0 and bell.works)
+    assert not bell.is_notify_working
+    assert (
+        bell.wait_for_notification(3600) == 0
+    )  # from now on it listens: one look for what came before
+    eventually(lambda: bell.wait_for_notification(0) == 0 and bell.is_notify_working)
     assert rung == []
-    now[0] = 3 * NOTIFY_SELF_TEST_SECONDS
-    assert not bell.works
+    now[0] = 3 * NOTIFY_TEST_INTERVAL_SECONDS
+    assert not bell.is_notify_working
     fanout.request_notifications(db, seconds=NOTIFY_REQUEST_TTL_SECONDS)
     publish(db)
-    eventually(lambda: bell.wait(0) == 0 and rung == [1] and bell.works)
+    eventually(
+        lambda: bell.wait_for_notification(0) == 0 and rung == [1] and bell.is_notify_working
+    )
 
 
 def test_a_ring_that_arrives_with_a_result_ends_the_next_wait(db, links):
     link, rung = links("fanout"), []
     bell = NotifyListener(link, links("ringer"), on_notify=lambda: rung.append(1), clock=lambda: 0)
-    eventually(lambda: bell.wait(0) == 0 and bell.works)
+    eventually(lambda: bell.wait_for_notification(0) == 0 and bell.is_notify_working)
     fanout.request_notifications(db, seconds=600)
     publish(db)
     with link.use() as conn:
         eventually(lambda: fanout.poll_outbox(conn) and rung)
-    assert bell.wait(3600) == 0
-    assert bell.wait(7, is_wanted=False) == 7
+    assert bell.wait_for_notification(3600) == 0
+    assert bell.wait_for_notification(7, is_wanted=False) == 7
     with link.use() as conn:
         assert conn.execute("SELECT pg_listening_channels()").fetchall() == []
-    assert bell.wait(3600) == 0  # it may have missed one
+    assert bell.wait_for_notification(3600) == 0  # it may have missed one
 
 
 def test_a_worker_that_lost_the_lock_stands_by_for_a_while_or_until_it_wins(db):
     now = [0.0]
-    idle_wait = IdleWait(is_listening=lambda: True, clock=lambda: now[0])
+    idle_wait = OutboxPollScheduler(is_listening=lambda: True, clock=lambda: now[0])
     idle_wait.defer_to_lock_holder()
     wanted = [idle_wait.wants_notifications]
     now[0] += IGNORE_NOTIFY_SECONDS
@@ -376,7 +382,7 @@ def test_a_worker_that_lost_the_lock_stands_by_for_a_while_or_until_it_wins(db):
 @pytest.mark.parametrize(("published", "is_notified"), [(1, True), (10, False)])
 def test_the_rate_includes_what_other_workers_fan_out(db, published, is_notified):
     now, seen = [0.0], fanout.poll_outbox(db)
-    idle_wait = IdleWait(is_listening=lambda: True, clock=lambda: now[0])
+    idle_wait = OutboxPollScheduler(is_listening=lambda: True, clock=lambda: now[0])
     for n in range(1, 100):
         now[0] += 0.01
         idle_wait.wait_seconds_after_batch(db, seen, events=1, newest=n * published)
@@ -388,14 +394,14 @@ def test_a_bell_that_breaks_is_not_trusted_and_nobody_sleeps_on(
 ) -> None:
     link = links("bell")
     bell = NotifyListener(link, links("ringer"), on_notify=lambda: None, clock=lambda: 0.0)
-    eventually(lambda: bell.wait(0) == 0 and bell.works)
+    eventually(lambda: bell.wait_for_notification(0) == 0 and bell.is_notify_working)
     with link.use() as listening:
         db.execute("SELECT pg_terminate_backend(%s, 30000)", (listening.info.backend_pid,))
     with pytest.raises(DatabaseUnavailableError):
-        eventually(lambda: bell.wait(3600))
-    assert not bell.works
-    assert bell.wait(3600) == 0
-    eventually(lambda: bell.wait(0) == 0 and bell.works)
+        eventually(lambda: bell.wait_for_notification(3600))
+    assert not bell.is_notify_working
+    assert bell.wait_for_notification(3600) == 0
+    eventually(lambda: bell.wait_for_notification(0) == 0 and bell.is_notify_working)
 
 
 def test_a_bell_that_is_not_heard_is_not_trusted(
@@ -403,9 +409,9 @@ def test_a_bell_that_is_not_heard_is_not_trusted(
 ) -> None:
     elsewhere = StepConnection(conn.info.dsn, name="ringer")  # in another database nobody hears it
     bell = NotifyListener(links("bell"), elsewhere, on_notify=lambda: None, clock=lambda: 0.0)
-    bell.wait(0)
-    bell.wait(0.3)
-    assert not bell.works
+    bell.wait_for_notification(0)
+    bell.wait_for_notification(0.3)
+    assert not bell.is_notify_working
     elsewhere.close()
 
 

@@ -27,7 +27,7 @@ from fencepost import (
     publish,
     testing,
 )
-from fencepost.publish import NewEvent, Producer, publish_sealed_many
+from fencepost.publish import NewEvent, Producer, publish_event_batch
 from fencepost.receiver import Inbox
 from support import doors
 
@@ -50,11 +50,11 @@ def committed(url):
 
 def use_everything(conn, producer):
     """Call each synchronous function that takes an application's connection."""
-    results = publish_sealed_many(conn, [*BATCH, BATCH[0]], producer=producer)
+    results = publish_event_batch(conn, [*BATCH, BATCH[0]], producer=producer)
     assert [result.duplicate for result in results] == [False, False, True]
-    publish_sealed_many(conn, BATCH[1:], producer=producer)
+    publish_event_batch(conn, BATCH[1:], producer=producer)
     with pytest.raises(InvalidInputError, match="event 1001: subscription"):
-        publish_sealed_many(
+        publish_event_batch(
             conn, [*BATCH * 500, NewEvent("a", b"1", subscription=uuid4())], producer=producer
         )
     (event,) = testing.published(conn, tenant=AWKWARD, producer=producer)
@@ -63,7 +63,7 @@ def use_everything(conn, producer):
     inbox = Inbox(conn, endpoint=AWKWARD)
     assert inbox.once({"webhook-id": "1"})
     assert [inbox.purge(timedelta(days=days)) for days in (1, 0)] == [0, 1]
-    assert committed(connections.address(conn)) == 0
+    assert committed(connections.connection_string(conn)) == 0
 
 
 @pytest.fixture
@@ -151,7 +151,7 @@ def test_a_pool_of_asyncpg_may_have_codecs_and_records_of_its_own(url, producer)
                 assert await Inbox(conn).aonce({"webhook-id": "1"})
                 assert await Inbox(conn).apurge(timedelta(0)) == 1
             assert await testing.apublished(conn, producer=producer) == [("a.b", [1])]
-            assert committed(connections.address(conn)) == 1
+            assert committed(connections.connection_string(conn)) == 1
 
     asyncio.run(attempt())
 

@@ -92,7 +92,7 @@ def payload_of(url: str, keyring: Keyring, event_id: UUID) -> bytes:
     payload: bytes = (
         clear
         if sealed is None
-        else keyring.open_payload(
+        else keyring.unseal_payload(
             sealed, event_id=event_id, content_type=content_type, event_type=event_type
         )
     )
@@ -118,7 +118,7 @@ SEALING_DOORS = sorted(doors.DOORS.keys() - {"sql"})
 def test_what_no_worker_could_open_is_refused_and_the_transaction_goes_on(
     url: str, door: doors.Door, keyring: Keyring
 ) -> None:
-    namesake = f"{keyring.sealing_id}:{Keyring.generate().partition(':')[2]}"
+    namesake = f"{keyring.sealing_key_id}:{Keyring.generate_key_setting().partition(':')[2]}"
     with psycopg.connect(url) as conn:
         report_worker(conn, Keyring.parse(namesake))
     with door(url) as transaction:
@@ -135,7 +135,9 @@ def test_a_key_that_workers_do_not_have_yet_does_not_seal(
     """A new key is set everywhere at the same time, and the workers start last."""
     with psycopg.connect(url) as conn:
         report_worker(conn, keyring)
-    monkeypatch.setenv("FENCEPOST_KEYS", f"{Keyring.generate()},{os.environ['FENCEPOST_KEYS']}")
+    monkeypatch.setenv(
+        "FENCEPOST_KEYS", f"{Keyring.generate_key_setting()},{os.environ['FENCEPOST_KEYS']}"
+    )
     with door(url) as transaction:
         event_id = transaction.publish("order.paid", b"{}")
     assert payload_of(url, keyring, event_id) == b"{}"
@@ -352,7 +354,7 @@ def test_the_event_says_where_it_was_taken_in(url: str, keyring: Keyring) -> Non
 
 
 def test_a_rotated_keyring_still_knows_its_idempotency_keys(url: str) -> None:
-    fresh = Keyring.generate()
+    fresh = Keyring.generate_key_setting()
     both = Keyring.parse(f"{fresh},{os.environ['FENCEPOST_KEYS']}")
     with psycopg.connect(url) as conn:
         first = publish(conn, "order.paid", b"[1]", idempotency_key="k")

@@ -18,7 +18,7 @@ from fencepost import (
 )
 from fencepost.encryption.keyring import Keyring
 from fencepost.events import InvalidJsonError
-from fencepost.publish import NewEvent, Producer, publish_sealed_many, publish_test
+from fencepost.publish import NewEvent, Producer, publish_event_batch, publish_test_to_subscription
 from fencepost.store.schema import migrate
 from support.factories import report_worker
 from support.moves import acting_as
@@ -39,7 +39,9 @@ def stored(conn: Connection[Any], keyring: Keyring) -> list[bytes]:
         " ORDER BY o.id"
     ).fetchall()
     return [
-        keyring.open_payload(sealed, event_id=id_, content_type=content_type, event_type=event_type)
+        keyring.unseal_payload(
+            sealed, event_id=id_, content_type=content_type, event_type=event_type
+        )
         for id_, content_type, event_type, sealed in rows
     ]
 
@@ -49,7 +51,7 @@ def test_every_event_is_there_in_its_order(
 ) -> None:
     events = [NewEvent("order.paid", b"%d" % number) for number in range(2500)]
     events[7] = NewEvent("file.stored", bytes(range(256)), "application/octet-stream")
-    published = publish_sealed_many(conn, events, producer=producer)
+    published = publish_event_batch(conn, events, producer=producer)
     assert stored(conn, keyring) == [event.payload for event in events]
     ids = conn.execute("SELECT event_id FROM webhook_outbox ORDER BY id").fetchall()
     assert [(event.id, event.duplicate) for event in published] == [(id_, False) for (id_,) in ids]
@@ -59,11 +61,11 @@ def test_nothing_is_published_that_no_worker_could_open(
     conn: Connection[Any], producer: Producer, keyring: Keyring, endpoint_keyring: Keyring
 ) -> None:
     report_worker(conn, endpoint_keyring, keyring)  # the two settings are swapped
-    theirs = endpoint_keyring.sealing_id
+    theirs = endpoint_keyring.sealing_key_id
     with pytest.raises(KeyUnavailableError, match=f"but {theirs}: give both sides the same"):
-        publish_sealed_many(conn, [NewEvent("a.b", b"{}")] * 3, producer=producer)
+        publish_event_batch(conn, [NewEvent("a.b", b"{}")] * 3, producer=producer)
     with pytest.raises(KeyUnavailableError, match="FENCEPOST_KEYS"):
-        publish_test(conn, uuid4(), {}, producer=producer)
+        publish_test_to_subscription(conn, uuid4(), {}, producer=producer)
     assert conn.execute("SELECT FROM webhook_events").fetchall() == []
 
 
@@ -82,7 +84,7 @@ def test_while_the_keys_of_workers_are_unknown_every_key_is_good(
     report_worker(superuser, endpoint_keyring)
     superuser.execute(change.encode())
     with acting_as(superuser, "producer"):
-        assert publish_sealed_many(superuser, [NewEvent("a.b", b"{}")], producer=producer)
+        assert publish_event_batch(superuser, [NewEvent("a.b", b"{}")], producer=producer)
 
 
 def test_the_keys_of_workers_are_read_once_a_minute(
@@ -91,24 +93,24 @@ def test_the_keys_of_workers_are_read_once_a_minute(
     now = [0]
     producer = Producer(keyring, clock=lambda: now[0])
     report_worker(conn, keyring)
-    publish_sealed_many(conn, [NewEvent("a.b", b"{}")], producer=producer)
+    publish_event_batch(conn, [NewEvent("a.b", b"{}")], producer=producer)
     conn.execute("DELETE FROM webhook_workers")
     report_worker(conn, endpoint_keyring)
-    publish_sealed_many(conn, [NewEvent("a.b", b"{}")], producer=producer)
+    publish_event_batch(conn, [NewEvent("a.b", b"{}")], producer=producer)
     now[0] = 60 * 10**9
     with pytest.raises(KeyUnavailableError):
-        publish_sealed_many(conn, [NewEvent("a.b", b"{}")], producer=producer)
+        publish_event_batch(conn, [NewEvent("a.b", b"{}")], producer=producer)
 
 
 def test_nothing_is_no_fault(conn: Connection[Any], producer: Producer) -> None:
-    assert publish_sealed_many(conn, [], producer=producer) == []
+    assert publish_event_batch(conn, [], producer=producer) == []
 
 
 def test_duplicates_are_told_from_new_events(
     conn: Connection[Any], producer: Producer, keyring: Keyring
 ) -> None:
     known = publish(conn, "a", b"[1]", idempotency_key="known", producer=producer)
-    published = publish_sealed_many(
+    published = publish_event_batch(
         conn,
         [
             NewEvent("a", b"[1]", idempotency_key="known"),
@@ -129,10 +131,10 @@ def test_one_that_cannot_be_accepted_refuses_all_and_is_named(
 ) -> None:
     fine = NewEvent("a", b"[1]")
     with pytest.raises(InvalidJsonError, match=r"^event 2: this is not JSON") as caught:
-        publish_sealed_many(conn, [fine, NewEvent("a", b"{"), fine], producer=producer)
+        publish_event_batch(conn, [fine, NewEvent("a", b"{"), fine], producer=producer)
     assert caught.value.field == "payload"
     with pytest.raises(InvalidInputError, match=r"^event 3: ") as invalid:
-        publish_sealed_many(conn, [fine, fine, NewEvent("a b", b"[]")], producer=producer)
+        publish_event_batch(conn, [fine, fine, NewEvent("a b", b"[]")], producer=producer)
     assert invalid.value.field == "event_type"
     assert stored(conn, keyring) == []
 
@@ -141,25 +143,25 @@ def test_a_key_of_another_event_is_named(conn: Connection[Any], producer: Produc
     publish(conn, "a", b"[1]", idempotency_key="k", producer=producer)
     events = [NewEvent("a", b"[1]"), NewEvent("a", b"[2]", idempotency_key="k")]
     with pytest.raises(IdempotencyConflictError, match=r"^event 2: "):
-        publish_sealed_many(conn, events, producer=producer)
+        publish_event_batch(conn, events, producer=producer)
     within = [
         NewEvent("a", b"[1]", idempotency_key="j"),
         NewEvent("b", b"[1]", idempotency_key="j"),
     ]
     with pytest.raises(IdempotencyConflictError, match=r"^event 2: "):
-        publish_sealed_many(conn, within, producer=producer)
+        publish_event_batch(conn, within, producer=producer)
 
 
 def test_what_the_database_refuses_says_which(conn: Connection[Any], keyring: Keyring) -> None:
     generous = Producer(keyring, max_payload_bytes=1_000_000)
     events = [NewEvent("a", b"x", "text/plain"), NewEvent("a", b"x" * 300_000, "text/plain")]
     with pytest.raises(psycopg.errors.InvalidParameterValue, match=r"\(event 2\)"):
-        publish_sealed_many(conn, events, producer=generous)
+        publish_event_batch(conn, events, producer=generous)
 
 
 def test_a_batch_needs_a_transaction(db_url: str, producer: Producer) -> None:
     with psycopg.connect(db_url, autocommit=True) as conn, pytest.raises(NotInTransactionError):
-        publish_sealed_many(conn, [NewEvent("a", b"[]")], producer=producer)
+        publish_event_batch(conn, [NewEvent("a", b"[]")], producer=producer)
 
 
 def test_a_fingerprint_is_kept_only_with_a_key(conn: Connection[Any], producer: Producer) -> None:
@@ -174,7 +176,9 @@ def test_a_test_event_is_for_one_subscription(
     conn: Connection[Any], producer: Producer, keyring: Keyring
 ) -> None:
     subscription_id = producer.seal(NewEvent("a", b"")).id
-    event_id = publish_test(conn, subscription_id, {"hello": "simulation"}, producer=producer)
+    event_id = publish_test_to_subscription(
+        conn, subscription_id, {"hello": "simulation"}, producer=producer
+    )
     row = conn.execute("SELECT id, event_type, only_subscription_id FROM webhook_events").fetchone()
     assert row == (event_id, "fencepost.test", subscription_id)
     assert stored(conn, keyring) == [b'{"hello":"simulation"}']
@@ -201,4 +205,4 @@ def test_a_producer_shows_no_key_and_no_payload(producer: Producer) -> None:
 def test_other_keys_cannot_open_it(conn: Connection[Any], producer: Producer) -> None:
     publish(conn, "a", b"[1]", producer=producer)
     with pytest.raises(KeyUnavailableError):
-        stored(conn, Keyring.parse(Keyring.generate()))
+        stored(conn, Keyring.parse(Keyring.generate_key_setting()))

@@ -14,7 +14,7 @@ import pytest
 
 from fencepost import IdempotencyConflictError, publish
 from fencepost.encryption.keyring import Keyring
-from fencepost.publish import NewEvent, Producer, publish_sealed_many
+from fencepost.publish import NewEvent, Producer, publish_event_batch
 from support.waiting import eventually
 
 pytestmark = pytest.mark.postgres
@@ -176,7 +176,7 @@ def test_batches_that_share_keys_never_deadlock(
         events = [NewEvent("order.paid", b"[1]", idempotency_key=key) for key in order]
         with psycopg.connect(db_url) as conn:
             barrier.wait()
-            published = publish_sealed_many(conn, events, producer=producer)
+            published = publish_event_batch(conn, events, producer=producer)
         return dict(zip(order, (event.id for event in published), strict=True))
 
     found = list(threads.map(attempt, orders))

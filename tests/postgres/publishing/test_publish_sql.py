@@ -51,7 +51,7 @@ def as_owner(conn: Connection[Any], statement: str) -> Any:
 
 
 def sealed_values(**changes: Any) -> dict[str, Any]:
-    keyring, event_id = Keyring.parse(Keyring.generate()), uuid4()
+    keyring, event_id = Keyring.parse(Keyring.generate_key_setting()), uuid4()
     key_id, sealed = keyring.seal_payload(
         b"[]", event_id=event_id, content_type="application/json", event_type="order.paid"
     )
@@ -247,7 +247,7 @@ def test_the_sealed_door_answers_what_it_knows_of_a_key(producer: Connection[Any
 
 def test_the_clear_door_can_be_closed(conn: Connection[Any]) -> None:
     conn.execute("SET ROLE fencepost_owner")
-    publish.store_settings(conn, require_sealed=True, max_payload_bytes=2)
+    publish.save_publish_settings(conn, require_sealed=True, max_payload_bytes=2)
     assert publish.read_settings(conn) == (True, 2)
     conn.execute("SET ROLE fencepost_producer")
     error = refusal(conn, ACCEPTED)
@@ -259,7 +259,7 @@ def test_the_clear_door_can_be_closed(conn: Connection[Any]) -> None:
 
 def test_the_size_limit_is_the_databases(conn: Connection[Any]) -> None:
     conn.execute("SET ROLE fencepost_owner")
-    publish.store_settings(conn, require_sealed=False, max_payload_bytes=2)
+    publish.save_publish_settings(conn, require_sealed=False, max_payload_bytes=2)
     conn.execute("SET ROLE fencepost_producer")
     conn.execute(ACCEPTED)
     error = refusal(conn, "SELECT webhook_publish('order.paid', '[1]')")
@@ -332,7 +332,7 @@ def test_invalid_json_is_refused_with_the_name_of_the_json_function(producer):
 
 def test_the_json_function_is_closed_where_payloads_must_be_sealed(conn):
     conn.execute("SET ROLE fencepost_owner")
-    publish.store_settings(conn, require_sealed=True, max_payload_bytes=100)
+    publish.save_publish_settings(conn, require_sealed=True, max_payload_bytes=100)
     assert "only sealed" in str(refusal(conn, "SELECT webhook_publish_json('a', '{}')"))
 
 

@@ -14,7 +14,7 @@ import pytest
 from psycopg.types.json import Jsonb
 
 from fencepost import IdempotencyConflictError, InvalidInputError, publish, testing
-from fencepost.publish import NewEvent, Producer, publish_sealed_many, publish_test
+from fencepost.publish import NewEvent, Producer, publish_event_batch, publish_test_to_subscription
 from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
 from fencepost.store.sending.fanout import NO_LEASE_ALLOWANCE, LeaseAllowance
@@ -107,7 +107,7 @@ def test_sql_and_python_accept_alike(db, in_python, in_sql, producer):
         refs = dict.fromkeys("abcdefghij", text)
         in_python(tenant=text, refs=refs)
         in_sql(tenant=text, refs=refs)
-        publish_sealed_many(db, [NewEvent("a.b", b"{}", tenant=text, refs=refs)], producer=producer)
+        publish_event_batch(db, [NewEvent("a.b", b"{}", tenant=text, refs=refs)], producer=producer)
         found = testing.published(db, tenant=text, producer=producer)
         assert [(*each, each.tenant, each.refs) for each in found] == [("a.b", {}, text, refs)] * 3
     assert not column(db, "SELECT id FROM webhook_outbox")
@@ -127,7 +127,7 @@ def test_each_tenant_has_its_own_keys(db, in_python, in_sql, producer, step):
     again = [
         NewEvent("a.b", b"{}", idempotency_key="k", tenant=each) for each in (*tenants, "x", "x")
     ]
-    *known, new, repeated = publish_sealed_many(db, again, producer=producer)
+    *known, new, repeated = publish_event_batch(db, again, producer=producer)
     assert (known, new.duplicate, repeated) == ([(id_, True) for id_ in ids], False, (new.id, True))
     with pytest.raises(IdempotencyConflictError):
         publish(db, "a.b", [], tenant="acme", idempotency_key="k", producer=producer)
@@ -152,7 +152,7 @@ def test_a_removed_tenant_refuses_the_whole_batch(db, in_sql, producer, before):
     db.execute("INSERT INTO webhook_tenants (id, removed_at) VALUES ('gone', now())")
     events = [NewEvent("a.b", b"{}")] * before + [NewEvent("a.b", b"{}", tenant="gone")]
     with pytest.raises(InvalidInputError, match=f"event {before + 1}: tenant"):
-        publish_sealed_many(db, events, producer=producer)
+        publish_event_batch(db, events, producer=producer)
     with pytest.raises(psycopg.errors.InvalidParameterValue, match=r"^tenant"):
         in_sql(tenant="gone")
     assert not column(db, "SELECT id FROM webhook_events")
@@ -167,13 +167,13 @@ def test_the_functions_keep_a_bound_transaction_to_its_tenant(db, in_python, in_
         in_python(tenant="globex")
     for other in others:
         with pytest.raises(psycopg.Error, match=r"^subscription"), db.transaction():
-            publish_test(db, other, {}, producer=producer)
+            publish_test_to_subscription(db, other, {}, producer=producer)
     assert column(db, "SELECT tenant FROM webhook_outboxes") == ["acme", "acme"]
 
 
 def test_a_test_event_has_the_tenant_of_its_subscription(db, producer, step):
     for id_ in [make_subscription(db, tenant=tenant) for tenant in ("acme", "*", None)]:
-        event = publish_test(db, id_, {}, producer=producer)
+        event = publish_test_to_subscription(db, id_, {}, producer=producer)
         step()
         assert events_of(db, id_) == [event]
     assert column(db, "SELECT tenant FROM webhook_events ORDER BY 1") == ["acme", None, None]
@@ -200,8 +200,8 @@ def test_a_subscription_that_is_given_a_tenant_gets_only_later_events(db, in_sql
 @pytest.fixture
 def small_batches(monkeypatch):
     monkeypatch.setattr("fencepost.worker.fanout.MAX_BATCH_SIZE", 10)
-    monkeypatch.setattr(fanout, "MAX_DELIVERIES_PER_TENANT", 6)
-    monkeypatch.setattr(fanout, "TENANTS_PER_BATCH", 2)
+    monkeypatch.setattr(fanout, "TENANT_DELIVERIES_PER_BATCH", 6)
+    monkeypatch.setattr(fanout, "MAX_TENANTS_PER_BATCH", 2)
 
 
 @pytest.mark.usefixtures("small_batches")
@@ -271,7 +271,7 @@ def test_tenants_are_the_same_text_in_other_encodings(server, producer, encoding
         with psycopg.connect(url, options="-c array_nulls=off") as conn:
             publish(conn, "a.b", {}, tenant=text, producer=producer)
             events = [NewEvent("a.b", b"{}", tenant=tenant) for tenant in (text, None)]
-            publish_sealed_many(conn, events, producer=producer)
+            publish_event_batch(conn, events, producer=producer)
             found = testing.published(conn, producer=producer)
             assert [event.tenant for event in found] == [text, text, None]
             if encoding == "LATIN1":

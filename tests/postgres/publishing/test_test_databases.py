@@ -12,7 +12,7 @@ from django.test import TestCase as DjangoCase
 from fencepost import NotInTransactionError, SettingsError, publish, testing
 from fencepost.publish import _producer_of_this_process
 from fencepost.receiver import Inbox
-from fencepost.store.fleet.moves import EVENT_TABLE_RULES
+from fencepost.store.fleet.moves import EVENT_TABLE_MOVE_RULES
 from fencepost.worker.worker import Worker
 from support import doors
 from support.factories import subscribe
@@ -70,7 +70,7 @@ def test_reset_forgets_events_keys_and_deliveries_and_nothing_else(
         testing.reset(conn)
 
         assert [
-            table for table in EVENT_TABLE_RULES if conn.execute(f"TABLE {table}").fetchall()
+            table for table in EVENT_TABLE_MOVE_RULES if conn.execute(f"TABLE {table}").fetchall()
         ] == []
         for tenant in (None, "acme"):
             publish(conn, "a.b", 22, idempotency_key="k", tenant=tenant)

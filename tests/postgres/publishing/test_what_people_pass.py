@@ -19,7 +19,7 @@ from fencepost import publish
 from fencepost.errors import InvalidInputError, SettingsError
 from fencepost.publish import Producer
 from fencepost.settings import SETTING_DEFINITIONS
-from fencepost.settings.producing import USED_SETTING_NAMES, load_for_producer
+from fencepost.settings.producing import PRODUCER_SETTING_NAMES, load_for_producer
 from fencepost.testing import KEYS, published
 
 ID = UUID(int=7)
@@ -159,7 +159,7 @@ def test_an_untyped_parameter_is_still_jsonb(conn):
 
 
 def test_a_producer_checks_only_the_settings_that_it_uses(tmp_path):
-    others = {entry.name for entry in SETTING_DEFINITIONS} - USED_SETTING_NAMES
+    others = {entry.name for entry in SETTING_DEFINITIONS} - PRODUCER_SETTING_NAMES
     config = tmp_path / "settings"
     config.write_text("FENCEPOST_OF_A_LATER_VERSION=1\nFENCEPOST_SCHEMA=hooks\n")
     for wrong in (

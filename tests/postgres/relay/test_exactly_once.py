@@ -7,7 +7,7 @@ from datetime import timedelta
 import psycopg
 import pytest
 
-from fencepost.store.relay.outbox import BATCH_ROWS, Outbox
+from fencepost.store.relay.outbox import MAX_BATCH_ROWS, Outbox
 from support.factories import pass_time
 
 
@@ -50,7 +50,7 @@ def test_a_worker_that_dies_before_it_deletes_causes_no_second_event(app, ours, 
     ids = [app.insert(), app.insert(tenant="acme"), app.insert(idempotency_key="k")]
     app.insert("not JSON")
     with monkeypatch.context() as patch:
-        patch.setattr(Outbox, "delete", die)
+        patch.setattr(Outbox, "delete_rows", die)
         with pytest.raises(KilledError):
             relay()
     assert app.count() == 4
@@ -64,10 +64,10 @@ def test_a_row_stays_while_its_event_cannot_be_written(app, ours, relay, records
     with pytest.raises(psycopg.errors.InsufficientPrivilege):
         relay()
     assert app.count() == 1
-    assert "permission denied" in relay.report().problem
+    assert "permission denied" in relay.current_status().problem
     records.conn.execute("GRANT EXECUTE ON FUNCTION webhook_relay_events TO fencepost_worker")
     ours.drain(relay)
-    assert (ours.event_ids(), relay.report().problem) == ([id_], None)
+    assert (ours.event_ids(), relay.current_status().problem) == ([id_], None)
 
 
 def test_a_row_that_commits_late_is_read_at_once_and_before_what_follows_it(app, ours, relay):
@@ -81,7 +81,7 @@ def test_a_row_that_commits_late_is_read_at_once_and_before_what_follows_it(app,
 
 def test_a_late_transaction_of_several_batches_keeps_its_order(app, ours, relay):
     with psycopg.connect(app.url) as slow:
-        late = [app.insert(on=slow) for _ in range(BATCH_ROWS + 5)]
+        late = [app.insert(on=slow) for _ in range(MAX_BATCH_ROWS + 5)]
         passed = read_on(ours, relay, app)
     following = app.insert()
     ours.drain(relay)
@@ -115,7 +115,7 @@ def test_a_restored_source_brings_back_rows_and_no_event(app, ours, relay):
     assert (ours.event_ids(), app.count()) == (ids, 0)
 
 
-@pytest.mark.parametrize(("keep_seconds", "method"), [(0, "delete"), (600, "mark")])
+@pytest.mark.parametrize(("keep_seconds", "method"), [(0, "delete_rows"), (600, "mark_relayed")])
 def test_a_new_row_that_got_an_old_id_in_a_restore_is_not_taken_for_relayed(
     app, ours, monkeypatch, keep_seconds, method
 ):
@@ -177,7 +177,7 @@ def test_a_loss_that_nothing_showed_is_made_up_before_the_row_leaves(app, ours, 
 
 
 def test_kept_rows_whose_events_have_expired_do_not_come_twice(app, ours, keeping, records):
-    app.insert_many(BATCH_ROWS + 5)
+    app.insert_many(MAX_BATCH_ROWS + 5)
     ours.drain(keeping)
     lose_events(records, ours.event_ids(), since=None)
     pass_time(records.conn, timedelta(days=31).total_seconds())

@@ -12,7 +12,7 @@ from fencepost.store.relay.sources import LeaseLostError
 
 def pause(ours, *, is_paused=True):
     with ours.conn.transaction():
-        sources.set_paused(ours.conn, "billing", is_paused=is_paused, actor="test")
+        sources.set_source_paused(ours.conn, "billing", is_paused=is_paused, actor="test")
 
 
 def freeze_before(monkeypatch, module, name, meanwhile):
@@ -78,7 +78,7 @@ def test_a_relay_leaves_the_source_alone_once_its_lease_may_have_expired(app, ou
     app.insert()
     relay.valid_until = ours.clock() - 1
     relay()
-    assert (relay.links(), app.count()) == ([], 1)
+    assert (relay.open_connections(), app.count()) == ([], 1)
 
 
 def test_a_copy_of_our_database_takes_no_row_of_the_original(app, ours, records):

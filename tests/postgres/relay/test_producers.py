@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 from fencepost import apublish, publish, testing
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError, SchemaError, SettingsError
-from fencepost.publish import NewEvent, Producer, _producer_of_this_process, publish_sealed_many
+from fencepost.publish import NewEvent, Producer, _producer_of_this_process, publish_event_batch
 from fencepost.relay import rows
 from fencepost.store.history import events
 
@@ -34,7 +34,7 @@ def producer(keyring):
 
 @pytest.fixture
 def outbox_setting(monkeypatch):
-    for name in ("FENCEPOST_KEYS", "FENCEPOST_KEYS_FILE", testing.STRICT_TESTS_ENV_VAR):
+    for name in ("FENCEPOST_KEYS", "FENCEPOST_KEYS_FILE", testing.IGNORE_TEST_ATOMIC_ENV_VAR):
         monkeypatch.setenv(name, "")
     monkeypatch.setenv("FENCEPOST_OUTBOX", "1")
     yield
@@ -97,7 +97,7 @@ def test_every_driver_publishes_to_it(app, ours, relay, producer):
 
     asyncio.run(with_asyncpg())
     with app.conn.transaction():
-        batch = publish_sealed_many(app.conn, [NewEvent("a.b", b"{}")] * 2, producer=producer)
+        batch = publish_event_batch(app.conn, [NewEvent("a.b", b"{}")] * 2, producer=producer)
     ours.drain(relay)
     assert ours.event_ids() == [*ids, *(each.id for each in batch)]
 
@@ -105,7 +105,7 @@ def test_every_driver_publishes_to_it(app, ours, relay, producer):
 def test_an_invalid_event_is_refused_before_anything_is_written(app, producer):
     with app.conn.transaction():
         with pytest.raises(InvalidInputError, match="event 2"):
-            publish_sealed_many(
+            publish_event_batch(
                 app.conn, [NewEvent("a.b", b"{}"), NewEvent("a b", b"{}")], producer=producer
             )
         assert app.count() == 0

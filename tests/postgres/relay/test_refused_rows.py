@@ -101,7 +101,7 @@ def test_a_retry_makes_the_event_with_its_id_and_its_time(app, ours, relay, reco
     published = {row.id: row.published_at for row in ours.refused()}
     set_limit(records, 1_000_000)
     pass_time(records.conn, 3600)
-    assert ours.decide(refusals.retry) == 2
+    assert ours.decide(refusals.retry_rows) == 2
     ours.tidy(relay)
     assert ours.payload(large) == LARGE.encode()
     assert abs(ours.event(large).created_at - published[large]) < timedelta(seconds=10)
@@ -118,13 +118,13 @@ def test_a_discarded_row_stays_discarded_when_the_source_is_restored(app, ours, 
     ours.drain(relay)
     assert (ours.event_ids(), ours.refused(), app.count()) == ([], [], 0)
     with pytest.raises(NotFoundError):
-        ours.decide(refusals.retry, ids=[id_])
+        ours.decide(refusals.retry_rows, ids=[id_])
 
 
 def test_a_discard_during_a_retry_stands(app, ours, relay, monkeypatch):
     app.insert("{")
     ours.drain(relay)
-    ours.decide(refusals.retry)
+    ours.decide(refusals.retry_rows)
     record = refusals.store_refused_rows
 
     def late(*args, **options):
@@ -159,7 +159,7 @@ def test_discarded_ids_are_forgotten_with_retention(app, ours, relay, records):
 
 
 def test_a_row_whose_key_was_missing_is_relayed_by_a_worker_that_has_it(app, ours, relay, environ):
-    new = Keyring.generate()
+    new = Keyring.generate_key_setting()
     with app.conn.transaction():
         id_ = publish(app.conn, "a.b", {}, producer=Producer(Keyring.parse(new), to_outbox=True))
     ours.drain(relay)
@@ -173,14 +173,14 @@ def test_rotation_covers_refused_rows_and_urls(app, ours, relay, records, enviro
         producer = Producer(ours.keyring, max_payload_bytes=10**6, to_outbox=True)
         id_ = publish(app.conn, "a.b", LARGE.encode(), producer=producer)
     ours.drain(relay)
-    new = Keyring.generate()
+    new = Keyring.generate_key_setting()
     with connect(ours.url, role="owner") as conn:
         for kind in keys.REWRAPPABLE_DATA_KINDS:
             old = environ()[kind.setting]
-            list(keys.rewrap(conn, Keyring.parse(f"{new},{old}"), kind))
+            list(keys.rewrap_in_batches(conn, Keyring.parse(f"{new},{old}"), kind))
     ours.keyring = ours.endpoint_keyring = Keyring.parse(new)
     set_limit(records, 1_000_000)
-    ours.decide(refusals.retry)
+    ours.decide(refusals.retry_rows)
     ours.drain(ours.take_over(relay))
     assert ours.payload(id_) == LARGE.encode()
 
@@ -226,7 +226,7 @@ def test_a_source_with_refused_rows_is_not_removed(app, ours, relay):
 
 @pytest.fixture
 def huge(app, ours, relay, monkeypatch):
-    monkeypatch.setattr(relay_module, "MAX_COPIED_ROW_BYTES", 0)
+    monkeypatch.setattr(relay_module, "MAX_SOURCE_ROW_READ_BYTES", 0)
     id_ = app.insert(json.dumps("x" * 400_000))
     following = app.insert()
     ours.tidy(relay)
@@ -236,11 +236,11 @@ def huge(app, ours, relay, monkeypatch):
 
 def test_a_huge_row_stays_in_its_source_until_a_retry_succeeds(app, ours, relay, records, huge):
     assert "stays in the outbox" in ours.refused()[0].reason
-    ours.decide(refusals.retry)
+    ours.decide(refusals.retry_rows)
     ours.tidy(relay)
     assert ([row.id for row in ours.refused()], app.count()) == ([huge], 1)
     set_limit(records, 1_000_000)
-    ours.decide(refusals.retry)
+    ours.decide(refusals.retry_rows)
     ours.tidy(relay)
     assert (len(ours.payload(huge)), ours.refused(), app.count()) == (400_002, [], 0)
 
@@ -249,7 +249,7 @@ def test_a_retried_huge_row_keeps_its_publish_time(ours, relay, records, huge):
     records.conn.execute("UPDATE webhook_source_refusals SET published_at = now() - interval '3 h'")
     (refusal,) = ours.refused()
     set_limit(records, 1_000_000)
-    ours.decide(refusals.retry)
+    ours.decide(refusals.retry_rows)
     ours.tidy(relay)
     assert abs(ours.event(huge).created_at - refusal.published_at) < timedelta(minutes=1)
 
@@ -259,7 +259,7 @@ def test_a_huge_row_that_is_refused_for_another_reason_is_copied(app, ours, rela
     app.conn.execute("UPDATE fencepost_outbox SET payload = payload || '}'")
     set_limit(records, 1_000_000)
     for _ in range(2):
-        ours.decide(refusals.retry)
+        ours.decide(refusals.retry_rows)
         ours.tidy(relay)
         assert ([row.code for row in ours.refused()], app.count()) == (["invalid_json"], 0)
 

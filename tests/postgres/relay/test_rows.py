@@ -9,10 +9,10 @@ import psycopg
 import pytest
 
 from fencepost.deliveries.explanation import describe_trail_row
-from fencepost.publish import time_of
+from fencepost.publish import uuid7_timestamp
 from fencepost.store.history import events
 from fencepost.store.history.deliveries import read_trail
-from fencepost.store.relay.outbox import BATCH_BYTES, create_table_sql
+from fencepost.store.relay.outbox import MAX_BATCH_BYTES, create_table_sql
 from support.factories import make_subscription
 from support.relay import Application
 
@@ -45,7 +45,7 @@ def test_a_row_becomes_its_event_and_leaves_the_source(app, ours, relay):
     assert ours.payload(id_) == BODY.encode()
     assert events.read_refs(ours.conn, ours.keyring, id_) == {"invoice": "7"}
     assert id_.version == 7
-    assert abs(time_of(id_) - datetime.now(UTC)) < timedelta(minutes=1)
+    assert abs(uuid7_timestamp(id_) - datetime.now(UTC)) < timedelta(minutes=1)
     assert app.count() == 0
 
 
@@ -108,7 +108,7 @@ def test_a_batch_of_large_rows_is_bounded_in_bytes(app, ours, relay):
     for _ in range(12):
         app.insert(f'"{"x" * 250_000}"')
     assert relay() == 0
-    assert len(ours.event_ids()) == BATCH_BYTES // 250_000 + 1
+    assert len(ours.event_ids()) == MAX_BATCH_BYTES // 250_000 + 1
     ours.drain(relay)
     assert len(ours.event_ids()) == 12
 

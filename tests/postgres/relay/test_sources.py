@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from fencepost.relay.sources import SourceState
-from fencepost.store.relay.outbox import BATCH_ROWS, create_table_sql
+from fencepost.store.relay.outbox import MAX_BATCH_ROWS, create_table_sql
 from fencepost.worker.relay import source as source_module
 from support.factories import pass_time
 from support.postgres import pooling
@@ -81,7 +81,7 @@ def test_a_source_that_is_down_is_explained_without_its_password(ours, tmp_path)
 def test_a_locked_table_is_explained_and_nothing_is_left_waiting_on_it(
     app, ours, admin, monkeypatch
 ):
-    monkeypatch.setattr(source_module, "TIMEOUT_SECONDS", 0.2)
+    monkeypatch.setattr(source_module, "STATEMENT_TIMEOUT_SECONDS", 0.2)
     ours.add(app.url)
     relay = ours.relay()
     with app.conn.transaction():
@@ -111,12 +111,12 @@ def test_an_idle_relay_has_one_connection_no_transaction_and_writes_nothing(app,
         " FOR EACH ROW EXECUTE FUNCTION no()"
     )
     ours.tidy(relay)
-    assert relay.report().problem is None
+    assert relay.current_status().problem is None
     assert admin.execute(SESSIONS).fetchone() == (["idle"],)
 
 
 def test_backlog_and_lag_are_reported(app, ours, records):
-    app.insert_many(BATCH_ROWS + 50)
+    app.insert_many(MAX_BATCH_ROWS + 50)
     old = datetime.now(UTC) - timedelta(minutes=10)
     app.conn.execute("UPDATE fencepost_outbox SET published_at = %s", (old,))
     assert ours.add(app.url).state is SourceState.UNREAD
@@ -131,7 +131,11 @@ def test_backlog_and_lag_are_reported(app, ours, records):
     assert (source.state, source.backlog, source.lag_seconds) == ("relaying", 0, 0)
     pass_time(records.conn, 2 * 3600)
     source = ours.source()
-    assert (source.state, round(source.lag_seconds / 3600), source.is_late) == ("unread", 2, True)
+    assert (source.state, round(source.lag_seconds / 3600), source.is_lagging) == (
+        "unread",
+        2,
+        True,
+    )
 
 
 @pytest.mark.slow
@@ -139,7 +143,7 @@ def test_backlog_and_lag_are_reported(app, ours, records):
 def test_a_backlog_is_read_in_linear_time_beside_a_long_transaction_that_has_published(
     app, ours, admin, is_analysed_empty
 ):
-    rows = 20 * BATCH_ROWS
+    rows = 20 * MAX_BATCH_ROWS
     if is_analysed_empty:
         app.insert_many(200)
         app.conn.execute("DELETE FROM fencepost_outbox")
@@ -167,9 +171,9 @@ def test_a_source_behind_pgbouncer_keeps_no_setting(app, ours):
     with pooling(app.url, connections=1) as pooler:
         ours.add(pooler.url("fencepost"))
         relay = ours.relay()
-        app.insert_many(BATCH_ROWS + 1)
+        app.insert_many(MAX_BATCH_ROWS + 1)
         ours.drain(relay)
         with psycopg.connect(pooler.url("fencepost")) as other:
             assert other.execute("SHOW enable_seqscan").fetchone() == ("on",)
         relay.close()
-    assert (len(ours.event_ids()), app.count()) == (BATCH_ROWS + 1, 0)
+    assert (len(ours.event_ids()), app.count()) == (MAX_BATCH_ROWS + 1, 0)

@@ -29,9 +29,9 @@ from fencepost.store.history.deliveries import discard_delivery, replay_delivery
 from fencepost.store.sending.leases import (
     FreeCapacity,
     claim_due_deliveries,
-    reap_expired,
+    reclaim_expired_leases,
     record_attempt_starts,
-    renew_many,
+    renew_leases,
 )
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from support.factories import fan_out, make_subscription, publish
@@ -147,7 +147,7 @@ class Paths:
                 ]
                 attempts = [(lease, "u", 1) for lease in leases]
                 record_attempt_starts(self._conn, attempts, worker_id=worker, lease=2 * LEASE)
-                renew_many(self._conn, leases, worker_id=worker, lease=2 * LEASE)
+                renew_leases(self._conn, leases, worker_id=worker, lease=2 * LEASE)
                 ends = [
                     self._end(Hand(lease, state), cause)
                     for lease in leases for state, causes in ENDS.items() for cause in causes
@@ -184,7 +184,7 @@ class Paths:
         return hand
 
     def _reap(self, hand: Hand | None) -> Hand | None:
-        return None if reap_expired(self._conn, worker_id="r") else hand
+        return None if reclaim_expired_leases(self._conn, worker_id="r") else hand
 
     def _replay(self) -> None:
         with suppress(ConflictError):
@@ -201,7 +201,7 @@ class Paths:
 
     def _beat(self, hand: Hand) -> Hand:
         lease = hand.lease
-        assert not renew_many(self._conn, [lease], worker_id=lease.worker_id, lease=LEASE)
+        assert not renew_leases(self._conn, [lease], worker_id=lease.worker_id, lease=LEASE)
         return hand
 
     def _attempt(self, hand: Hand) -> Hand:
@@ -240,7 +240,7 @@ def paths(server: EmbeddedServer, shared_database: str) -> Iterator[Paths]:
     with (
         psycopg.connect(server.superuser_url(shared_database)) as conn,
         # The same paths with fewer crashes: two are free, two wait, and the fifth is the last.
-        patch.multiple(crashes, FREE_CRASHES=2, DEFAULT_MAX_ATTEMPTS=MOST),
+        patch.multiple(crashes, CRASHES_WITHOUT_BACKOFF=2, DEFAULT_MAX_ATTEMPTS=MOST),
     ):
         found = Paths(conn)
         found.explore()

@@ -18,7 +18,7 @@ from fencepost.store.history.verify import RULES
 from fencepost.store.sending.leases import (
     FreeCapacity,
     claim_due_deliveries,
-    reap_expired,
+    reclaim_expired_leases,
     record_attempt_starts,
 )
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
@@ -106,7 +106,7 @@ def history(db: Connection[Any]) -> History:
     seen = send(db, Cause.RETRY, delay=timedelta(), error=ErrorClass.TIMEOUT)
     seen += attempt(db)[1]
     pass_time(db, 31)
-    reap_expired(db, worker_id="b")
+    reclaim_expired_leases(db, worker_id="b")
     seen += send(db, Cause.SUCCEED, status=200)
     (dead,) = meet(db)
     seen += send(db, Cause.REJECT, status=404, error=ErrorClass.HTTP_4XX, reason="not_retryable")

@@ -70,7 +70,7 @@ def test_a_second_installation_on_one_server(admin, login):
     assert statements == " ".join(f'GRANT "{role}" TO "{login}";' for role in rights.ROLES)
     admin.execute(statements.partition(";")[0])  # the owner's role is enough to migrate
     with psycopg.connect(url_of(admin, login), autocommit=True) as conn:
-        rights.prepare(conn, "webhooks")
+        rights.create_roles_and_schemas(conn, "webhooks")
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from psycopg import Connection, sql
 from psycopg.conninfo import make_conninfo
 
 from fencepost.local.postgres import EmbeddedServer
-from fencepost.store.schema import ROLES, migrate
+from fencepost.store.schema import DATABASE_ROLES, migrate
 
 WORKER = {
     "DELETE": {
@@ -210,7 +210,7 @@ def test_it_moves_in_beside_the_producers_tables_and_reads_none_of_them(
 @pytest.mark.usefixtures("template")
 def test_roles_that_exist_need_no_right_to_create_any(server: EmbeddedServer, shop: str) -> None:
     with psycopg.connect(server.superuser_url(shop), autocommit=True) as conn:
-        conn.execute(f"CREATE ROLE {shop} IN ROLE {', '.join(ROLES)}")
+        conn.execute(f"CREATE ROLE {shop} IN ROLE {', '.join(DATABASE_ROLES)}")
         conn.execute(f"ALTER DATABASE {shop} OWNER TO {shop}")
         migrate(make_conninfo(server.superuser_url(shop), options=f"-c role={shop}"))
         conn.execute(f"REASSIGN OWNED BY {shop} TO fencepost; DROP OWNED BY {shop}")

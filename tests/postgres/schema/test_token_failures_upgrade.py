@@ -133,7 +133,7 @@ def test_health_lists_and_groups_tell_them_from_a_503(failed, records, monkeypat
     assert len(list_deliveries(records.conn, DeliveryFilter.from_json(group)).rows) == 1
     diagnosis = read_diagnoses(records.conn, [failed])[failed]
     assert "token_unavailable" in [each.reason.code for each in diagnosis.problems]
-    monkeypatch.setattr(backlog, "MAX_DLQ_COUNTED_LIVE", 0)
+    monkeypatch.setattr(backlog, "MAX_UNCACHED_DLQ_COUNT", 0)
     with records.conn.transaction():
         records.conn.execute("UPDATE webhook_dead_groups_counted SET due_at = '2000-01-01'")
         backlog.recount_dead_letters(records.conn)

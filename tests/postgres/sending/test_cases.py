@@ -19,7 +19,11 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, SettingsError
 from fencepost.store.configuration import subscriptions
 from fencepost.store.history.deliveries import discard_delivery, replay_delivery
-from fencepost.store.sending.leases import FreeCapacity, claim_due_deliveries, reap_expired
+from fencepost.store.sending.leases import (
+    FreeCapacity,
+    claim_due_deliveries,
+    reclaim_expired_leases,
+)
 from fencepost.worker import hooks
 from fencepost.worker.worker import Worker
 from support.factories import fan_out, make_subscription, pass_time, subscribe, trail
@@ -51,14 +55,14 @@ def run(settings: Any, db_url: str) -> Start:
 def beats() -> Iterator[Callable[[], None]]:
     """Wait until every worker of this process has surely looked for something to claim."""
     beaten = threading.Semaphore(0)
-    hooks.listen("beat", lambda _: beaten.release())
+    hooks.register_hook("beat", lambda _: beaten.release())
 
     def wait() -> None:
         for _ in range(4):
             assert beaten.acquire(timeout=30)
 
     yield wait
-    hooks.listen("beat", lambda _: None)
+    hooks.register_hook("beat", lambda _: None)
 
 
 def publish(db: Connection[Any], count: int = 1) -> list[UUID]:
@@ -176,7 +180,7 @@ def test_c26_five_thousand_expired_leases_all_come_back(db: Connection[Any]) -> 
         room=FreeCapacity(slots=5_000, share=5_000),
     )
     batches = []
-    while found := len(reap_expired(db, worker_id="r", batch=200)):
+    while found := len(reclaim_expired_leases(db, worker_id="r", batch=200)):
         batches.append(found)
     assert batches == [200] * 25
     assert states(db) == {"RETRIED": 5_000}

@@ -13,7 +13,7 @@ from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.receiver import Custom, verify
-from fencepost.store.configuration.keys import REWRAPPABLE_DATA_KINDS, rewrap
+from fencepost.store.configuration.keys import REWRAPPABLE_DATA_KINDS, rewrap_in_batches
 from fencepost.store.configuration.subscriptions import revoke_old_secrets, rotate_secret
 from fencepost.store.sending.settlements import read_missing_keys
 from fencepost.subscriptions.signing import SCHEMES
@@ -26,8 +26,8 @@ from support.workers import WorkerThread
 
 pytestmark = [pytest.mark.postgres, pytest.mark.slow]
 
-OLD, NEW = Keyring.generate(), Keyring.generate()
-OLD_ENDPOINT, NEW_ENDPOINT = Keyring.generate(), Keyring.generate()
+OLD, NEW = Keyring.generate_key_setting(), Keyring.generate_key_setting()
+OLD_ENDPOINT, NEW_ENDPOINT = Keyring.generate_key_setting(), Keyring.generate_key_setting()
 FIRST = {"keys": OLD, "endpoint_keys": OLD_ENDPOINT}
 LAST = {"keys": NEW, "endpoint_keys": NEW_ENDPOINT}
 BOTH = {name: f"{LAST[name]},{FIRST[name]}" for name in FIRST}
@@ -101,7 +101,9 @@ def test_a_retry_is_sent_after_everything_was_wrapped_anew(
             receiver.wait_for(1)
             eventually(lambda: (delivery(db) or ("", "", 0))[1] == "RETRIED")
             done = {
-                kind.name: sum(batch.done for batch in rewrap(db, rings[kind.setting], kind))
+                kind.name: sum(
+                    batch.done for batch in rewrap_in_batches(db, rings[kind.setting], kind)
+                )
                 for kind in REWRAPPABLE_DATA_KINDS
             }
         assert (done["payloads"], done["endpoint URLs"], done["signing secrets"]) == (1, 1, 1)

@@ -74,7 +74,7 @@ def test_a_short_deadline_ends_the_request(sending):
 
 
 def test_a_long_deadline_outlasts_the_usual_one_and_the_drain(sending, monkeypatch):
-    monkeypatch.setattr("fencepost.worker.worker.DRAIN_MARGIN_SECONDS", 1.0)
+    monkeypatch.setattr("fencepost.worker.worker.OUTCOME_WRITE_MARGIN_SECONDS", 1.0)
     with Receiver(Answer(delay=3)) as receiver:
         sending.subscribe(receiver.url, deadline_seconds=60)
         publish(sending.db, "invoice.paid")

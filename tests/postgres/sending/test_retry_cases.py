@@ -16,7 +16,7 @@ from psycopg import Connection
 from fencepost.encryption.keyring import Keyring
 from fencepost.store.configuration import subscriptions
 from fencepost.store.history.deliveries import replay_delivery
-from fencepost.subscriptions.spec import read_change
+from fencepost.subscriptions.spec import parse_subscription_change
 from fencepost.worker.worker import Worker
 from support.factories import pass_time, publish, subscribe, trail
 from support.invariants import check
@@ -183,7 +183,7 @@ def test_c122_a_retry_goes_to_the_url_of_its_own_moment_and_says_so(
         receiver.wait_for(1)
         with people.transaction():
             now = subscriptions.lock_subscription(people, sub)
-            change = read_change({"url": f"{receiver.url}/b"}, now, RULES)
+            change = parse_subscription_change({"url": f"{receiver.url}/b"}, now, RULES)
             subscriptions.update_subscription(people, endpoint_keyring, sub, change, actor="dana")
         receiver.release()
         wait_for(db, "DELIVERED", attempts=2)

@@ -12,7 +12,7 @@ from fencepost.errors import InvalidInputError
 from fencepost.models import AttemptResult
 from fencepost.store.configuration.subscriptions import rotate_secret
 from fencepost.store.history.deliveries import read_response
-from fencepost.worker.send import without_secrets
+from fencepost.worker.send import mask_secrets_in_response
 from support.factories import describe
 from support.receiver import Answer, Receiver, in_turn
 from support.sending import Sending
@@ -77,7 +77,9 @@ def test_a_secret_that_a_receiver_repeats_is_not_kept(sending, endpoint_keyring,
 )
 def test_nor_is_one_that_it_escapes(spell):
     secret = 'Old/Se c"ret+&<x>=\\77'
-    reply = without_secrets(AttemptResult(500, body=f"[{spell(secret)}]".encode()), [secret])
+    reply = mask_secrets_in_response(
+        AttemptResult(500, body=f"[{spell(secret)}]".encode()), [secret]
+    )
     assert reply.body == b"[***]"
 
 

@@ -15,8 +15,8 @@ from fencepost.store.configuration.subscriptions import get_subscription
 from fencepost.store.connections import confine_to_tenant
 from fencepost.store.publishing.publish import publish_test_event
 from fencepost.store.sending.workers import SlowdownCause, read_slowdowns
-from fencepost.subscriptions.spec import read_change, read_spec
-from fencepost.worker.heartbeat import ReportThrottlingStep
+from fencepost.subscriptions.spec import parse_subscription_change, parse_subscription_spec
+from fencepost.worker.heartbeat import ReportSlowdownsStep
 from fencepost.worker.in_flight import SLOWDOWN_EXPIRY_SECONDS
 from fencepost.worker.loop import StepConnection
 from support.factories import make_subscription, pass_time, publish, stop_time, subscribe
@@ -35,7 +35,7 @@ class Driven(SteppedWorker):
             settings, link, name="a", clock=lambda: self.now, rng=random.Random(0),
             on_request=self.sent.append,
         )  # fmt: skip
-        self.report = ReportThrottlingStep(
+        self.report = ReportSlowdownsStep(
             link, worker_id=self.worker_id, in_flight=self.in_flight, clock=lambda: self.now
         )
 
@@ -63,22 +63,26 @@ def start(settings, db_url):
 def test_the_operators_networks_cannot_be_saved_for_a_tenant(db):
     current = get_subscription(db, make_subscription(db))
     for save in (
-        lambda tenant: read_spec({"name": "a", "url": INSIDE, "tenant": tenant}, RULES),
-        lambda tenant: read_change({"url": INSIDE}, replace(current, tenant=tenant), RULES),
-        lambda tenant: read_change({"tenant": tenant}, current, RULES),
+        lambda tenant: parse_subscription_spec(
+            {"name": "a", "url": INSIDE, "tenant": tenant}, RULES
+        ),
+        lambda tenant: parse_subscription_change(
+            {"url": INSIDE}, replace(current, tenant=tenant), RULES
+        ),
+        lambda tenant: parse_subscription_change({"tenant": tenant}, current, RULES),
     ):
         save(None)
         save("*")
         with pytest.raises(InvalidInputError, match="FENCEPOST_TENANT_ALLOW_NETWORKS"):
             save("acme")
-    read_change({"tenant": "acme", "url": NAMED}, current, RULES)
+    parse_subscription_change({"tenant": "acme", "url": NAMED}, current, RULES)
 
 
 @pytest.mark.parametrize("url", ["https://localhost", "http://receiver.test"])
 def test_a_bound_actor_is_told_no_setting_or_address(url):
-    rules = replace(RULES, allow_http=False).for_actor("acme")
+    rules = replace(RULES, allow_http=False).for_bound_tenant("acme")
     with pytest.raises(InvalidInputError, match=r"^(?!.*(FENCEPOST|127))"):
-        read_spec({"name": "a", "url": url, "tenant": "acme"}, rules)
+        parse_subscription_spec({"name": "a", "url": url, "tenant": "acme"}, rules)
 
 
 def test_deliveries_from_before_the_tenant_follow_its_rules(own, start, endpoint_keyring):
@@ -145,7 +149,7 @@ def test_a_slowdown_is_shown_to_its_tenant_until_it_ends(own, start, endpoint_ke
 
 def test_upkeep_reports_slowdowns(own, start):
     sub, worker = make_subscription(own), start()
-    worker.in_flight.learn(sub, SlowdownCause("timeout", None, has_retry_after=False))
+    worker.in_flight.adapt_concurrency(sub, SlowdownCause("timeout", None, has_retry_after=False))
     for step in ("heartbeat", "upkeep"):
         worker.steps[step]()
     assert read_slowdowns(own, [sub])[sub].error == "timeout"

@@ -16,8 +16,8 @@ from psycopg import Connection
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError
 from fencepost.events import matches_fingerprint
-from fencepost.publish import NewEvent, Producer, publish_sealed_many
-from fencepost.store.sending.leases import reap_expired
+from fencepost.publish import NewEvent, Producer, publish_event_batch
+from fencepost.store.sending.leases import reclaim_expired_leases
 from fencepost.worker.worker import Worker
 from support.factories import subscribe, trail
 from support.receiver import Answer, Receiver, in_turn
@@ -281,7 +281,7 @@ def test_a_missing_key_releases_and_the_key_delivers(
 ) -> None:
     ours, other = (
         made if key_id is None else f"{key_id}:{made.partition(':')[2]}"
-        for made in (Keyring.generate(), Keyring.generate())
+        for made in (Keyring.generate_key_setting(), Keyring.generate_key_setting())
     )
     with Receiver() as receiver:
         subscribe(db, endpoint_keyring, receiver.url)
@@ -295,7 +295,7 @@ def test_a_missing_key_releases_and_the_key_delivers(
             assert trail(db, id_)[-2:] == ["RELEASED", "RETRIED"]
             producer = Producer(Keyring.parse(other))
             with db.transaction(), pytest.raises(KeyUnavailableError):
-                publish_sealed_many(db, [NewEvent("a.b", b"{}")], producer=producer)
+                publish_event_batch(db, [NewEvent("a.b", b"{}")], producer=producer)
         db.execute("UPDATE webhook_deliveries SET next_attempt_at = now() WHERE id = %s", (id_,))
         with run(keys=f"{ours},{other}"):
             settled(db, lost, "DELIVERED")
@@ -408,7 +408,7 @@ def test_a_request_is_cut_off_when_its_lease_is_lost(
         eventually(lambda: server.requests)
         with db.transaction():
             db.execute("UPDATE webhook_deliveries SET lease_expires_at = fencepost_now()")
-            assert reap_expired(db, worker_id="another")
+            assert reclaim_expired_leases(db, worker_id="another")
         eventually(lambda: hung_up == [1])
         settled(db, event_id, "DELIVERED")
     told = db.execute("SELECT fencing_token, would_write FROM webhook_fenced_writes").fetchall()
@@ -428,7 +428,7 @@ def test_kept_answers_are_sealed(
     ).fetchone()
     assert row is not None
     assert b"why not" not in row[1]
-    opened = endpoint_keyring.open(row[1], context=("response", str(id_), str(row[0])))
+    opened = endpoint_keyring.unseal(row[1], context=("response", str(id_), str(row[0])))
     assert b'"status": 500' in opened
 
 

@@ -57,7 +57,7 @@ def test_connections_that_send_nothing_keep_no_probe_waiting(
     host: str, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("fencepost.worker.metrics._SilentRequestHandler.timeout", 0.2)
-    server = metrics.serve(host, 0, is_healthy=lambda: True)
+    server = metrics.start_metrics_server(host, 0, is_healthy=lambda: True)
     port = server.server_port
     try:
         with (

@@ -19,7 +19,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.models import AttemptResult
 from fencepost.store.connections import connect
 from fencepost.worker import hooks
-from fencepost.worker.fanout import FanOut, IdleWait
+from fencepost.worker.fanout import FanOut, OutboxPollScheduler
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.worker import Worker
 from support.factories import make_subscription, pass_time, subscribe, trail
@@ -56,11 +56,11 @@ def listen() -> Iterator[Callable[..., None]]:
 
     def begin(moment: str, listener: Callable[[object], None]) -> None:
         moments.append(moment)
-        hooks.listen(moment, listener)
+        hooks.register_hook(moment, listener)
 
     yield begin
     for moment in moments:
-        hooks.listen(moment, lambda _: None)
+        hooks.register_hook(moment, lambda _: None)
 
 
 def publish(db: Connection[Any]) -> UUID:
@@ -143,7 +143,7 @@ def test_outcomes_that_cannot_be_written_are_kept_and_nothing_more_leaves(
         subscribe(db, endpoint_keyring, receiver.url)
         db.execute("REVOKE UPDATE (last_status) ON webhook_deliveries FROM fencepost_worker")
         events = [publish(db) for _ in range(40)]
-        eventually(lambda: not running.worker.is_well)
+        eventually(lambda: not running.worker.is_healthy)
         sent = len(receiver.requests)
         assert sent < 40
         db.execute("GRANT UPDATE (last_status) ON webhook_deliveries TO fencepost_worker")
@@ -190,7 +190,7 @@ def test_after_an_outage_nobody_reaps_before_answers_could_be_written(
 ) -> None:
     """Else each answer that came during the outage would be asked for again."""
     monkeypatch.setattr(
-        "fencepost.worker.settle.IDLE_WAIT_SECONDS", 0
+        "fencepost.worker.settle.EMPTY_QUEUE_WAIT_SECONDS", 0
     )  # nobody else lays anything down
     with closing(Simulation(db_url, settings, endpoint_keyring)) as simulation:
         other, holder = simulation.workers
@@ -308,7 +308,7 @@ def test_events_are_fanned_out_after_the_clock_has_jumped(
         keyring=keyring,
         worker_id="w",
         on_new=lambda: None,
-        idle_wait=IdleWait(is_listening=lambda: False, clock=lambda: 0.0),
+        idle_wait=OutboxPollScheduler(is_listening=lambda: False, clock=lambda: 0.0),
     )
     fan_out()
     link.close()

@@ -13,7 +13,7 @@ from psycopg.rows import dict_row
 from conftest import MakeSettings
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError
-from fencepost.publish import NewEvent, Producer, publish, publish_sealed_many
+from fencepost.publish import NewEvent, Producer, publish, publish_event_batch
 from fencepost.receiver import Inbox
 from fencepost.store import queries
 from fencepost.store.connections import connect
@@ -82,7 +82,7 @@ def test_a_payload_arrives_whole_from_every_producer(
                 )
         with connect(unusual_url, role="producer") as ours, ours.transaction():
             events = [NewEvent("file_moved", payload), NewEvent("file_moved", payload)]
-            publish_sealed_many(ours, events, producer=producer)
+            publish_event_batch(ours, events, producer=producer)
         requests = receiver.wait_for(len(doors.DOORS) + 2)
     assert {request.body for request in requests} == {payload}
 
@@ -183,7 +183,7 @@ def test_publishing_and_the_inbox_work_on_any_session(unusual_url, settings, enc
     ) as conn:
         for _ in range(2):
             publish(conn, "a", payload, producer=producer, idempotency_key="k\\'")
-        publish_sealed_many(conn, [NewEvent("b", b"1")] * 2, producer=producer)
+        publish_event_batch(conn, [NewEvent("b", b"1")] * 2, producer=producer)
         assert published(conn, producer=producer) == [("a", payload), ("b", 1), ("b", 1)]
         conn.execute("SET search_path = public")
         conn.execute(Inbox.ddl)

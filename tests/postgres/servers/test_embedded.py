@@ -19,7 +19,7 @@ import pytest
 
 from fencepost.errors import DatabaseUnavailableError, SettingsError
 from fencepost.local import postgres
-from fencepost.local.postgres import Cluster, EmbeddedServer, database
+from fencepost.local.postgres import Cluster, EmbeddedServer, ensure_database_running
 from fencepost.settings import Settings
 from support.waiting import eventually
 
@@ -409,13 +409,13 @@ def test_a_server_that_pg_ctl_does_not_stop_is_sent_its_signal(
 
 def test_settings_with_a_url_are_left_alone() -> None:
     settings = Settings.load({"FENCEPOST_DATABASE_URL": "postgresql://elsewhere/db"})
-    with database(settings) as given:
+    with ensure_database_running(settings) as given:
         assert given is settings
 
 
 def test_settings_without_a_url_get_the_embedded_one_and_its_keys(home: Path) -> None:
     settings = Settings.load({"FENCEPOST_HOME": str(home)})
-    with database(settings) as given:
+    with ensure_database_running(settings) as given:
         assert given.database_url
         assert ask(given.database_url, "SELECT current_database()::text") == ("fencepost",)
         assert given.keyring().key_ids == settings.keyring().key_ids

@@ -28,7 +28,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.errors import SchemaError, SettingsError
 from fencepost.publish import Producer
 from fencepost.receiver import Inbox
-from fencepost.store.connections import Role, confine_to_tenant, connect, views_of
+from fencepost.store.connections import DatabaseRole, confine_to_tenant, connect, views_of
 from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
 from fencepost.worker.fanout import NotifyListener
@@ -64,7 +64,7 @@ def bare_login(db: Connection[Any]) -> Iterator[MakeLogin]:
     """Make logins that may act as a role, and bring nothing; they are gone afterwards."""
     made: list[sql.Identifier] = []
 
-    def make(role: Role) -> str:
+    def make(role: DatabaseRole) -> str:
         name = f"{db.info.dbname}_{role}"
         made.append(sql.Identifier(name))
         db.execute(sql.SQL("CREATE ROLE {} LOGIN").format(made[-1]))
@@ -83,7 +83,7 @@ def bare_login(db: Connection[Any]) -> Iterator[MakeLogin]:
 def login(pooler: Pooler, db: Connection[Any], bare_login: MakeLogin) -> MakeLogin:
     """Make logins as the refusal of a bare one says."""
 
-    def make(role: Role) -> str:
+    def make(role: DatabaseRole) -> str:
         name = bare_login(role)
         with pytest.raises(SettingsError) as refusal:
             connect(pooler.url(name), role=role)
@@ -125,7 +125,7 @@ def left_behind(pooler: Pooler, login: str) -> list[str]:
 @pytest.mark.programs
 @pytest.mark.parametrize("role", ["worker", "dashboard", "producer"])
 def test_the_refusal_of_a_bare_login_says_how_it_is_mended(
-    role: Role, pooler: Pooler, login: MakeLogin
+    role: DatabaseRole, pooler: Pooler, login: MakeLogin
 ) -> None:
     name = login(role)
     with connect(pooler.url(name), role=role) as conn:
@@ -362,9 +362,9 @@ def test_the_bell_does_not_listen_through_a_pooler(pooler: Pooler, login: MakeLo
     name = login("worker")
     link, notifier = (StepConnection(pooler.url(name), name=part) for part in ("bell", "ringer"))
     bell = NotifyListener(link, notifier, on_notify=lambda: None, clock=lambda: 0.0)
-    assert bell.wait(1) == 1
-    assert bell.wait(1) == 1
-    assert not bell.works
+    assert bell.wait_for_notification(1) == 1
+    assert bell.wait_for_notification(1) == 1
+    assert not bell.is_notify_working
     assert left_behind(pooler, name) == []
     link.close()
     notifier.close()
@@ -373,10 +373,10 @@ def test_the_bell_does_not_listen_through_a_pooler(pooler: Pooler, login: MakeLo
 @pytest.mark.programs
 def test_the_doctor_says_what_a_pooler_costs(pooler: Pooler, db_url: str, login: MakeLogin) -> None:
     with connect(pooler.url(login("dashboard")), role="dashboard") as conn:
-        (found,) = doctor.check_notify(conn)
+        (found,) = doctor.check_listen_notify(conn)
         assert (found.level, found.subject) == ("warning", "doorbell")
     with connect(db_url, role="dashboard") as conn:
-        assert list(doctor.check_notify(conn)) == []
+        assert list(doctor.check_listen_notify(conn)) == []
 
 
 @pytest.mark.programs
