@@ -94,7 +94,8 @@ class StartupSettings(NamedTuple):
         return settings
 
     def __repr__(self) -> str:
-        return f"<Plan for {self.bind}>"  # omits the pickled settings, which contain secret keys
+        # Omit the pickled settings, which contain secret keys.
+        return f"<StartupSettings for {self.bind}>"
 
 
 class ServerLog(Logger):  # type: ignore[misc]  # gunicorn has no types

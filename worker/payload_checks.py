@@ -79,9 +79,8 @@ class PayloadSchemaCheckStep:
         for (event, _), (result, _) in zip(self._claimed_events, results, strict=False):
             if result is TOO_SLOW_RESULT and not self._is_second_try:
                 slow_event_ids.append(event.id)
-            elif not isinstance(
-                result, EvaluationPostponed
-            ):  # postponed checks stay queued and are retried
+            # Postponed checks stay queued and are retried.
+            elif not isinstance(result, EvaluationPostponed):
                 checked.append((event, _describe_check_failure(result)))
         del self._claimed_events[: len(results)]
         self._store_check_results(checked)

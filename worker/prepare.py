@@ -33,8 +33,6 @@ from fencepost.store.sending.leases import (
     ClaimedDelivery,
     SealedEndpoint,
     SealedPayload,
-    read_endpoints,
-    read_payloads,
 )
 from fencepost.store.sending.refused_rows import transient_retry_delay
 from fencepost.store.sending.settlements import LeaseOutcome
@@ -58,7 +56,7 @@ RELEASE_DELAYS = {
     "unstored": timedelta(seconds=60),
     "draining": timedelta(),
 }
-"""Delay before a released delivery is due again. ``MissingKeyBackoff`` sets it for missing keys."""
+"""Delay before a released delivery is due again. ``OutageBackoff`` sets it for missing keys."""
 
 MAX_CACHED_ENDPOINTS = 10_000
 """Size of the cache of decrypted endpoints. The oldest entry is evicted."""
@@ -195,33 +193,24 @@ class DeliveryPreparer:
         self._tenant_rules = self._rules.with_customer_safe_errors()
         self._keyring = keyring
         self._endpoint_keyring = endpoint_keyring
-        self._key_backoff = MissingKeyBackoff(clock)
+        self._key_backoff = OutageBackoff(clock)
         self._decrypted_endpoints: dict[UUID, DecryptedEndpoint] = {}
         # The release reasons already logged. The set stays small: one entry for each missing key
         # or unknown signature scheme.
         self._logged_reasons: set[tuple[str | None, str | None]] = set()
 
     def prepare_deliveries(
-        self, conn: Connection[Any], claims: Sequence[ClaimedDelivery]
-    ) -> tuple[list[PreparedDelivery], list[LeaseOutcome]]:
-        """Return the deliveries that can be sent, and settlements for the rest."""
-        payloads = read_payloads(conn, {claimed.event_id for claimed in claims})
-        endpoints = read_endpoints(conn, {claimed.subscription_id for claimed in claims})
-        return self.prepare_from_rows(conn, claims, payloads, endpoints)
-
-    def prepare_from_rows(
         self,
         conn: Connection[Any],
         claims: Sequence[ClaimedDelivery],
         payloads: Mapping[UUID, SealedPayload],
         endpoints: Mapping[UUID, SealedEndpoint],
     ) -> tuple[list[PreparedDelivery], list[LeaseOutcome]]:
-        """Prepare claimed deliveries from payloads and endpoints that have already been read."""
+        """Return the deliveries that can be sent, and outcomes for the rest."""
         for id_, sealed in endpoints.items():
             if id_ in self._decrypted_endpoints and self._decrypted_endpoints[id_].sealed != sealed:
-                del self._decrypted_endpoints[
-                    id_
-                ]  # the subscription was edited, so decrypt it again
+                # The subscription was edited, so decrypt it again.
+                del self._decrypted_endpoints[id_]
         ready: list[PreparedDelivery] = []
         settlements: list[LeaseOutcome] = []
         for claimed in claims:
@@ -497,8 +486,8 @@ class DeliveryPreparer:
         return endpoint
 
 
-class MissingKeyBackoff:
-    """Backoff for missing keys: a quarter of the time that the key has been missing.
+class OutageBackoff:
+    """Backoff for a missing key or a failing proxy: a quarter of the time that it has lasted.
 
     Each retry adds three trail rows, and a missing key blocks everything it encrypted. Retrying a
     million deliveries every 30 seconds would fill the disk.
@@ -506,9 +495,8 @@ class MissingKeyBackoff:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._failure_times: dict[
-            str, tuple[float, float]
-        ] = {}  # first and last failure time, by reason
+        # First and last failure time, by reason.
+        self._failure_times: dict[str, tuple[float, float]] = {}
 
     def delay_after_failure(self, reason: str) -> timedelta:
         """Record another failure for this missing key, and return the delay before a retry."""

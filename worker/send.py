@@ -37,7 +37,7 @@ from fencepost.worker import hooks
 from fencepost.worker.in_flight import InFlight
 from fencepost.worker.prepare import (
     DecryptedEndpoint,
-    MissingKeyBackoff,
+    OutageBackoff,
     PreparedDelivery,
     release_settlement,
 )
@@ -211,7 +211,7 @@ class Sender:
         self._on_slot_freed = on_free
         self._drop_token = drop_token
         self._blame_worker_if_stalled = excuse
-        self._proxy_backoff = MissingKeyBackoff(clock)
+        self._proxy_backoff = OutageBackoff(clock)
 
     def send(self, prepared: PreparedDelivery, attempted: AttemptStartResult) -> None:
         """Send one request, unless its ATTEMPTED row could not be written."""

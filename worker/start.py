@@ -111,9 +111,8 @@ class DeliveryStarter:
         self._clock = clock
         self._endpoints = SealedEndpointCache()
         self._interrupted_batches: deque[_DeliveryBatch] = deque()
-        self._prepare_lock = (
-            threading.Lock()
-        )  # guards the preparer, payloads, expressions and tokens
+        # Guards the preparer, payloads, expressions and tokens.
+        self._prepare_lock = threading.Lock()
 
     @property
     def renew_leases_until(self) -> float:
@@ -216,7 +215,7 @@ class DeliveryStarter:
                 endpoints = self._endpoints.get_endpoints(conn, fan_out_result.endpoint_versions)
             with self._prepare_lock:
                 claims = self._payloads.reserve_and_load_payloads(conn, claims, payloads, endpoints)
-                ready, settlements = self._preparer.prepare_from_rows(
+                ready, settlements = self._preparer.prepare_deliveries(
                     conn, claims, payloads, endpoints
                 )
         except (psycopg.OperationalError, *RECONNECT_ERRORS):

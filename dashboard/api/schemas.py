@@ -28,7 +28,6 @@ _PUBLIC_NAME_BY_CLASS: Final = {
     "HeardEvent": "PolledEvent",
     "Imported": "ImportResult",
     "Keyless": "MissingKey",
-    "Nothing": "EmptyRequest",
     "Published": "PublishedEvent",
     "Row": "TrailRow",
     "Start": "DiscardStart",

@@ -171,7 +171,7 @@ def init_app(app: Flask) -> None:
 
 def _escape_unsafe_characters(value: object) -> object:
     """Escape bidirectional controls and characters that UTF-8 cannot encode."""
-    # Test the exact type to skip Markup, a subclass of str that is already escaped.
+    # Test the exact type, because text that is already escaped is a subclass of str.
     return escape_keeping_lines(value) if type(value) is str else value
 
 

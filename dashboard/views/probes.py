@@ -130,10 +130,9 @@ class MetricsCollector(Collector):
     def collect(self) -> Iterable[Metric]:
         """Yield all metrics. This takes tens of milliseconds of database time."""
         scrapes = fleet.run_on_each_node(_read_node_metrics)
-        *others, age = map(
-            _merge_node_samples, zip(*(each.metrics for each in scrapes), strict=True)
-        )
-        yield from (*others, _certificate_expiry_gauge(), age)
+        for of_each_node in zip(*(scrape.metrics for scrape in scrapes), strict=True):
+            yield _merge_node_samples(of_each_node)
+        yield _certificate_expiry_gauge()
         yield from _subscription_health_gauges(
             ops.health.drop_paused_and_removed(
                 ctx, diagnoses.merge_health_surveys([each.survey for each in scrapes])

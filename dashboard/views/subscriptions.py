@@ -204,9 +204,8 @@ def _detail_page_context(subscription_id: str) -> dict[str, Any]:
     """Return the context that all regions of a subscription's page share."""
     id_ = parse_path_id(subscription_id, "subscription")
     period = read_period(id_)
-    tab = (
-        None if is_portal_request() else read_query_choice("tab", DETAIL_PAGE_TABS)
-    )  # the portal has no tabs
+    # The portal has no tabs.
+    tab = None if is_portal_request() else read_query_choice("tab", DETAIL_PAGE_TABS)
 
     def query_params(**overrides: str | None) -> dict[str, Any]:
         all_params = period.query_params(**{"sub": None, "tab": tab, **overrides})

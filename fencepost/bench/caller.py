@@ -86,9 +86,8 @@ class ApiCaller:
         """
         began = time.perf_counter()
         for index in range(count):
-            self._poll_sockets(
-                0
-            )  # handle responses and webhooks even when the calls are behind schedule
+            # Handle responses and webhooks even when the calls are behind schedule.
+            self._poll_sockets(0)
             while (left := began + index / rate - time.perf_counter()) > 0:
                 self._poll_sockets(left)
             self._send_request(next(calls))

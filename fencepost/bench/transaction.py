@@ -246,7 +246,6 @@ class TransactionBenchmark:
         if self.admin.info.host != self.conn.info.host:
             other_pids["source"] = results.postmaster_pid(self.admin.info.backend_pid) or 0
         seconds_by_program = cpu_seconds_by_program(self.conn, self.programs, other_pids)
-        seconds_by_program.pop(
-            "caller", None
-        )  # omit the benchmark's own process, which only waits here
+        # Omit the benchmark's own process, which only waits here.
+        seconds_by_program.pop("caller", None)
         return seconds_by_program

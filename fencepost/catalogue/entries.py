@@ -20,7 +20,7 @@ from fencepost.text import check_single_line_text, escape_keeping_lines, escape_
 ValidationMode = Literal["off", "note", "refuse"]
 VALIDATION_MODES: Final = get_args(ValidationMode)
 MAX_DESCRIPTION_LENGTH: Final = 20_000
-MAX_GROUP_NAME_LENGTH: Final = 100
+MAX_GROUP_OR_LABEL_LENGTH: Final = 100
 MAX_SCHEMA_MISMATCHES_COUNTED: Final = 1000
 FEATURE_NAME_PATTERN: Final = r"^[A-Za-z0-9_.:-]{1,64}$"
 
@@ -174,16 +174,14 @@ def _check_group(value: object) -> str:
     return (
         ""
         if value == ""
-        else check_single_line_text(value, field="group", max_length=MAX_GROUP_NAME_LENGTH)
+        else check_single_line_text(value, field="group", max_length=MAX_GROUP_OR_LABEL_LENGTH)
     )
 
 
 def _check_label(value: object) -> str:
-    label = (
-        ""
-        if value == ""
-        else check_single_line_text(value, field="label", max_length=MAX_GROUP_NAME_LENGTH)
-    )
+    if value == "":
+        return ""
+    label = check_single_line_text(value, field="label", max_length=MAX_GROUP_OR_LABEL_LENGTH)
     if not label.isascii():
         raise InvalidInputError("label", "label must be ASCII, since it goes in a header")
     return label

@@ -6,7 +6,7 @@ import itertools
 import os
 import socket
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -221,28 +221,31 @@ class LiveDemo:
         self._producer = replace(Producer.of(services.settings), to_outbox=False)
         self._random = Random(7)  # noqa: S311 - the same events each time
         self._published_count = 0
+        self._first_worker_ids: set[str] | None = None  # set when the second worker is started
         self._connections: dict[DatabaseRole, Connection[Any]] = {}
         self._started_at = read_database_time(self._connection_for_role())
-        self._scenarios = [
-            self._publish_traffic(),
-            self._show_first_retry(),
-            self._show_lease_takeover(environ),
-            self._publish_when_outage_flips(receivers),
+        self._scenario_factories: list[Callable[[], Generator[None, None, None]]] = [
+            self._publish_traffic,
+            self._show_first_retry,
+            lambda: self._show_lease_takeover(environ),
+            lambda: self._publish_when_outage_flips(receivers),
         ]
+        self._scenarios = [start() for start in self._scenario_factories]
 
     def advance_scenarios(self) -> None:
         """Run each of the demo's generators to its next yield, or stop the demo if time is up."""
         if self._stop_at is not None and time.monotonic() >= self._stop_at:
             self._services.stop.set()
             return
-        for scenario in self._scenarios:
+        for position, scenario in enumerate(self._scenarios):
             try:
                 with translate_database_errors():
                     next(scenario, None)
-            except DatabaseUnavailableError as error:  # a generator that raised cannot be resumed
+            except DatabaseUnavailableError as error:
                 print_status(f"{error} Trying again.")
                 self._disconnect()
-                self._scenarios[0] = self._publish_traffic()
+                # A generator that has raised cannot be resumed.
+                self._scenarios[position] = self._scenario_factories[position]()
 
     def close(self) -> None:
         """Close the demo's generators and connections. A worker that is still frozen is resumed."""
@@ -291,26 +294,15 @@ class LiveDemo:
         self._print_delivery_link("A delivery failed, waited and then arrived:", delivery)
 
     def _show_lease_takeover(self, environ: dict[str, str]) -> Generator[None, None, None]:
-        supervisor = self._services.supervisor
-        logs = self._services.logs
-        argv = module_argv("fencepost.worker", "--name", _SECOND_WORKER_NAME)
-        environ = environ | metrics_port_environ(self._services.settings, 1)
-        log = logs and logs / f"{_SECOND_WORKER_NAME}-worker.log"
-        old_worker_ids = {
-            worker.worker_id for worker in read_worker_heartbeats(self._connection_for_role())
-        }
-        supervisor.add_program(Program(_SECOND_WORKER_NAME, argv, environ, log))
-        while not (
-            new_worker_ids := {
-                worker.worker_id for worker in read_worker_heartbeats(self._connection_for_role())
-            }
-            - old_worker_ids
-        ):
+        if self._first_worker_ids is None:
+            self._first_worker_ids = self._read_worker_ids()
+            self._start_second_worker(environ)
+        while not (new_worker_ids := self._read_worker_ids() - self._first_worker_ids):
             yield
 
         def pid_of_worker(worker_id: str) -> int:
             process_name = _SECOND_WORKER_NAME if worker_id in new_worker_ids else "worker"
-            return supervisor.pid_of_program(process_name)
+            return self._services.supervisor.pid_of_program(process_name)
 
         delivery = None
         while delivery is None:
@@ -323,6 +315,16 @@ class LiveDemo:
         self._print_delivery_link(
             "The other took over. The first woke up, and its write was fenced:", delivery
         )
+
+    def _start_second_worker(self, environ: dict[str, str]) -> None:
+        logs = self._services.logs
+        argv = module_argv("fencepost.worker", "--name", _SECOND_WORKER_NAME)
+        environ = environ | metrics_port_environ(self._services.settings, 1)
+        log = logs and logs / f"{_SECOND_WORKER_NAME}-worker.log"
+        self._services.supervisor.add_program(Program(_SECOND_WORKER_NAME, argv, environ, log))
+
+    def _read_worker_ids(self) -> set[str]:
+        return {worker.worker_id for worker in read_worker_heartbeats(self._connection_for_role())}
 
     def _publish_event(self, tenant: str) -> UUID:
         event = Event.random_at_time(datetime.now(UTC), tenant, self._random)

@@ -331,8 +331,7 @@ class EventForwarder:
             "response": text or None,
         }
         if self.as_json:
-            # Keep the control character DEL away from the terminal, by escaping it in the JSON.
-            click.echo(json.dumps(line).replace("\x7f", "\\u007f"))
+            click.echo(json.dumps(line))
         else:
             _print_forwarding_outcome(at, line)
 

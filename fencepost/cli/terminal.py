@@ -16,9 +16,8 @@ import click
 from fencepost.text import escape_keeping_lines, escape_to_one_line, format_timestamp
 
 F = TypeVar("F", bound=Callable[..., Any])
-ProgressCallback = Callable[
-    [int], None
-]  # a progress callback; takes the number of items done so far
+# A progress callback; takes the number of items done so far.
+ProgressCallback = Callable[[int], None]
 
 _PROGRESS_INTERVAL_SECONDS: Final = 5.0  # without a terminal, print a progress line this often
 

@@ -27,9 +27,8 @@ def join_transaction(connection: AnyConnection, *, in_transaction: bool) -> Stat
             return rows
 
     if in_transaction and connection.autocommit and _is_outside_transaction(connection):
-        run_statement(
-            "SELECT 1", {}
-        )  # inside `with conn:`, psycopg2 sends BEGIN with the first statement
+        # Inside `with conn:`, psycopg2 sends BEGIN with the first statement.
+        run_statement("SELECT 1", {})
         if _is_outside_transaction(connection):
             raise NotInTransactionError(
                 "the connection is in autocommit: call this inside `with conn:`"

@@ -239,9 +239,8 @@ class WrappedKeys:
         self._clock = clock
         self._lock = threading.RLock()
         self._unwrapped_keys: dict[str, bytes] = {}
-        self._primary_key_ids: set[str] = (
-            set()
-        )  # ids of unwrapped keys that the first KMS key wraps
+        # Ids of unwrapped keys that the first KMS key wraps.
+        self._primary_key_ids: set[str] = set()
         self._sealing_key: WrappedKey | None = None  # the sealing key: the first KMS key's newest
         self._refresh_at = clock()
         self._prefetching: Future[None] | None = None

@@ -160,7 +160,7 @@ class Evaluator:
         for node, condition in _compile_programs("filter", text, has_large=self._has_large_ints):
             try:
                 value = condition.execute(self._context)
-            except Exception:  # noqa: BLE001 - _cause finds the reason below
+            except Exception:  # noqa: BLE001 - the cause is looked for below
                 failed_node = failed_node or node
                 continue
             if value is False:

@@ -21,9 +21,8 @@ def rewrite_with_workarounds(node: Node, *, has_large: bool = False) -> str:
     ``has_large`` is for a payload with wrapped integers, which the library cannot compare.
     """
     parts = {part.start: rewrite_with_workarounds(part, has_large=has_large) for part in node.parts}
-    for key in uint_literal_map_keys(
-        node
-    ):  # convert to int: the CEL library treats keys 1u and 1 as different
+    # Convert to int: the CEL library treats keys 1u and 1 as different.
+    for key in uint_literal_map_keys(node):
         parts[key.start] = f"({key.text} <= 9223372036854775807u ? int({key.text}) : {key.text})"
     if has_large and node.kind in {"call", "operator"} and node.name in {"+", "size", "bytes"}:
         # An integer beyond 64 bits is passed as bytes, which +, size() and bytes() would accept.

@@ -112,9 +112,8 @@ def to_json(value: object) -> bytes:
         raise ExpressionError("the keys of a map must be strings") from None
     if _LARGE_INT_PREFIX_BASE64 in data:
         data = msgspec.json.encode(unwrap_large_ints(value), order="sorted")
-    if b"null" in data and not _has_only_finite_numbers(
-        value
-    ):  # the encoder writes infinity and NaN as null
+    # The encoder writes infinity and NaN as null.
+    if b"null" in data and not _has_only_finite_numbers(value):
         raise ExpressionError("JSON has no infinity and no NaN; test with math.isFinite() first")
     return data
 

@@ -255,9 +255,8 @@ class Incident:
             self.success_streak = 0
             self.failing_since = self.failing_since or failure.at
             self.succeeding_since = None
-        if (
-            failure.cause in FILTER_OR_TRANSFORM_ERRORS
-        ):  # open at once: retries cannot fix an expression
+        # Open at once: retries cannot fix an expression.
+        if failure.cause in FILTER_OR_TRANSFORM_ERRORS:
             self._open_or_reopen(failure.at)
 
     def _add_successes(self, successes: AttemptOutcome) -> None:
@@ -483,9 +482,8 @@ class Incident:
             yield self.last_failure_at + FAILURE_FREE_TIME_TO_RECOVER
         if self.recovered_at:
             yield self.recovered_at + RELAPSE_WINDOW
-        if (
-            self.due_auto_pause_reason
-        ):  # a pause is due: review again at once, in case a row lock delays it
+        # A pause is due: review again at once, in case a row lock delays it.
+        if self.due_auto_pause_reason:
             yield now
 
 

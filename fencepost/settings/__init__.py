@@ -482,11 +482,6 @@ class Settings:
         return cls(**values)
 
     @property
-    def heartbeat_seconds(self) -> float:
-        """How often leases are renewed: every third of the lease, and at least every 10 s."""
-        return min(self.lease_seconds / 3, 10.0)
-
-    @property
     def base_url(self) -> str:
         """The base URL for links that are made outside an HTTP request."""
         is_everywhere = self.bind.host in {"0.0.0.0", "::"}  # noqa: S104  # compared, not bound

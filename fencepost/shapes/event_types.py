@@ -30,7 +30,7 @@ CatalogueFile: TypeAlias = Annotated[
 TypeLabel: TypeAlias = Annotated[
     str,
     Meta(
-        max_length=entries.MAX_GROUP_NAME_LENGTH,
+        max_length=entries.MAX_GROUP_OR_LABEL_LENGTH,
         pattern=headers.VALUE_PATTERN,
         description="what a header template's `{event.label}` says for it; empty for its name",
     ),
@@ -41,7 +41,7 @@ class EventTypeChange(TypedDict, total=False):
     """The fields to set. Null removes an example or a schema."""
 
     description: Annotated[str, Meta(max_length=entries.MAX_DESCRIPTION_LENGTH)]
-    group: Annotated[str, Meta(max_length=entries.MAX_GROUP_NAME_LENGTH, examples=["Billing"])]
+    group: Annotated[str, Meta(max_length=entries.MAX_GROUP_OR_LABEL_LENGTH, examples=["Billing"])]
     label: TypeLabel
     example: Annotated[Any, Meta(description="a payload, for documentation and test events")]
     schema: Annotated[Detail | bool | None, Meta(description="a self-contained JSON Schema")]

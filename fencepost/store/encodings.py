@@ -66,9 +66,8 @@ def _replace_unstorable_in_array(array: bytes, codec: str) -> bytes:
     parts = [array[:_ARRAY_HEADER_BYTES]]
     offset = _ARRAY_HEADER_BYTES
     while offset < len(array):
-        size = int.from_bytes(
-            array[offset : offset + 4], signed=True
-        )  # a NULL element has the size -1
+        # A NULL element has the size -1.
+        size = int.from_bytes(array[offset : offset + 4], signed=True)
         end = offset + 4 + max(size, 0)
         value = array[offset + 4 : end].decode().encode(codec, "replace").decode(codec).encode()
         new_size = len(value) if value else size

@@ -46,9 +46,8 @@ def unpartition_trail(conn: Connection[Any]) -> None:
         if not name.endswith("_default")
     )
     if rows < MAX_TRAIL_ROWS_TO_COPY:
-        with suppress(
-            ddl.TableLockedError
-        ):  # if the trail is locked, the next migration tries again
+        # If the trail is locked, the next migration tries again.
+        with suppress(ddl.TableLockedError):
             ddl.run_with_lock_retries(
                 conn, partial(conn.execute, _SQL.end_partitioning), timedelta(seconds=5)
             )

@@ -70,11 +70,14 @@ class HmacPlaceholder(NamedTuple):
     of_each_secret: bool
 
 
+Placeholder = ValuePlaceholder | SecretPlaceholder | HmacPlaceholder
+
+
 class Template(NamedTuple):
     """A header's name, and the pieces of its value."""
 
     name: str
-    pieces: tuple[str | ValuePlaceholder | SecretPlaceholder | HmacPlaceholder, ...]
+    pieces: tuple[str | Placeholder, ...]
 
 
 class SigningInputs(NamedTuple):
@@ -214,7 +217,7 @@ def render_headers(
     """
     all_values = {**values, "timestamp": str(timestamp), "timestamp_ms": str(timestamp * 1000)}
 
-    def render_piece(piece: str | ValuePlaceholder | SecretPlaceholder | HmacPlaceholder) -> str:
+    def render_piece(piece: str | Placeholder) -> str:
         if isinstance(piece, str):
             return piece
         if isinstance(piece, ValuePlaceholder):
@@ -251,9 +254,7 @@ def _render_signature(
     return ",".join(base64.b64encode(mac).decode() for mac in macs)
 
 
-def _parse_piece(
-    header: str, token: re.Match[str]
-) -> str | ValuePlaceholder | SecretPlaceholder | HmacPlaceholder:
+def _parse_piece(header: str, token: re.Match[str]) -> str | Placeholder:
     if token[0] in {"{", "}"}:
         raise _invalid_template_error(f"{header} has a lone {token[0]}; write it twice to send it")
     if token[1] is None:
@@ -292,7 +293,7 @@ def _parse_hmac_placeholder(
 
 def _parse_all_pieces(
     lines: Iterable[str],
-) -> Iterator[str | ValuePlaceholder | SecretPlaceholder | HmacPlaceholder]:
+) -> Iterator[str | Placeholder]:
     return (piece for line in lines for piece in parse(line).pieces)
 
 
@@ -301,7 +302,7 @@ def _value_placeholder_names(lines: Iterable[str]) -> set[str]:
 
 
 def _documented_placeholder_name(
-    piece: ValuePlaceholder | SecretPlaceholder | HmacPlaceholder,
+    piece: Placeholder,
 ) -> str:
     if isinstance(piece, HmacPlaceholder):
         keyword = "signatures" if piece.of_each_secret else "signature"

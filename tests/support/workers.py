@@ -13,6 +13,7 @@ from fencepost.models import AttemptResult, ErrorClass, Lease, OutgoingRequest
 from fencepost.settings import Settings
 from fencepost.store.installation import environment
 from fencepost.store.sending.fanout import NO_LEASE_ALLOWANCE
+from fencepost.store.sending.leases import read_endpoints, read_payloads
 from fencepost.store.sending.workers import record_heartbeat
 from fencepost.worker.loop import Loop, Step, StepConnection
 from fencepost.worker.transport.call import ResultCallback
@@ -163,3 +164,10 @@ class SteppedWorker(Worker):
     ) -> StepConnection:
         del name, statement_limit
         return self.link
+
+
+def prepare_claimed(preparer, conn, claims):
+    """Read what claimed deliveries need, and return those that can be sent and the others."""
+    payloads = read_payloads(conn, {claimed.event_id for claimed in claims})
+    endpoints = read_endpoints(conn, {claimed.subscription_id for claimed in claims})
+    return preparer.prepare_deliveries(conn, claims, payloads, endpoints)

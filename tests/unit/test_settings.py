@@ -37,7 +37,6 @@ def test_nothing_set_means_the_embedded_database_and_the_documented_defaults() -
     assert settings.transport == "native"
     assert settings.bind == ListenAddress("127.0.0.1", 8080)
     assert settings.worker_bind is None
-    assert settings.heartbeat_seconds == pytest.approx(10)
 
 
 @pytest.mark.parametrize(

@@ -140,9 +140,8 @@ class SourceEventWriter:
         outcome = BatchOutcome()
         by_node: dict[str | None, list[AcceptedRow]] = defaultdict(list)
         seen_event_ids = set(prepared.done)
-        duplicates: list[
-            Row
-        ] = []  # rows that have the same event id as an earlier row of the batch
+        # Rows that have the same event id as an earlier row of the batch.
+        duplicates: list[Row] = []
         for row in rows:
             if row.event_id in seen_event_ids:
                 if row.event_id in prepared.done:

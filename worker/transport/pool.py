@@ -56,9 +56,8 @@ class _IdleConnectionEntry(NamedTuple):
 class IdleConnectionPool(Generic[_ConnectionT]):
     """Holds idle connections by host. The caller closes the connections that it discards."""
 
-    _idle: dict[_ConnectionT, _IdleConnectionEntry] = field(
-        default_factory=dict
-    )  # longest idle first
+    # Longest idle first.
+    _idle: dict[_ConnectionT, _IdleConnectionEntry] = field(default_factory=dict)
     _by_host: dict[Hashable, dict[_ConnectionT, None]] = field(default_factory=dict)
     _safe_pause: dict[Hashable, float] = field(default_factory=dict)
     # By host: the longest idle time after which a connection is reused, and when that cap expires.

@@ -77,9 +77,8 @@ class ContextCache:
         self._default_context = ContextWithSessions(
             _cached_tls_context(ca_file, ContextSettings(), legacy_ciphers=legacy_ciphers)
         )
-        self._custom_contexts: dict[
-            ContextSettings, Future[ContextWithSessions]
-        ] = {}  # least recently used first
+        # Least recently used first.
+        self._custom_contexts: dict[ContextSettings, Future[ContextWithSessions]] = {}
         self._loader = ThreadPoolExecutor(1, "certificates")
 
     def get(self, settings: ContextSettings) -> ContextWithSessions | Future[ContextWithSessions]:

@@ -445,9 +445,8 @@ def _given_or_built_example(example_node: DocumentNode, schema: object) -> objec
     """Return the file's example, or else a valid one built from the properties' examples."""
     if (example := declared_example(example_node.value, schema)) is not None:
         return example
-    with suppress(
-        InvalidInputError
-    ):  # an invalid schema is reported later, by check_event_type_fields
+    # An invalid schema is reported later, by check_event_type_fields.
+    with suppress(InvalidInputError):
         if (built_example := build_example(schema)) is not None:
             fields = check_event_type_fields(
                 {"example": built_example, "schema": repair_schema(schema, lambda _: None)}

@@ -25,9 +25,9 @@ def unknown_type_warnings(conn: Connection[Any], patterns: Iterable[str]) -> dic
     ]
     # A connection that is bound to a tenant sees only the event types that are described.
     entries = list_catalogue_entries(conn) if checked_patterns else []
-    if not any(pattern.described for pattern in entries):
+    if not any(entry.described for entry in entries):
         return {}
-    names = [pattern.name for pattern in entries]
+    names = [entry.name for entry in entries]
     unknown = [pattern for pattern in checked_patterns if not fnmatch.filter(names, pattern)]
     warnings = {pattern: f"{pattern} matches no known event type." for pattern in unknown}
     for pattern in unknown[:_MAX_SUGGESTIONS]:

@@ -607,7 +607,7 @@ def redraft_replay(
     original = get_action(conn, Replay, replay_id)
     check_can_redraft(original)
     if MISSED_SINCE_KEY in original.filter:
-        return redraft_backfill(conn, original, actor=actor)
+        return redraft_backfill(conn, original, actor=actor, portion_of=portion_of)
     scope = _delivery_filter_of(original)
     if without_delivered and State.DELIVERED in scope.state:
         states: tuple[State, ...] = tuple(

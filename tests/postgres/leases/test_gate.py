@@ -17,6 +17,7 @@ from fencepost.worker.prepare import DeliveryPreparer
 from support.commands import Commands
 from support.fan_outs import fan_out_and_lease
 from support.moves import LEASE
+from support.workers import prepare_claimed
 
 ROOM = FreeCapacity(slots=100, share=100)
 CLIENT = {"token_url": "https://a.example/token", "client_id": "a", "client_secret": "b"}
@@ -83,7 +84,7 @@ def test_an_edit_after_the_claim_releases_the_delivery(
     preparer = DeliveryPreparer(
         settings(db_url), keyring=keyring, endpoint_keyring=endpoint_keyring, clock=time.monotonic
     )
-    ready, released = preparer.prepare_deliveries(records.conn, claimed)
+    ready, released = prepare_claimed(preparer, records.conn, claimed)
     assert (ready, [one.reason for one in released]) == ([], ["unsupported"])
 
 

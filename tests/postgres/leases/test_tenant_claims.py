@@ -38,6 +38,7 @@ from support.factories import make_deliveries, make_subscription, refuse, stop_t
 from support.moves import LEASE, acting_as, deliver
 from support.postgres import rows_read
 from support.waiting import eventually
+from support.workers import prepare_claimed
 
 TOMORROW = "fencepost_now() + interval '1 day'"
 
@@ -447,7 +448,7 @@ def test_a_pause_between_claim_and_request_uses_no_attempt(own, preparer):
     factories.fan_out(own)
     claimed = claim(own).claimed
     change(own, "paused_reason = 'unpaid'")
-    ready, (released,) = preparer.prepare_deliveries(own, claimed)
+    ready, (released,) = prepare_claimed(preparer, own, claimed)
     assert (ready, released.cause, released.reason) == ([], Cause.RELEASE, "tenant_paused")
 
 
@@ -456,5 +457,5 @@ def test_a_removed_tenant_is_dead_lettered_despite_its_pause_and_limits(own, pre
     with own.transaction():
         remove_tenant(own, "acme", actor="test")
     change(own, "paused_reason = 'unpaid', max_in_flight = 1, rate_limit_per_second = 0.1")
-    _, refused = preparer.prepare_deliveries(own, claim(own).claimed)
+    _, refused = prepare_claimed(preparer, own, claim(own).claimed)
     assert [one.reason for one in refused] == ["subscription_removed"] * 10

@@ -82,8 +82,6 @@ def test_c06_there_is_no_heartbeat_to_set_wrong(settings, tmp_path):
     config.write_text("FENCEPOST_HEARTBEAT_SECONDS=30\n")
     with pytest.raises(SettingsError, match="FENCEPOST_HEARTBEAT_SECONDS"):
         settings(lease_seconds=20, config=config)
-    chosen = settings(lease_seconds=20, deadline_seconds=60, heartbeat_seconds=30)
-    assert chosen.heartbeat_seconds <= chosen.lease_seconds / 3
 
 
 def in_form(version: int, sealed: bytes) -> bytes:
