@@ -14,9 +14,18 @@ from typing import Any
 from disturbances import subscribe
 from psycopg import Connection
 
-from fencepost.bench.database import Database, Processes, running_workers, temporary_database
+from fencepost.bench.database import (
+    BenchmarkDatabase,
+    RunningSubprocesses,
+    running_workers,
+    temporary_database,
+)
 from fencepost.bench.receivers import running_receivers
-from fencepost.bench.results import HANGING_SUBSCRIPTION, HEALTHY_SUBSCRIPTION_PREFIX, BenchmarkPlan
+from fencepost.bench.results import (
+    HANGING_SUBSCRIPTION_NAME,
+    HEALTHY_SUBSCRIPTION_PREFIX,
+    BenchmarkPlan,
+)
 from fencepost.publish import Producer, publish
 from fencepost.store.sending import fanout
 from fencepost.store.statistics import rollups
@@ -42,7 +51,9 @@ def unfinished(conn: Connection[Any], tenant: str) -> int:
     return int(count)
 
 
-def trickle(db: Database, pool: Processes, *, rate: float, seconds: float) -> None:
+def trickle(
+    db: BenchmarkDatabase, pool: RunningSubprocesses, *, rate: float, seconds: float
+) -> None:
     """Publish a small tenant's events at random moments, and wait until they are delivered."""
     producer, chance, tick = Producer.of(db.settings), random.SystemRandom(), threading.Event()
     with db.connect("owner") as conn:
@@ -93,7 +104,7 @@ def main() -> None:
         with conn.transaction():
             small = subscribe(db, conn, "small", to.endpoint_url(HEALTHY_SUBSCRIPTION_PREFIX))
             for n in range(args.endpoints):
-                path = HANGING_SUBSCRIPTION if args.hanging else HEALTHY_SUBSCRIPTION_PREFIX
+                path = HANGING_SUBSCRIPTION_NAME if args.hanging else HEALTHY_SUBSCRIPTION_PREFIX
                 subscribe(db, conn, "big", f"{to.endpoint_url(path)}/{n}")
         alone, producer = measure("alone"), Producer.of(db.settings)
         for _ in range(args.backlog // args.endpoints):

@@ -28,15 +28,15 @@ from fencepost.bench.overload import measure_overload
 from fencepost.bench.receivers import running_receivers
 from fencepost.bench.results import (
     AGED_DATABASE_EVENT_COUNT,
-    API_PARTS,
-    TENANT_TRAFFIC_PARTS,
-    BenchmarkPart,
+    API_BENCHMARKS,
+    TENANT_TRAFFIC_BENCHMARKS,
+    BenchmarkName,
     BenchmarkPlan,
-    PublishCallResults,
+    PublishBenchmarkResults,
     describe_machine,
 )
-from fencepost.bench.traffic import measure_traffic
-from fencepost.bench.transaction import measure_transaction
+from fencepost.bench.traffic import run_tenant_traffic_benchmarks
+from fencepost.bench.transaction import measure_transactional_publish
 from fencepost.errors import FencepostError
 from fencepost.local.postgres import EmbeddedServer
 
@@ -47,11 +47,11 @@ DRAINS = {
 PARTS = (
     "transaction",
     "overload",
-    *TENANT_TRAFFIC_PARTS,
+    *TENANT_TRAFFIC_BENCHMARKS,
     *DRAINS,
     "published",
     "steady",
-    *API_PARTS,
+    *API_BENCHMARKS,
 )
 ROWS = (
     ("transaction", "outbox", "No worker, commits/s with a plain outbox table"),
@@ -131,21 +131,21 @@ def drain(python: str, part: str, args: argparse.Namespace) -> Figures:
     return {"rate": found["deliveries_per_second"], "cpu": sum(cpu.values()), **cpu}
 
 
-def call(python: str, part: BenchmarkPart, args: argparse.Namespace) -> Figures:
+def call(python: str, part: BenchmarkName, args: argparse.Namespace) -> Figures:
     """Publish through the release's HTTP API, and verify the data."""
     plan = BenchmarkPlan(
         parts=(part,),
         workers=args.workers,
         seconds=args.seconds,
-        rate=None if part in TENANT_TRAFFIC_PARTS else args.rate,
+        rate=None if part in TENANT_TRAFFIC_BENCHMARKS else args.rate,
         connections=args.connections,
     )
     with (
         temporary_database(plan, say=log, python=python) as db,
         running_receivers(plan, db.folder) as to,
     ):
-        called = (measure_api(db, plan, to) | measure_traffic(db, plan))[part]
-        db.run_cli("verify", "--all")
+        called = (measure_api(db, plan, to) | run_tenant_traffic_benchmarks(db, plan))[part]
+        db.run_fencepost_cli("verify", "--all")
     return figures_of(called)
 
 
@@ -155,8 +155,8 @@ def commit(python: str, args: argparse.Namespace) -> Figures:
         workers=args.workers, seconds=args.seconds, aged=AGED_DATABASE_EVENT_COUNT * args.aged
     )
     with temporary_database(plan, say=log, python=python) as db:
-        runs, producers = measure_transaction(db, plan)
-        db.run_cli("verify", "--since=-12h")
+        runs, producers = measure_transactional_publish(db, plan)
+        db.run_fencepost_cli("verify", "--since=-12h")
     found = {"outbox": producers.per_second["outbox"]}
     for way, added_ms in producers.added_ms.items():
         found[f"{way} share"] = producers.per_second[way] / found["outbox"]
@@ -172,12 +172,12 @@ def overload(python: str, args: argparse.Namespace) -> Figures:
     plan = BenchmarkPlan(workers=args.workers, seconds=args.seconds, deliveries=args.deliveries)
     with temporary_database(plan, say=log, python=python) as db:
         found = measure_overload(db, plan)
-        db.run_cli("verify", "--all")
+        db.run_fencepost_cli("verify", "--all")
     best = found.best_sustained
     return {"best": best, "twice": found.offered_twice / best, "backlog": found.from_backlog / best}
 
 
-def figures_of(called: PublishCallResults) -> Figures:
+def figures_of(called: PublishBenchmarkResults) -> Figures:
     """Flatten a part's results."""
     cpu = called.cpu_seconds_per_1000
     found = {"rate": called.per_second, "cpu": sum(cpu.values()), **cpu}
@@ -200,7 +200,7 @@ def measure(python: str, part: str, args: argparse.Namespace) -> Figures:
         return overload(python, args)
     if part in DRAINS:
         return drain(python, part, args)
-    if part in API_PARTS or part in TENANT_TRAFFIC_PARTS:
+    if part in API_BENCHMARKS or part in TENANT_TRAFFIC_BENCHMARKS:
         return call(python, part, args)
     options = (f"--part={part}", f"--seconds={args.seconds}")
     if part == "published":

@@ -17,8 +17,8 @@ from uuid import UUID
 from portal import Portal
 from psycopg import Connection
 
-from fencepost.bench.database import Database, Processes
-from fencepost.bench.receivers import Receivers, WebhookCounter
+from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses
+from fencepost.bench.receivers import RunningReceivers, WebhookCounter
 from fencepost.bench.results import HEALTHY_SUBSCRIPTION_PREFIX
 from fencepost.publish import Producer, publish
 from fencepost.store.access.accounts import create_token, make_portal_link
@@ -50,11 +50,11 @@ SELECT NOT EXISTS (SELECT FROM webhook_outbox) AND NOT EXISTS (SELECT FROM webho
 class Installation:
     """A database with its worker and its dashboard on ``port``, and a receiver for the loads."""
 
-    db: Database
+    db: BenchmarkDatabase
     conn: Connection[Any]
-    programs: Processes
+    programs: RunningSubprocesses
     port: int
-    to: Receivers
+    to: RunningReceivers
 
     def headers(self, tenant: str, role: str) -> str:
         """Create a token for a tenant, and return its header line."""
@@ -108,11 +108,11 @@ def tally(statuses: Counter[str]) -> str:
 
 
 def subscribe(
-    db: Database, conn: Connection[Any], tenant: str | None, url: str, **more: str
+    db: BenchmarkDatabase, conn: Connection[Any], tenant: str | None, url: str, **more: str
 ) -> UUID:
     """Add an endpoint for all events of a tenant, or for those without one."""
     fields = {"name": tenant, "url": url, "tenant": tenant, **more}
-    spec = parse_subscription_spec(fields, db.settings.endpoint_rules)
+    spec = parse_subscription_spec(fields, db.settings.endpoint_url_rules)
     return add_subscription(conn, db.settings.endpoint_keyring(), spec, actor="bench")[0].id
 
 

@@ -21,7 +21,7 @@ from bystanders import Bystanders, Delays
 from disturbances import Disturbance, Installation
 
 from fencepost.bench.database import running_workers_and_api, temporary_database
-from fencepost.bench.receivers import free_port, is_listening, running_receivers
+from fencepost.bench.receivers import find_unused_port, is_listening, running_receivers
 from fencepost.bench.results import BenchmarkPlan
 
 PARTS = ("expressions", "subscriptions", "tenant-subscriptions", "flood")
@@ -79,7 +79,7 @@ def read_arguments() -> argparse.Namespace:
 
 def run(part: str, args: argparse.Namespace) -> list[str]:
     """Run a part on a database of its own, and return the disturbances that broke a bound."""
-    plan, port, missed = BenchmarkPlan(), free_port(), []
+    plan, port, missed = BenchmarkPlan(), find_unused_port(), []
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     with (
         temporary_database(plan, say=print) as db,

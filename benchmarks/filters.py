@@ -9,11 +9,11 @@ import time
 from contextlib import closing
 from typing import Final
 
-from fencepost.bench.database import Database, temporary_database
+from fencepost.bench.database import BenchmarkDatabase, temporary_database
 from fencepost.bench.results import BenchmarkPlan
 from fencepost.publish import NewEvent, Producer, publish_event_batch
 from fencepost.worker.fanout import FanOut, OutboxPollScheduler
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 
 _LINE: Final = {"sku": "SKU-10042", "text": "Team plan, one seat, monthly", "quantity": 3}
 _PAYLOAD: Final = json.dumps({"id": "in_1", "total": 120, "lines": [_LINE] * 27}).encode()
@@ -35,11 +35,13 @@ def main() -> None:
     rates: dict[str, list[float]] = {name: [] for name in _FILTERS}
     with (
         temporary_database(BenchmarkPlan(), say=print) as db,
-        closing(StepConnection(db.environ["FENCEPOST_DATABASE_URL"], name="bench")) as link,
+        closing(
+            ReconnectingDbConnection(db.environ["FENCEPOST_DATABASE_URL"], name="bench")
+        ) as link,
     ):
         for name, text in _FILTERS.items():
             options = [f"--event-type=bench.{name}", *([f"--filter={text}"] if text else [])]
-            db.run_cli("subscription", "add", name, "https://example.com/", *options)
+            db.run_fencepost_cli("subscription", "add", name, "https://example.com/", *options)
         idle_wait = OutboxPollScheduler(is_listening=lambda: False, clock=time.monotonic)
         step = FanOut(
             link,
@@ -58,7 +60,7 @@ def main() -> None:
         print(f"{rate:8,.0f} events/s  {ratio:.2f}  {_FILTERS[name] or 'no filter'}")
 
 
-def _rate(db: Database, step: FanOut, name: str, count: int) -> float:
+def _rate(db: BenchmarkDatabase, step: FanOut, name: str, count: int) -> float:
     with db.connect("producer") as conn, conn.transaction():
         events = [NewEvent(f"bench.{name}", _PAYLOAD)] * count
         publish_event_batch(conn, events, producer=Producer.of(db.settings))

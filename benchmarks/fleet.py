@@ -18,8 +18,8 @@ from typing import Final
 from history import BenchmarkError, fetch_row, log, wait_for_copies
 from nodes import own_fleet
 
-from fencepost.bench.database import Database, Processes, running_workers
-from fencepost.bench.receivers import Receivers, WebhookCounter, running_receivers
+from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, running_workers
+from fencepost.bench.receivers import RunningReceivers, WebhookCounter, running_receivers
 from fencepost.bench.results import (
     BenchmarkPlan,
     cpu_seconds,
@@ -49,10 +49,12 @@ _ENDED: Final = "SELECT extract(epoch FROM max(updated_at))::float8 FROM webhook
 class Contender:
     """A single database or a fleet, with its tenants and workers."""
 
-    def __init__(self, stack: ExitStack, databases: Sequence[Database], to: Receivers) -> None:
+    def __init__(
+        self, stack: ExitStack, databases: Sequence[BenchmarkDatabase], to: RunningReceivers
+    ) -> None:
         self.databases: Final = databases
         self.conns: Final = [stack.enter_context(db.connect("owner")) for db in databases]
-        self.pools: Final[list[Processes]] = []
+        self.pools: Final[list[RunningSubprocesses]] = []
         self._to: Final = to
         self._producer: Final = Producer.of(databases[0].settings)
         self._add_tenants()
@@ -66,7 +68,7 @@ class Contender:
                 create_tenant(conn, f"t{n}", {}, node=node, actor="bench")
                 fields = {"name": "all", "url": self._to.endpoint_url(""), "event_types": [_TYPE]}
                 spec = parse_subscription_spec(
-                    fields | {"tenant": f"t{n}"}, owner.settings.endpoint_rules
+                    fields | {"tenant": f"t{n}"}, owner.settings.endpoint_url_rules
                 )
                 add_subscription(conn, keyring, spec, actor="bench")
         wait_for_copies(self.conns)

@@ -438,7 +438,7 @@ def _finish(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
         recount_dead_letters(conn)
     while (day := rollups.read_rollup_progress(conn).whole_day) is not None:
         with conn.transaction():
-            rollups.write_day_and_longer_sums(conn, day)
+            rollups.write_sums_ending_with_day(conn, day)
     with conn.transaction():
         rollups.write_half_hour_sums(conn)
 

@@ -40,7 +40,7 @@ from fencepost.deliveries.timeline import SegmentKind, WaitReason
 from fencepost.models import ErrorClass
 from fencepost.publish import uuid7
 from fencepost.stats.figures import (
-    CELL_BY_DLQ_REASON,
+    COUNTER_ID_BY_DLQ_REASON,
     DURATION_KIND_BY_SEGMENT,
     DURATION_KIND_BY_WAIT_REASON,
     DurationKind,
@@ -388,7 +388,7 @@ class Life:
             Fact.FAILED, at, worker=self.worker, answer=answer, detail=rows.detail("class", error)
         )
         if delay is None:
-            self._die(at, reason, cell=CELL_BY_DLQ_REASON[error], worker=self.worker)
+            self._die(at, reason, cell=COUNTER_ID_BY_DLQ_REASON[error], worker=self.worker)
         else:
             self._retry(at, delay, worker=self.worker, reason=None)
 

@@ -19,8 +19,12 @@ from psycopg import Connection, sql
 
 from fencepost.deliveries.states import Fact, State
 from fencepost.deliveries.timeline import WaitReason
-from fencepost.stats.figures import CELLS_PER_MEASURE
-from fencepost.stats.histograms import LOG_BUCKET_RATIO, OVERFLOW_BUCKET, ZERO_THRESHOLD_MS
+from fencepost.stats.figures import BUCKETS_PER_DURATION_KIND
+from fencepost.stats.histograms import (
+    FIRST_BUCKET_MAX_MS,
+    LN_OF_BUCKET_GROWTH_FACTOR,
+    OVERFLOW_BUCKET,
+)
 
 NULL: Final = b"\xff\xff\xff\xff"
 _HEAD: Final = b"PGCOPY\n\xff\r\n\0" + bytes(8)
@@ -235,8 +239,8 @@ class Figures:
 def cell_of(measure: int, microseconds: int) -> int:
     """Return the cell for a duration. Mirrors ``fencepost.stats.histograms.bucket_of_duration``."""
     ms = microseconds / 1000
-    if ms <= ZERO_THRESHOLD_MS:
-        return measure * CELLS_PER_MEASURE
-    return measure * CELLS_PER_MEASURE + min(
-        OVERFLOW_BUCKET, math.ceil(math.log(ms / ZERO_THRESHOLD_MS) / LOG_BUCKET_RATIO)
+    if ms <= FIRST_BUCKET_MAX_MS:
+        return measure * BUCKETS_PER_DURATION_KIND
+    return measure * BUCKETS_PER_DURATION_KIND + min(
+        OVERFLOW_BUCKET, math.ceil(math.log(ms / FIRST_BUCKET_MAX_MS) / LN_OF_BUCKET_GROWTH_FACTOR)
     )

@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from string import ascii_lowercase
 
-from fencepost.bench.database import Database, benchmark_environ
+from fencepost.bench.database import BenchmarkDatabase, benchmark_environ
 from fencepost.bench.results import BenchmarkPlan
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.settings import Settings
@@ -22,7 +22,7 @@ _KEYS = ("FENCEPOST_KEYS", "FENCEPOST_ENDPOINT_KEYS", "FENCEPOST_SECRET_KEY")
 @contextmanager
 def own_fleet(
     count: int, *, folder: Path | None = None, **configuration: str
-) -> Iterator[list[Database]]:
+) -> Iterator[list[BenchmarkDatabase]]:
     """Run the servers a, b, c and so on, joined to a. A single server is in no fleet.
 
     Their data is temporary, unless it is in ``folder``. ``configuration`` is PostgreSQL's.
@@ -39,7 +39,7 @@ def own_fleet(
             environ = _with_kept_keys(
                 benchmark_environ(BenchmarkPlan(), folder / name, server.url()), folder
             )
-            databases.append(Database(Settings.load(environ), environ, folder / name))
+            databases.append(BenchmarkDatabase(Settings.load(environ), environ, folder / name))
         for server in reversed(servers.values()):  # the owner last, as in an upgrade
             migrate(server.url())
         owner = servers.pop("a").superuser_url()

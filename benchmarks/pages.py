@@ -57,7 +57,7 @@ from fencepost.bench.results import BenchmarkPlan
 from fencepost.dashboard import create_app
 from fencepost.dashboard.auth import is_portal_only_view
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.ui.periods import COMPARISON_LABELS
+from fencepost.dashboard.ui.periods import COMPARISON_PERIOD_LABELS
 from fencepost.dashboard.ui.window import SINCE_LAST_SUCCESS_CHOICE
 from fencepost.deliveries.filters import CursorCodec, DeliveryFilter, KeysetPosition
 from fencepost.settings import Settings
@@ -328,7 +328,7 @@ def _queries(endpoint: str, samples: Samples, secret: bytes) -> Iterator[tuple[s
     if endpoint in _WINDOWED:
         yield from ((f"from {since}", {"from": since}) for since in _WINDOWS)
     if endpoint in _COMPARED:
-        for vs in filter(None, COMPARISON_LABELS):
+        for vs in filter(None, COMPARISON_PERIOD_LABELS):
             yield f"against {vs}", {"vs": vs}
             yield f"30 days against {vs}", {"from": "-30d", "vs": vs}
         yield "two hours in the past", {"from": "-4000h", "to": "-3998h"}
@@ -522,7 +522,7 @@ def _add_signer(owner: Connection[Any], settings: Settings) -> None:
         return
     fields = {"name": "signer", "url": "https://hooks.example.com/", "event_types": ["no.event"]}
     spec = parse_subscription_spec(
-        fields | {"signature_scheme": "ed25519"}, settings.endpoint_rules
+        fields | {"signature_scheme": "ed25519"}, settings.endpoint_url_rules
     )
     keyring = settings.endpoint_keyring(DatabaseKeyStore(settings, "dashboard"))
     with owner.transaction():

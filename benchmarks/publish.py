@@ -12,7 +12,7 @@ from typing import Any, Final
 from jsonschema import Draft202012Validator
 from psycopg import Connection
 
-from fencepost.bench.database import Database, temporary_database
+from fencepost.bench.database import BenchmarkDatabase, temporary_database
 from fencepost.bench.producer import publish_in_batches
 from fencepost.bench.results import BenchmarkPlan
 from fencepost.catalogue.json_schemas import compile_schema
@@ -64,7 +64,7 @@ def main() -> None:
     print(f"batches of {_BATCH:,}     {rate:,.0f} events/s, including encryption")
 
 
-def _transactions(db: Database, plan: BenchmarkPlan, count: int) -> tuple[float, float]:
+def _transactions(db: BenchmarkDatabase, plan: BenchmarkPlan, count: int) -> tuple[float, float]:
     """Time one insert without and with an event, alternating so that noise affects both."""
     producer, plain, published = Producer.of(db.settings), [], []
     with db.connect("producer") as conn:
@@ -81,7 +81,7 @@ def _transactions(db: Database, plan: BenchmarkPlan, count: int) -> tuple[float,
     return statistics.median(plain), statistics.median(published)
 
 
-def _schema_checks(db: Database, count: int) -> None:
+def _schema_checks(db: BenchmarkDatabase, count: int) -> None:
     """Print the processor time that refusing adds in the producer, and compare two validators."""
     with db.connect("owner") as owner:
         owner.execute(

@@ -20,7 +20,7 @@ from pages import Address, dashboard
 from portal import ID, PAGES, URLS, Portal
 from psycopg import Connection
 
-from fencepost.bench.database import Database, running_workers, temporary_database
+from fencepost.bench.database import BenchmarkDatabase, running_workers, temporary_database
 from fencepost.bench.results import BenchmarkPlan
 from fencepost.demo.customers import DOWN_ENDPOINT
 from fencepost.demo.receivers import run_receivers
@@ -65,7 +65,7 @@ SELECT fencepost_uuid7(at), id, md5(k::text)::uuid, 'invoice.paid', 5, 't' || ow
 BUFFERS = "SELECT sum(pg_stat_get_xact_blocks_fetched(oid)) FROM pg_class WHERE relname ~ 'webhook'"
 
 
-def steps(conn: Connection[Any], db: Database, tenants: range) -> Iterator[str]:
+def steps(conn: Connection[Any], db: BenchmarkDatabase, tenants: range) -> Iterator[str]:
     """Publish, fan out and claim an event for each tenant, yielding each step when it is done."""
     producer, keyring = Producer.of(db.settings), db.settings.keyring()
     for n in tenants:
@@ -84,7 +84,7 @@ def steps(conn: Connection[Any], db: Database, tenants: range) -> Iterator[str]:
     yield "claim"
 
 
-def compare(databases: dict[int, Database]) -> None:
+def compare(databases: dict[int, BenchmarkDatabase]) -> None:
     """Run the steps on each database in turn, and print their median time and buffers."""
     costs: dict[tuple[str, int], list[tuple[float, int]]] = defaultdict(list)
     conns = {count: db.connect("owner") for count, db in databases.items()}
@@ -129,7 +129,7 @@ def use_portal(link: str, endpoint: str) -> tuple[str, dict[str, str]]:
         return portal.cookie, ids
 
 
-def time_requests(db: Database, tenant: str) -> None:
+def time_requests(db: BenchmarkDatabase, tenant: str) -> None:
     """Time a tenant's portal and API."""
     with db.connect("owner") as conn, dashboard(db.environ) as site:
         with conn.transaction():

@@ -36,17 +36,17 @@ from fencepost.systemd import ServiceNotifier
 if TYPE_CHECKING:
     from flask import Flask
 
-    from fencepost.dashboard.runtime import Runtime
+    from fencepost.dashboard.runtime import ProcessServices
     from fencepost.settings import Settings
 
 # Threads start on demand. Live streams and pages can take all but 80 threads, which stay free for
 # publishing and health probes.
 THREADS_PER_PROCESS: Final = 480
 MAX_LIVE_STREAMS: Final = 80  # per process, leaving the other threads free for requests
-GUNICORN_VERSION_LIMIT: Final = (27, 1)  # the upper version bound in pyproject.toml
+FIRST_UNSUPPORTED_GUNICORN: Final = (27, 1)  # the upper version bound in pyproject.toml
 
 # A process accepts as many client connections in this range as its limit on open files allows.
-_CLIENT_CONNECTIONS_RANGE: Final = range(900, 10_001)
+_CONNECTION_LIMIT_RANGE: Final = range(900, 10_001)
 _RESERVED_FILE_DESCRIPTORS: Final = 124  # kept free for database connections, pipes and the like
 _GUNICORN_OPTIONS: Final[Mapping[str, object]] = {
     "threads": THREADS_PER_PROCESS,
@@ -98,7 +98,7 @@ class StartupSettings(NamedTuple):
         return f"<StartupSettings for {self.bind}>"
 
 
-class ServerLog(Logger):  # type: ignore[misc]  # gunicorn has no types
+class GunicornLogger(Logger):  # type: ignore[misc]  # gunicorn has no types
     """Sends gunicorn's messages to our log.
 
     gunicorn's ``logconfig_dict`` option would also turn on the access log, exposing login links.
@@ -118,12 +118,12 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
 
     def run(self) -> None:
         """Serve until told to stop."""
-        from fencepost.dashboard.server.fast_path import FastPath
+        from fencepost.dashboard.server.fast_path import PublishFastPath
 
         # Idle keep-alive connections and waiting requests may each take half of the connections
         # that have no thread, so that neither can keep the server from accepting new clients.
         self.max_keepalived = (self.worker_connections - THREADS_PER_PROCESS) // 2
-        self._fast_path = FastPath(self, waiting_places=self.max_keepalived)
+        self._fast_path = PublishFastPath(self, waiting_places=self.max_keepalived)
         super().run()
 
     def notify(self) -> None:
@@ -150,7 +150,7 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
 
     def finish_request(self, conn: TConn, fs: object) -> None:
         """Free a finished request's waiting room slot, and return its connection to gunicorn."""
-        self._fast_path.end_request(conn)
+        self._fast_path.clean_up_after_request(conn)
         super().finish_request(conn, fs)
 
     def murder_keepalived(self, *args: object, **options: object) -> None:
@@ -167,14 +167,14 @@ def check_gunicorn_version(version: tuple[int, ...]) -> None:
     gunicorn's stock worker would run, but lacks the waiting room that keeps one tenant from
     blocking the others.
     """
-    if version[:2] >= GUNICORN_VERSION_LIMIT:
-        cap = ".".join(map(str, GUNICORN_VERSION_LIMIT))
+    if version[:2] >= FIRST_UNSUPPORTED_GUNICORN:
+        cap = ".".join(map(str, FIRST_UNSUPPORTED_GUNICORN))
         raise SettingsError(f"this gunicorn is too new; run: pip install 'gunicorn<{cap}'")
 
 
-def raise_connection_limit() -> int:
+def raise_open_file_limit() -> int:
     """Raise the limit on open files if possible, and return how many connections fit into it."""
-    files_needed = _CLIENT_CONNECTIONS_RANGE[-1] + _RESERVED_FILE_DESCRIPTORS
+    files_needed = _CONNECTION_LIMIT_RANGE[-1] + _RESERVED_FILE_DESCRIPTORS
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     file_limit = files_needed if hard == resource.RLIM_INFINITY else min(files_needed, hard)
     if 0 <= soft < file_limit:
@@ -182,17 +182,17 @@ def raise_connection_limit() -> int:
             resource.setrlimit(resource.RLIMIT_NOFILE, (file_limit, hard))
         except (ValueError, OSError):
             file_limit = soft
-    return max(_CLIENT_CONNECTIONS_RANGE[0], file_limit - _RESERVED_FILE_DESCRIPTORS)
+    return max(_CONNECTION_LIMIT_RANGE[0], file_limit - _RESERVED_FILE_DESCRIPTORS)
 
 
-class Master(Arbiter):  # type: ignore[misc]  # gunicorn has no types
+class GunicornMaster(Arbiter):  # type: ignore[misc]  # gunicorn has no types
     """Tells systemd that the dashboard is ready once its processes have loaded the application.
 
     gunicorn would report readiness before it starts the processes. The master has to send the
     message, because systemd listens only to the main process.
     """
 
-    def __init__(self, server: Server, startup: StartupSettings) -> None:
+    def __init__(self, server: GunicornApplication, startup: StartupSettings) -> None:
         self._systemd = ServiceNotifier()
         os.environ.pop("NOTIFY_SOCKET", None)
         self._bind = startup.bind
@@ -206,7 +206,7 @@ class Master(Arbiter):  # type: ignore[misc]  # gunicorn has no types
 
     def _on_worker_loaded(self, worker: ThreadWorker) -> None:
         """In a new worker process, install the signal handlers and tell the master it is ready."""
-        end_streams_on_signals(worker)
+        end_streams_on_shutdown(worker)
         with suppress(OSError):
             self._ready_sender.send(b".")
 
@@ -225,7 +225,7 @@ class Master(Arbiter):  # type: ignore[misc]  # gunicorn has no types
         super().halt(reason, exit_status)
 
 
-class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
+class GunicornApplication(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
     """Runs gunicorn in this process, so that no folder on sys.path can shadow this package."""
 
     def __init__(self, startup: StartupSettings) -> None:
@@ -236,7 +236,7 @@ class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
         """Set gunicorn's options, which it would otherwise read from its command line."""
         hooks = {
             "worker_class": Worker,
-            "logger_class": ServerLog,
+            "logger_class": GunicornLogger,
             "pre_request": join_repeated_headers,
             "worker_exit": close_database_pools,
         }
@@ -245,14 +245,14 @@ class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
             "bind": startup.bind,
             "workers": startup.workers,
             "keepalive": startup.keepalive_seconds,
-            "worker_connections": raise_connection_limit(),
+            "worker_connections": raise_open_file_limit(),
         }
         for name, value in {**_GUNICORN_OPTIONS, **hooks, **from_settings}.items():
             self.cfg.set(name, value)
 
     def run(self) -> None:
         """Serve until signalled."""
-        Master(self, self._startup).run()
+        GunicornMaster(self, self._startup).run()
 
     def load(self) -> Flask:
         """Create the application in each worker process, after the fork."""
@@ -272,13 +272,13 @@ class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
 
 def try_load_encryption_keys(app: Flask) -> bool:
     """Load the encryption keys. Failures are logged, and retried when a key is needed."""
-    runtime: Runtime = app.extensions["fencepost"]
+    runtime: ProcessServices = app.extensions["fencepost"]
     return runtime.keyring.can_seal and runtime.endpoint_keyring.can_seal
 
 
-def end_streams_on_signals(worker: ThreadWorker) -> None:
+def end_streams_on_shutdown(worker: ThreadWorker) -> None:
     """End live streams on shutdown, or gunicorn would wait out its graceful timeout for them."""
-    runtime: Runtime = worker.wsgi.extensions["fencepost"]
+    runtime: ProcessServices = worker.wsgi.extensions["fencepost"]
 
     def wrap_signal_handler(number: int) -> None:
         inner: Any = signal.getsignal(number)
@@ -361,15 +361,15 @@ def main() -> int:
     try:
         check_gunicorn_version(gunicorn.version_info)
         startup = load_startup_settings()
-        logs.set_format(startup.log_format)
+        logs.set_log_format(startup.log_format)
         logs.log_settings_warnings(startup.warnings)
         if startup.is_embedded:
             from fencepost.local.postgres import ensure_database_running
 
             with ensure_database_running(startup.unpickle_settings()) as connected:
-                Server(StartupSettings.from_settings(connected)).run()
+                GunicornApplication(StartupSettings.from_settings(connected)).run()
         else:
-            Server(startup).run()
+            GunicornApplication(startup).run()
     except FencepostError as error:
         ServiceNotifier().report_fatal_error(f"fencepost dashboard: {error}")
         return 2 if isinstance(error, SettingsError) else 1

@@ -18,7 +18,7 @@ from fencepost.dashboard.db.database import Replica
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.db.pools import Pools
 from fencepost.dashboard.live import FleetPoller, StreamHub
-from fencepost.dashboard.runtime import Coalescer, Runtime
+from fencepost.dashboard.runtime import CallCoalescer, ProcessServices
 from fencepost.dashboard.server import admission
 from fencepost.dashboard.ui import branding, errors, layout, window
 from fencepost.dashboard.ui.indentation import CollapseWhitespace
@@ -28,8 +28,8 @@ from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore
 
 MAX_FORM_BYTES = 2 * 1024 * 1024  # limits HTML forms only; API routes set their own limits
-_COALESCE_SECONDS_PER_STREAM: Final = 0.01
-_MAX_COALESCE_SECONDS: Final = 0.25
+_COALESCE_DELAY_PER_STREAM: Final = 0.01
+_MAX_COALESCE_DELAY_SECONDS: Final = 0.25
 """The longest that a request for a page fragment waits for identical requests to share its result.
 
 Pages refresh about once a second, so any number of viewers cost the database no more than four do.
@@ -48,7 +48,7 @@ class DashboardApp(Flask):
 
 
 @dataclass(frozen=True, slots=True)
-class FleetKeyStore:
+class FailoverWrappedKeyStore:
     """Stores KMS-wrapped keys on the fleet's owner, or on another node while the owner is down."""
 
     settings: Settings
@@ -63,7 +63,7 @@ class FleetKeyStore:
         return self._reachable_key_store().add(purpose, key)
 
     def _reachable_key_store(self) -> DatabaseKeyStore:
-        settings = replace(self.settings, database_url=self.pools.reachable_url())
+        settings = replace(self.settings, database_url=self.pools.first_reachable_node_url())
         return DatabaseKeyStore(settings, "dashboard")
 
 
@@ -74,7 +74,7 @@ def _coalescing_delay_seconds(hub: StreamHub) -> float:
     """
     if g.actor.tenant:
         return 0
-    return min(_MAX_COALESCE_SECONDS, hub.stream_count * _COALESCE_SECONDS_PER_STREAM)
+    return min(_MAX_COALESCE_DELAY_SECONDS, hub.stream_count * _COALESCE_DELAY_PER_STREAM)
 
 
 def create_app(settings: Settings, *, streams: int = 40) -> Flask:
@@ -106,20 +106,20 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
     pools: Pools = app.extensions["fencepost_pools"]
     with app.app_context():
         hub = StreamHub(FleetPoller(db.engine, pools), limit=streams)
-    key_store = FleetKeyStore(settings, pools)
-    app.extensions["fencepost"] = Runtime(
+    key_store = FailoverWrappedKeyStore(settings, pools)
+    app.extensions["fencepost"] = ProcessServices(
         settings=settings,
         keyring=settings.keyring(key_store),
         endpoint_keyring=settings.endpoint_keyring(key_store),
         secret=settings.cookie_signing_key(),
         hub=hub,
-        coalescer=Coalescer(partial(_coalescing_delay_seconds, hub)),
+        coalescer=CallCoalescer(partial(_coalescing_delay_seconds, hub)),
         replica=Replica(is_set=settings.replica_url is not None),
     )
     layout.register_asset_routes(app, branding.branded_static_files(settings))
     security.install_security_headers(app)
     app.after_request(partial(fleet.add_node_warning_headers, settings.conventions))
-    app.teardown_request(fleet.release_node_slot)
+    app.teardown_request(fleet.release_node_pool_slot)
     errors.init_app(app)
     admission.init_app(app)
     auth.init_app(app)

@@ -23,7 +23,7 @@ from fencepost.access.accounts import CUSTOMER_ROLE, PORTAL_LINKS_SCOPE, SESSION
 from fencepost.dashboard.access import customers, tabs
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import bind_request_to_tenant, connection, transaction
+from fencepost.dashboard.db.database import bind_request_to_tenant, request_connection, transaction
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import (
     cookie_name,
@@ -39,8 +39,8 @@ from fencepost.models import ApiToken
 from fencepost.operations.context import WRONG_TENANT_MESSAGE, Caller
 from fencepost.settings.values import is_url_in_origins
 from fencepost.store.access import accounts, logins
-from fencepost.store.access.logins import ClientInfo, KnownBrowser
-from fencepost.store.history.audit import CURRENT_REQUEST_ORIGIN, RequestOrigin, log_action
+from fencepost.store.access.logins import ClientInfo, RememberedDevice
+from fencepost.store.history.audit import CURRENT_HTTP_REQUEST, RequestIdAndAddress, log_action
 from fencepost.store.lists import read_database_time
 from fencepost.text import tenant_path_segment
 
@@ -48,18 +48,18 @@ _SESSION_COOKIE: Final = "session"
 _BEARER_PREFIX: Final = "bearer "
 _READ_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 _KNOWN_DEVICE_COOKIE: Final = "device"
-_DEVICE_COOKIE_SECONDS: Final = 365 * 24 * 3600
+_DEVICE_COOKIE_TTL_SECONDS: Final = 365 * 24 * 3600
 _COOKIE_PROBE_NAME: Final = "probe"
-_COOKIE_PROBE_SECONDS: Final = 10 * 60
+_PROBE_COOKIE_TTL_SECONDS: Final = 10 * 60
 _SSO_COOKIE: Final = "sso"
-_SSO_COOKIE_SECONDS: Final = 15 * 60
+_SSO_COOKIE_TTL_SECONDS: Final = 15 * 60
 _MAX_SSO_COOKIE_BYTES: Final = 3000  # browsers drop a cookie above 4 kB
 _VIEW_ROLE_ATTRIBUTE: Final = "required_role"
 _VIEW_IN_PORTAL_ATTRIBUTE: Final = "in_portal"
-PUBLIC_ROLE: Final = "public"
+NO_LOGIN_REQUIRED: Final = "public"
 
 _IRREGULAR_SINGULARS: Final = {"deliveries": "delivery"}
-_AUDIT_ACTION_ALIASES: Final = {
+_AUDIT_ACTION_NAME_OVERRIDES: Final = {
     "incident.send_missing": "replay.start",
     "mail.add": "mail.test",
     "mail.tests": "mail.test",
@@ -76,11 +76,11 @@ _AUDIT_CREATE_VERBS: Final = {
     "tenants": "create",
 }
 _PORTAL_ONLY_MARKER: Final = "only"
-_RETURN_URL_COOKIE_SECONDS: Final = 2 * SESSION_LIFETIME_SECONDS
+_RETURN_URL_COOKIE_TTL_SECONDS: Final = 2 * SESSION_LIFETIME_SECONDS
 _AUDIT_VERBS_BY_METHOD: Final = {"POST": "add", "PATCH": "update", "DELETE": "remove"}
 _PATH_PARAMETER_PATTERN: Final = re.compile(r"<(any\(.*\):)?(?:\w+:)?(\w+)>")
 _HEX_TENANT_ID_PATTERN: Final = re.compile(r"\*/((?:[0-9a-f]{2})*)")
-_INSTALLATION_WIDE_ROUTE: Final = re.compile(
+_INSTALLATION_ROUTES_PATTERN: Final = re.compile(
     r"(/api/v1|/_f|/settings)?/(users|keys|workers|nodes|sources|metrics|password|end-sessions|mail|practice)\b"
 )
 _ACTIONS_GRANTING_USER_ACCESS: Final = frozenset(
@@ -88,7 +88,7 @@ _ACTIONS_GRANTING_USER_ACCESS: Final = frozenset(
 )
 
 
-View = TypeVar("View", bound=Callable[..., Any])
+ViewFunctionT = TypeVar("ViewFunctionT", bound=Callable[..., Any])
 
 
 class Role(StrEnum):
@@ -127,7 +127,7 @@ class Actor:
         return self.kind == "guest" or (self.token is not None and self.token.role == CUSTOMER_ROLE)
 
     @property
-    def caller(self) -> Caller:
+    def as_caller(self) -> Caller:
         """The actor's name and restrictions, in the form that the operations layer takes."""
         return Caller(str(self), self.tenant, self.is_customer, self.scopes)
 
@@ -156,33 +156,33 @@ class TenantConverter(PathConverter):
 
 def resolve_acting_tenant(requested_tenant: str | None, actor: Actor | None = None) -> str | None:
     """Return the tenant to act for. A bound actor gets its own tenant, and 403 for any other."""
-    return (actor or cast("Actor", g.actor)).caller.resolve_tenant(requested_tenant)
+    return (actor or cast("Actor", g.actor)).as_caller.tenant_to_act_for(requested_tenant)
 
 
-def requires_role(role: str) -> Callable[[View], View]:
+def requires_role(role: str) -> Callable[[ViewFunctionT], ViewFunctionT]:
     """Declare a route's role. ``authorize`` enforces it, so decorator order does not matter."""
     needed = Role(role)
 
-    def decorator(view: View) -> View:
+    def decorator(view: ViewFunctionT) -> ViewFunctionT:
         setattr(view, _VIEW_ROLE_ATTRIBUTE, needed)
         return view
 
     return decorator
 
 
-def public(view: View) -> View:
+def public(view: ViewFunctionT) -> ViewFunctionT:
     """Declare that a route needs no login."""
-    setattr(view, _VIEW_ROLE_ATTRIBUTE, PUBLIC_ROLE)
+    setattr(view, _VIEW_ROLE_ATTRIBUTE, NO_LOGIN_REQUIRED)
     return view
 
 
-def also_in_portal(view: View) -> View:
+def also_in_portal(view: ViewFunctionT) -> ViewFunctionT:
     """Declare that a route is also served in the portal, where undeclared routes return 404."""
     setattr(view, _VIEW_IN_PORTAL_ATTRIBUTE, True)
     return view
 
 
-def portal_only(view: View) -> View:
+def portal_only(view: ViewFunctionT) -> ViewFunctionT:
     """Declare that only the portal has this route."""
     setattr(view, _VIEW_IN_PORTAL_ATTRIBUTE, _PORTAL_ONLY_MARKER)
     return view
@@ -207,13 +207,13 @@ def declared_role(view: Callable[..., Any]) -> Role | Literal["public"] | None:
 def init_app(app: Flask) -> None:
     """Authorize every request before its view runs."""
     app.url_map.converters["tenant"] = TenantConverter
-    app.before_request(_set_audit_origin)
-    app.before_request(_enforce_portal_routes)
+    app.before_request(_set_audit_request_id_and_ip)
+    app.before_request(_check_route_is_served_here)
     app.before_request(authorize)
-    app.before_request(_redirect_to_login_prefix)
+    app.before_request(_redirect_to_session_url)
 
 
-def _enforce_portal_routes() -> None:
+def _check_route_is_served_here() -> None:
     view = current_app.view_functions.get(request.endpoint or "")
     is_served_here = (
         is_view_in_portal(view) if is_portal_request() else not is_portal_only_view(view)
@@ -222,11 +222,11 @@ def _enforce_portal_routes() -> None:
         raise NotFound("There is no such page.")
 
 
-def _redirect_to_login_prefix() -> Response | None:
+def _redirect_to_session_url() -> Response | None:
     """Redirect a portal URL to add its missing /s/<key> prefix, so a reload keeps the login."""
     is_visit = request.method == "GET" and "text/html" in request.headers.get("Accept", "")
     if (
-        tabs.lacks_login_prefix()
+        tabs.lacks_session_url_prefix()
         and is_visit
         and "actor" in g
         and "HX-Request" not in request.headers
@@ -253,18 +253,18 @@ def authorize() -> None:
     if request.endpoint is None:
         return  # no such route: Flask responds with 404 or 405 next
     required_role = declared_role(current_app.view_functions[request.endpoint])
-    if required_role == PUBLIC_ROLE:
+    if required_role == NO_LOGIN_REQUIRED:
         return
     # Each step of authorization fails over to another node separately, because the earlier steps
     # cannot be run again once the request is bound to a tenant.
     actor = fleet.run_with_failover(authenticate)
     if actor is None:
-        admission.cache_tenant_and_take_slot(None)
+        admission.cache_tenant_and_take_quota(None)
         if is_public_docs_request():
             return
         raise Unauthorized
-    fleet.run_with_failover(partial(fleet.require_actor_copy_current, actor.id, actor.tenant))
-    _admit_and_bind_tenant(actor)
+    fleet.run_with_failover(partial(fleet.refuse_if_actor_access_stale, actor.id, actor.tenant))
+    _take_quota_and_bind_tenant(actor)
     path_tenant = (request.view_args or {}).get("tenant")
     denial = _denial_reason(actor, required_role, path_tenant)
     if denial is not None:
@@ -278,18 +278,18 @@ def authorize() -> None:
         check_tenant(path_tenant)
 
 
-def _admit_and_bind_tenant(actor: Actor) -> None:
+def _take_quota_and_bind_tenant(actor: Actor) -> None:
     """Wait for a slot in the tenant's quota, fetch KMS keys, and bind the request to the tenant."""
     if actor.tenant is not None:
         may_publish = actor.role.is_at_least(Role.OPERATOR) and not actor.is_customer
-        admission.cache_tenant_and_take_slot(actor.tenant, may_publish=may_publish)
+        admission.cache_tenant_and_take_quota(actor.tenant, may_publish=may_publish)
     keys.prefetch_kms_keys()
     if actor.tenant is not None:
         fleet.run_with_failover(partial(bind_request_to_tenant, actor.tenant))
 
 
 def _read_database_clock() -> datetime:
-    now = read_database_time(connection())
+    now = read_database_time(request_connection())
     if request.method not in _READ_METHODS:
         db.session.close()  # free the connection: receiving and validating a form may be slow
     return now
@@ -413,7 +413,7 @@ def begin_session(
             _SESSION_COOKIE,
             token,
             SESSION_LIFETIME_SECONDS,
-            path=tabs.login_root_path(token),
+            path=tabs.session_root_path(token),
         )
     _set_cookie(response, _SESSION_COOKIE, token, SESSION_LIFETIME_SECONDS)
 
@@ -440,7 +440,11 @@ def delete_session_cookies(response: Response) -> None:
 def remember_return_url(response: Response, token: str, return_url: str) -> None:
     """Store a portal link's ``return_url`` in a cookie, for the "session ended" page."""
     _set_cookie(
-        response, "return", return_url, _RETURN_URL_COOKIE_SECONDS, path=tabs.login_root_path(token)
+        response,
+        "return",
+        return_url,
+        _RETURN_URL_COOKIE_TTL_SECONDS,
+        path=tabs.session_root_path(token),
     )
 
 
@@ -456,10 +460,12 @@ def set_probe_cookie(response: Response) -> None:
 
     In a cross-site frame, WebKit sends cookies that earlier tabs set, but stores no new ones.
     """
-    _set_cookie(response, _COOKIE_PROBE_NAME, "1", _COOKIE_PROBE_SECONDS, path=_current_page_path())
+    _set_cookie(
+        response, _COOKIE_PROBE_NAME, "1", _PROBE_COOKIE_TTL_SECONDS, path=_current_page_path()
+    )
 
 
-def has_lost_probe_cookie() -> bool:
+def browser_rejected_test_cookie() -> bool:
     """Return whether the form's page set a test cookie that the browser did not send back."""
     return "probe" in request.form and cookie_name(_COOKIE_PROBE_NAME) not in request.cookies
 
@@ -496,11 +502,11 @@ def _is_operator_only_route() -> bool:
     changes_tenant = _required_scope() == "tenants" and (
         request.method not in _READ_METHODS or "/confirm/" in str(request.url_rule)
     )
-    return changes_tenant or _INSTALLATION_WIDE_ROUTE.match(str(request.url_rule)) is not None
+    return changes_tenant or _INSTALLATION_ROUTES_PATTERN.match(str(request.url_rule)) is not None
 
 
-def _set_audit_origin() -> None:
-    CURRENT_REQUEST_ORIGIN.set(RequestOrigin(request_id(), request.remote_addr))
+def _set_audit_request_id_and_ip() -> None:
+    CURRENT_HTTP_REQUEST.set(RequestIdAndAddress(request_id(), request.remote_addr))
 
 
 def _is_api_request() -> bool:
@@ -545,7 +551,7 @@ def audit_action_name(method: str, rule: str, arguments: Mapping[str, Any]) -> s
     if not rest and method == "POST":
         verb = _AUDIT_CREATE_VERBS.get(subject, verb)
     name = f"{noun}.{verb}".replace("-", "_")
-    return _AUDIT_ACTION_ALIASES.get(name, name)
+    return _AUDIT_ACTION_NAME_OVERRIDES.get(name, name)
 
 
 # Single sign-on. A signed cookie holds the logins that this browser has begun, one for each tab.
@@ -555,7 +561,7 @@ def pending_sso_logins() -> dict[str, list[str]]:
     """Return this browser's unfinished single sign-on logins by OAuth ``state``, oldest first."""
     cookie = request.cookies.get(cookie_name(_SSO_COOKIE), "")
     try:
-        return dict(_sso_signer().loads(cookie, max_age=_SSO_COOKIE_SECONDS))
+        return dict(_sso_cookie_signer().loads(cookie, max_age=_SSO_COOKIE_TTL_SECONDS))
     except BadData:
         return {}
 
@@ -563,13 +569,13 @@ def pending_sso_logins() -> dict[str, list[str]]:
 def store_pending_sso_logins(response: Response, pending: Mapping[str, list[str]]) -> None:
     """Store as many of the newest logins as fit into the cookie."""
     newest_logins = list(pending.items())
-    while len(value := _sso_signer().dumps(newest_logins)) > _MAX_SSO_COOKIE_BYTES:
+    while len(value := _sso_cookie_signer().dumps(newest_logins)) > _MAX_SSO_COOKIE_BYTES:
         del newest_logins[0]
-    max_age = _SSO_COOKIE_SECONDS if newest_logins else 0
+    max_age = _SSO_COOKIE_TTL_SECONDS if newest_logins else 0
     _set_cookie(response, _SSO_COOKIE, value, max_age)
 
 
-def _sso_signer() -> URLSafeTimedSerializer:
+def _sso_cookie_signer() -> URLSafeTimedSerializer:
     return URLSafeTimedSerializer(current_app.secret_key or "", salt="sso")
 
 
@@ -582,13 +588,13 @@ def client_address_and_agent() -> ClientInfo:
     return ClientInfo(request.remote_addr, request.headers.get("User-Agent"))
 
 
-def read_known_device() -> KnownBrowser | None:
+def read_known_device() -> RememberedDevice | None:
     """Return the device in this request's cookie, or None if that is missing or invalid."""
     try:
         user_id, id_ = _device_cookie_signer().loads(
             request.cookies.get(cookie_name(_KNOWN_DEVICE_COOKIE), "")
         )
-        return KnownBrowser(UUID(user_id), str(id_))
+        return RememberedDevice(UUID(user_id), str(id_))
     except (BadData, TypeError, ValueError):
         return None
 
@@ -598,7 +604,7 @@ def remember_device(response: Response, user_id: UUID) -> None:
     device = read_known_device()
     id_ = device.id if device and device.user_id == user_id else secrets.token_urlsafe(16)
     value = str(_device_cookie_signer().dumps([str(user_id), id_]))
-    _set_cookie(response, _KNOWN_DEVICE_COOKIE, value, _DEVICE_COOKIE_SECONDS)
+    _set_cookie(response, _KNOWN_DEVICE_COOKIE, value, _DEVICE_COOKIE_TTL_SECONDS)
 
 
 def _device_cookie_signer() -> URLSafeSerializer:

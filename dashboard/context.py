@@ -14,7 +14,13 @@ from psycopg import Connection
 from fencepost.dashboard import idempotency
 from fencepost.dashboard.db import database, fleet
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.db.pools import OutageError, Pools, current_node, pools, refresh_fleet
+from fencepost.dashboard.db.pools import (
+    DatabaseOutageError,
+    Pools,
+    current_node,
+    pools,
+    refresh_fleet,
+)
 from fencepost.dashboard.runtime import runtime
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import NodeUnreachableError
@@ -33,7 +39,7 @@ class RequestContext(Context):
 
     @property
     def caller(self) -> Caller:
-        return cast("Caller", g.actor.caller)
+        return cast("Caller", g.actor.as_caller)
 
     @property
     def settings(self) -> Settings:
@@ -52,7 +58,7 @@ class RequestContext(Context):
 
     @property
     def conn(self) -> Connection[Any]:
-        return database.connection()
+        return database.request_connection()
 
     def transaction(self, *, timeout: str | None = None) -> AbstractContextManager[Connection[Any]]:
         return database.transaction(timeout=timeout)
@@ -76,34 +82,34 @@ class RequestContext(Context):
 
     @property
     def unreachable_node_names(self) -> set[str]:
-        return fleet.missing_node_names()
+        return fleet.mutable_omitted_node_names()
 
     @property
     def may_see_node_names(self) -> bool:
         return database.may_see_node_names()
 
-    def nodes(self, tenant: str | None = None) -> Sequence[Node]:
+    def nodes_to_query(self, tenant: str | None = None) -> Sequence[Node]:
         return fleet.nodes_for_request(tenant)
 
     def run_on_each_node(
         self, work: Callable[[Connection[Any]], T], among: Sequence[Node] | None = None
     ) -> list[T]:
-        return fleet.run_on_each_node(lambda: work(database.connection()), among)
+        return fleet.run_on_each_node(lambda: work(database.request_connection()), among)
 
-    def on_node(self, node: Node | None) -> AbstractContextManager[None]:
+    def using_node(self, node: Node | None) -> AbstractContextManager[None]:
         return fleet.on_node(node)
 
     def switch_to_node(self, node: Node | None) -> None:
-        fleet.use_node(node)
+        fleet.pin_request_to_node(node)
 
     def switch_to_owner(self) -> None:
         fleet.use_owner_node()
 
-    def connection_provider(self) -> edits.NodeConnector:
+    def node_connector(self) -> edits.NodeConnector:
         return partial(_borrow_node_connection, pools())
 
-    def query_configuration(self, work: Callable[[Connection[Any]], T]) -> T:
-        return fleet.run_with_failover(lambda: work(database.connection()))
+    def run_configuration_query(self, work: Callable[[Connection[Any]], T]) -> T:
+        return fleet.run_with_failover(lambda: work(database.request_connection()))
 
     def cache_tenant_nodes(self, homes: Mapping[str | None, Node | None]) -> None:
         for tenant, node in homes.items():
@@ -115,7 +121,7 @@ class RequestContext(Context):
     def node_unreachable_error(self, *names: str) -> NodeUnreachableError:
         return database.node_unreachable_error(*names)
 
-    def report_lagging_nodes(self, outcome: edits.EditPropagationResult) -> None:
+    def warn_of_lagging_nodes(self, outcome: edits.EditPropagationResult) -> None:
         for name in outcome.behind:
             log.warning("copies.behind node=%s", name)
         if not (names := outcome.not_in_force):
@@ -136,7 +142,7 @@ def _borrow_node_connection(
     node_pools: Pools, node: Node
 ) -> AbstractContextManager[Connection[Any]]:
     if node_pools.is_unreachable(node):
-        raise OutageError
+        raise DatabaseOutageError
     return node_pools.borrow_connection(node)
 
 

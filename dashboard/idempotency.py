@@ -64,9 +64,9 @@ Publishing is not listed, since an event stores its own idempotency key.
 """
 
 _CLAIM_ENVIRON_KEY: Final = "fencepost.claim"
-_RESPONSE_WAIT_SECONDS: Final = 10.0
+_FIRST_RESPONSE_TIMEOUT_SECONDS: Final = 10.0
 _RESPONSE_POLL_SECONDS: Final = 0.05
-_RESPONSE_LOST_AFTER: Final = timedelta(minutes=1)
+_PRESUME_RESPONSE_LOST_AFTER: Final = timedelta(minutes=1)
 
 
 class _ClaimedKey(NamedTuple):
@@ -78,7 +78,7 @@ class KeyAlreadyUsedError(Exception):
     """Aborts a call whose idempotency key was used; ``load_stored_response`` builds the reply."""
 
 
-class ResponseLostError(ConflictError):
+class FirstResponseMissingError(ConflictError):
     """The first call with an idempotency key took effect, but its response is not available."""
 
 
@@ -93,7 +93,7 @@ def read_key() -> str | None:
     return key
 
 
-def _read_key_require_if_asked() -> str | None:
+def _read_key_or_fail_if_required() -> str | None:
     key = read_key()
     idempotent_param = request.args.get("idempotent")
     if idempotent_param not in {None, "true"}:
@@ -108,7 +108,7 @@ def claim_request_key(conn: Connection[Any]) -> None:
 
     If the key was already used, raise KeyAlreadyUsedError, or for a form ConflictError.
     """
-    if request.endpoint in ROUTES_ACCEPTING_KEY and (text := _read_key_require_if_asked()):
+    if request.endpoint in ROUTES_ACCEPTING_KEY and (text := _read_key_or_fail_if_required()):
         # Prefix a customer's idempotency keys, so that they cannot collide with the keys that the
         # application's backend uses for the same tenant.
         if g.actor.is_customer:
@@ -159,7 +159,7 @@ def load_stored_response() -> Response:
 
 
 def _wait_for_response(claimed: _ClaimedKey) -> bytes:
-    until = time.monotonic() + _RESPONSE_WAIT_SECONDS
+    until = time.monotonic() + _FIRST_RESPONSE_TIMEOUT_SECONDS
     with suppress(KeyUnavailableError, UndecryptableError):
         while True:
             with fleet.on_node(claimed.node), transaction() as conn:
@@ -168,14 +168,14 @@ def _wait_for_response(claimed: _ClaimedKey) -> bytes:
                 )
             if stored is not None:
                 return stored
-            if age > _RESPONSE_LOST_AFTER:
+            if age > _PRESUME_RESPONSE_LOST_AFTER:
                 break
             if time.monotonic() > until:
                 raise OverloadedError("The first request with this key has not finished yet.")
             # Free the connection while waiting: the first call needs one to store its response.
             db.session.close()
             threading.Event().wait(_RESPONSE_POLL_SECONDS)
-    raise ResponseLostError(
+    raise FirstResponseMissingError(
         "The first request with this idempotency key took effect, but its answer was lost."
         " Look up what it made."
     )

@@ -22,7 +22,7 @@ from sqlalchemy.engine import Connection
 
 from fencepost.dashboard.db.database import translating_db_errors, unwrap_psycopg_connection
 from fencepost.dashboard.db.models import Delivery, FencedWrite, Replay
-from fencepost.dashboard.db.pools import OutageError, Pools
+from fencepost.dashboard.db.pools import DatabaseOutageError, Pools
 from fencepost.errors import FencepostError
 from fencepost.store.access.logins import filter_valid_token_hashes
 from fencepost.store.each_node import merge_by_key
@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 
 _POLL_FAILURE_BACKOFF_SECONDS: Final = 5.0
 # A poll of the fleet waits this long for each node. A later poll collects a slower node's result.
-_NODE_POLL_WAIT_SECONDS: Final = 0.2
+_NODE_POLL_TIMEOUT_SECONDS: Final = 0.2
 DELIVERY_TOPIC_PREFIX: Final = "delivery:"
 REPLAY_TOPIC_PREFIX: Final = "replay:"
 _FENCED_WRITES_SUBQUERY: Final = (
@@ -45,14 +45,14 @@ _FENCED_WRITES_SUBQUERY: Final = (
 )
 
 
-SignalsByEventName: TypeAlias = Mapping[str, Mapping[str, Any]]
+SseDataByEventName: TypeAlias = Mapping[str, Mapping[str, Any]]
 """The data of server-sent events by event name. Several changes of one kind share one event."""
 _WatchedRowsById = dict[UUID, tuple[tuple[object, ...], dict[str, Any]]]
 """For each watched delivery or replay: the values that reveal a change, and the page's data."""
 
 
 @dataclass(eq=False, slots=True)
-class OpenStream:
+class SseSubscriber:
     """One open stream: the topics it watches and the signals it has yet to send."""
 
     topics: frozenset[str]
@@ -63,7 +63,7 @@ class OpenStream:
     is_over: bool = False  # the viewer's login session has ended, so the stream must close
     tenant: str | None = None
 
-    def ids_in_topics(self, prefix: str) -> frozenset[UUID]:
+    def watched_ids_with_prefix(self, prefix: str) -> frozenset[UUID]:
         """Return the ids in the topics that start with ``prefix``."""
         return frozenset(
             UUID(topic.removeprefix(prefix)) for topic in self.topics if topic.startswith(prefix)
@@ -71,7 +71,7 @@ class OpenStream:
 
 
 @dataclass(frozen=True, slots=True)
-class PollQuery:
+class PollTargets:
     """What one poll must read to serve all open streams."""
 
     deliveries: frozenset[UUID] = frozenset()
@@ -82,7 +82,7 @@ class PollQuery:
 
 
 @dataclass(frozen=True, slots=True)
-class TrailChanges:
+class TrailChangeSummary:
     """A summary of new trail rows."""
 
     moved: bool = False
@@ -91,17 +91,17 @@ class TrailChanges:
     tenants: Mapping[str, Sequence[int]] = field(default_factory=dict)
     is_full: bool = field(default=False, compare=False)  # too many new rows to count them by tenant
 
-    def for_tenant(self, tenant: str | None) -> TrailChanges:
+    def for_tenant(self, tenant: str | None) -> TrailChangeSummary:
         """Return the changes that concern a tenant, or all changes for None."""
         if tenant is None:
             return self
         if self.is_full:
-            return TrailChanges(moved=True, queue_changed=True)
+            return TrailChangeSummary(moved=True, queue_changed=True)
         died, left = self.tenants.get(tenant, (0, 0))
-        return TrailChanges(tenant in self.tenants, died, died > 0 or left > 0)
+        return TrailChangeSummary(tenant in self.tenants, died, died > 0 or left > 0)
 
     @classmethod
-    def merge(cls, parts: Sequence[TrailChanges]) -> TrailChanges:
+    def merge(cls, parts: Sequence[TrailChangeSummary]) -> TrailChangeSummary:
         """Combine the summaries of several nodes."""
         return cls(
             any(part.moved for part in parts),
@@ -121,9 +121,10 @@ class PollResult:
 
     now: datetime | None  # by the database's clock; None if no node responded in time
     mark: int | None  # the trail position to resume from; None in a fleet
-    trail: TrailChanges = field(default_factory=TrailChanges)  # the changes since the previous poll
+    # The changes since the previous poll.
+    trail: TrailChangeSummary = field(default_factory=TrailChangeSummary)
     # The changes that reconnecting streams missed; None if not requested, or if there are too many.
-    resumed: TrailChanges | None = None
+    resumed: TrailChangeSummary | None = None
     watched: Mapping[UUID, Mapping[str, Any]] = field(default_factory=dict)
     changed: frozenset[UUID] = frozenset()
     over: frozenset[bytes] = frozenset()  # the keys of the login sessions that have ended
@@ -131,10 +132,10 @@ class PollResult:
 
 
 @dataclass(frozen=True, slots=True)
-class StreamUpdate:
+class SignalsToSend:
     """Signals for a stream to send. A stream that resumes from ``mark`` misses nothing."""
 
-    signals: SignalsByEventName = field(default_factory=dict)
+    signals: SseDataByEventName = field(default_factory=dict)
     mark: int | None = None
     is_over: bool = False
 
@@ -148,7 +149,7 @@ class StreamHub:
         self._poller = source
         self._limit = limit
         self._interval = interval
-        self._streams: set[OpenStream] = set()
+        self._streams: set[SseSubscriber] = set()
         self._changed = threading.Condition()
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
@@ -161,7 +162,7 @@ class StreamHub:
         mark: int | None = None,
         session: bytes | None = None,
         tenant: str | None = None,
-    ) -> OpenStream | None:
+    ) -> SseSubscriber | None:
         """Open a stream, or return None if this process is at its limit or stopping.
 
         ``mark`` is the id of the last event the page received from any process. If it is missing or
@@ -177,7 +178,7 @@ class StreamHub:
                 or len(stream_tenants) >= self._limit / 2
             ):
                 return None
-            viewer = OpenStream(topics, mark=mark, session=session, tenant=tenant)
+            viewer = SseSubscriber(topics, mark=mark, session=session, tenant=tenant)
             self._streams.add(viewer)
             # Start the polling thread on first use, because threads do not survive a fork.
             if self._thread is None:
@@ -188,12 +189,12 @@ class StreamHub:
             self._changed.notify_all()
             return viewer
 
-    def close_stream(self, viewer: OpenStream) -> None:
+    def close_stream(self, viewer: SseSubscriber) -> None:
         """Close a stream; closing it twice does nothing."""
         with self._changed:
             self._streams.discard(viewer)
 
-    def wait_for_signals(self, viewer: OpenStream, *, seconds: float) -> StreamUpdate:
+    def wait_for_signals(self, viewer: SseSubscriber, *, seconds: float) -> SignalsToSend:
         """Wait for the viewer's signals and consume them."""
         with self._changed:
             self._changed.wait_for(
@@ -202,7 +203,7 @@ class StreamHub:
             )
             events = viewer.pending
             viewer.pending = {}
-            return StreamUpdate(events, viewer.mark, viewer.is_over or self._stopping.is_set())
+            return SignalsToSend(events, viewer.mark, viewer.is_over or self._stopping.is_set())
 
     def estimate_database_time(self) -> datetime | None:
         """Estimate the database's current time, or return None before the first poll."""
@@ -244,10 +245,10 @@ class StreamHub:
         with self._changed:
             self._changed.notify_all()
 
-    def _poll_and_signal(self, viewers: tuple[OpenStream, ...]) -> bool:
+    def _poll_and_signal(self, viewers: tuple[SseSubscriber, ...]) -> bool:
         """Poll once and queue each viewer's signals. Return False if the poll failed."""
         try:
-            poll = self._poller.poll_changes(combine_stream_queries(viewers))
+            poll = self._poller.poll_changes(poll_targets_of_streams(viewers))
         except Exception as error:  # if the polling thread died, no page would update again
             is_outage = isinstance(error, FencepostError)
             log.warning("live.look_failed reason=%s", error, exc_info=not is_outage)
@@ -282,17 +283,17 @@ class DatabasePoller:
         self._last_changes: TrailPollResult | None = None
         self._watched: dict[UUID, tuple[object, ...]] = {}
 
-    def poll_changes(self, query: PollQuery) -> PollResult:
+    def poll_changes(self, query: PollTargets) -> PollResult:
         """Return the changes since the last poll, or raise ``DatabaseUnavailableError``."""
         with translating_db_errors(), self._engine.connect() as conn:
-            new_changes = changes.read_changes(
+            new_changes = changes.poll_trail(
                 unwrap_psycopg_connection(conn), self._last_changes, by_tenant=query.by_tenant
             )
             # Read what reconnecting streams missed after reading the new changes, so that no change
             # can fall between the two reads.
-            resumed = _read_missed_changes(unwrap_psycopg_connection(conn), query)
-            deliveries = _read_deliveries(conn, query.deliveries)
-            replays = _read_replays(conn, query.replays)
+            resumed = _read_changes_for_reconnects(unwrap_psycopg_connection(conn), query)
+            deliveries = _read_watched_deliveries(conn, query.deliveries)
+            replays = _read_watched_replays(conn, query.replays)
             ended_sessions = query.sessions
             if query.sessions:
                 valid = filter_valid_token_hashes(unwrap_psycopg_connection(conn), query.sessions)
@@ -323,7 +324,7 @@ class _NodePoller:
         self.rests_until = 0.0
         self.has_baseline = False
 
-    def start_poll(self, query: PollQuery) -> Future[PollResult] | None:
+    def start_poll(self, query: PollTargets) -> Future[PollResult] | None:
         """Start a poll, unless the previous poll's result has not been collected yet."""
         if self._poll is not None:
             return None
@@ -350,7 +351,7 @@ class _NodePoller:
         if error is None:
             return poll.result()
         self._poller.reset_baseline()
-        if isinstance(error, OutageError):
+        if isinstance(error, DatabaseOutageError):
             self._pools.mark_unreachable(self._node, error)
         else:
             log.warning(
@@ -378,7 +379,7 @@ class FleetPoller:
         """For each reachable node's name, whether its last poll succeeded."""
         return {node.name: one.has_baseline for node, one in self._node_pollers.items()}
 
-    def poll_changes(self, query: PollQuery) -> PollResult:
+    def poll_changes(self, query: PollTargets) -> PollResult:
         """Return the changes that nodes have reported since the last poll."""
         before = self.last_poll_ok_by_node
         fleet = self._pools.fleet()
@@ -396,14 +397,14 @@ class FleetPoller:
         return PollResult(
             now=fresh[0].now if fresh else None,
             mark=None,
-            trail=TrailChanges.merge([poll.trail for poll in polls]),
+            trail=TrailChangeSummary.merge([poll.trail for poll in polls]),
             watched=merge_by_key(_merge_rows_across_nodes, (poll.watched for poll in polls)),
             changed=frozenset(id_ for poll in polls for id_ in poll.changed),
             over=frozenset(session for poll in polls for session in poll.over),
             has_gap=self.last_poll_ok_by_node != before,
         )
 
-    def _poll_nodes(self, query: PollQuery) -> list[PollResult]:
+    def _poll_nodes(self, query: PollTargets) -> list[PollResult]:
         """Start a poll on each node that is due, and return those that succeed in time."""
         futures: list[Future[PollResult]] = []
         for poller in self._node_pollers.values():
@@ -412,7 +413,7 @@ class FleetPoller:
                     futures.append(future)
                 # Ask only the first node which login sessions have ended.
                 query = replace(query, sessions=frozenset())
-        wait(futures, timeout=_NODE_POLL_WAIT_SECONDS)
+        wait(futures, timeout=_NODE_POLL_TIMEOUT_SECONDS)
         return [one.result() for one in futures if one.done() and not one.exception()]
 
 
@@ -424,7 +425,7 @@ def _merge_rows_across_nodes(rows: Sequence[Mapping[str, Any]]) -> Mapping[str, 
     return {**max(rows, key=lambda data: data["total"] - data["requeued"]), **sums}
 
 
-def _read_deliveries(conn: Connection, ids: frozenset[UUID]) -> _WatchedRowsById:
+def _read_watched_deliveries(conn: Connection, ids: frozenset[UUID]) -> _WatchedRowsById:
     if not ids:
         return {}
     rows = conn.execute(
@@ -444,7 +445,7 @@ def _read_deliveries(conn: Connection, ids: frozenset[UUID]) -> _WatchedRowsById
     }
 
 
-def _read_replays(conn: Connection, ids: frozenset[UUID]) -> _WatchedRowsById:
+def _read_watched_replays(conn: Connection, ids: frozenset[UUID]) -> _WatchedRowsById:
     if not ids:
         return {}
     # Watch the replay's outcome counters too, because they change later than the trail does.
@@ -464,15 +465,17 @@ def _read_replays(conn: Connection, ids: frozenset[UUID]) -> _WatchedRowsById:
     }
 
 
-def _read_missed_changes(conn: Driver[Any], query: PollQuery) -> TrailChanges | None:
+def _read_changes_for_reconnects(
+    conn: Driver[Any], query: PollTargets
+) -> TrailChangeSummary | None:
     if query.since is None:
         return None
-    missed = changes.read_changes_since(conn, query.since, by_tenant=query.by_tenant)
+    missed = changes.poll_trail_since_xid(conn, query.since, by_tenant=query.by_tenant)
     return None if missed is None else _summarize_changes(missed)
 
 
-def _summarize_changes(new_changes: TrailPollResult) -> TrailChanges:
-    return TrailChanges(
+def _summarize_changes(new_changes: TrailPollResult) -> TrailChangeSummary:
+    return TrailChangeSummary(
         new_changes.has_changes,
         new_changes.died,
         new_changes.has_dlq_changed,
@@ -481,22 +484,24 @@ def _summarize_changes(new_changes: TrailPollResult) -> TrailChanges:
     )
 
 
-def combine_stream_queries(viewers: Sequence[OpenStream]) -> PollQuery:
+def poll_targets_of_streams(viewers: Sequence[SseSubscriber]) -> PollTargets:
     """Combine what the streams watch. All that reconnect resume from the oldest position."""
     no_ids: frozenset[UUID] = frozenset()
     marks = [viewer.mark for viewer in viewers if viewer.is_new and viewer.mark is not None]
-    return PollQuery(
+    return PollTargets(
         deliveries=no_ids.union(
-            *(viewer.ids_in_topics(DELIVERY_TOPIC_PREFIX) for viewer in viewers)
+            *(viewer.watched_ids_with_prefix(DELIVERY_TOPIC_PREFIX) for viewer in viewers)
         ),
-        replays=no_ids.union(*(viewer.ids_in_topics(REPLAY_TOPIC_PREFIX) for viewer in viewers)),
+        replays=no_ids.union(
+            *(viewer.watched_ids_with_prefix(REPLAY_TOPIC_PREFIX) for viewer in viewers)
+        ),
         sessions=frozenset(viewer.session for viewer in viewers if viewer.session is not None),
         since=min(marks, default=None),
         by_tenant=any(viewer.tenant for viewer in viewers),
     )
 
 
-def signals_for_stream(poll: PollResult, viewer: OpenStream) -> dict[str, Mapping[str, Any]]:
+def signals_for_stream(poll: PollResult, viewer: SseSubscriber) -> dict[str, Mapping[str, Any]]:
     """Select the signals for one viewer.
 
     A stream that reconnects is always signalled for the delivery or replay that it watches, because
@@ -512,7 +517,7 @@ def signals_for_stream(poll: PollResult, viewer: OpenStream) -> dict[str, Mappin
     if trail.queue_changed and "dlq" in viewer.topics:
         events["dlq"] = {"delta": trail.died}
     for name, prefix in (("delivery", DELIVERY_TOPIC_PREFIX), ("replay", REPLAY_TOPIC_PREFIX)):
-        watched = viewer.ids_in_topics(prefix) & poll.watched.keys()
+        watched = viewer.watched_ids_with_prefix(prefix) & poll.watched.keys()
         # Any trail change may be a failure that a replay's page lists, so refresh that page.
         is_stale = viewer.is_new or (prefix == REPLAY_TOPIC_PREFIX and trail.moved)
         to_refresh = watched if is_stale else watched & poll.changed

@@ -22,10 +22,10 @@ from fencepost.settings import Settings
 
 PORTAL_PATH: Final = "/portal"
 # In a portal request, the WSGI environment holds the portal's root path under this key.
-PORTAL_ENVIRON_KEY: Final = "fencepost.portal"
+PORTAL_ROOT_ENVIRON_KEY: Final = "fencepost.portal"
 _CROSS_SITE_COOKIE_FLAGS: Final = frozenset({"Secure", "SameSite=None", "Partitioned"})
 _LOOPBACK_HOST_PATTERN: Final = re.compile(r"((.+\.)?localhost|127(\.\d+){3}|\[::1\])(:\d+)?")
-_PORTAL_VOCABULARY: Final = {
+_PORTAL_TERM_BY_OPERATOR_TERM: Final = {
     "subscription": "endpoint",
     "a subscription": "an endpoint",
     "subscriptions": "endpoints",
@@ -38,13 +38,13 @@ _PORTAL_VOCABULARY: Final = {
     "an operator": "support",
 }
 _PORTAL_VOCABULARY_PATTERN: Final = re.compile(
-    rf"\B'[^']*'|(?<!\S)({'|'.join(_PORTAL_VOCABULARY)})\b(?![.-]\w)", re.IGNORECASE
+    rf"\B'[^']*'|(?<!\S)({'|'.join(_PORTAL_TERM_BY_OPERATOR_TERM)})\b(?![.-]\w)", re.IGNORECASE
 )
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class Runtime:
+class ProcessServices:
     """The settings, keys and services that all requests in a process share."""
 
     settings: Settings
@@ -52,7 +52,7 @@ class Runtime:
     endpoint_keyring: Keyring = field(repr=False)
     secret: bytes = field(repr=False)
     hub: StreamHub = field(repr=False)
-    coalescer: Coalescer[Response] = field(repr=False)
+    coalescer: CallCoalescer[Response] = field(repr=False)
     replica: Replica = field(repr=False)
 
     def cursor_codec(self) -> CursorCodec:
@@ -72,9 +72,9 @@ class Runtime:
         )
 
 
-def runtime() -> Runtime:
+def runtime() -> ProcessServices:
     """Return the current application's runtime."""
-    return cast("Runtime", current_app.extensions["fencepost"])
+    return cast("ProcessServices", current_app.extensions["fencepost"])
 
 
 def request_id() -> str:
@@ -91,17 +91,17 @@ def base_url() -> str:
 
 def is_portal_request() -> bool:
     """Return whether this request is for the customers' portal."""
-    return has_request_context() and PORTAL_ENVIRON_KEY in request.environ
+    return has_request_context() and PORTAL_ROOT_ENVIRON_KEY in request.environ
 
 
-def portal_root() -> str:
+def portal_root_path() -> str:
     """Return the portal's root path, without a login's ``/s/<key>`` prefix."""
-    return str(request.environ.get(PORTAL_ENVIRON_KEY, request.script_root + PORTAL_PATH))
+    return str(request.environ.get(PORTAL_ROOT_ENVIRON_KEY, request.script_root + PORTAL_PATH))
 
 
-def site_root() -> str:
+def portal_or_dashboard_path() -> str:
     """Return the path of the portal or the dashboard, which all logins of a browser share."""
-    return portal_root() if is_portal_request() else request.script_root
+    return portal_root_path() if is_portal_request() else request.script_root
 
 
 def is_in_iframe() -> bool:
@@ -114,11 +114,11 @@ def is_public_docs_request() -> bool:
     return request.blueprint == "docs" and runtime().settings.public_docs
 
 
-def noun_for_audience(noun: str) -> str:
+def portal_or_dashboard_noun(noun: str) -> str:
     """Return the customer's word for one of our nouns in the portal, and the noun elsewhere."""
     if not is_portal_request():
         return noun
-    portal_noun = _PORTAL_VOCABULARY.get(noun.lower(), noun)
+    portal_noun = _PORTAL_TERM_BY_OPERATOR_TERM.get(noun.lower(), noun)
     if noun[:1].isupper():
         return portal_noun[:1].upper() + portal_noun[1:]
     return portal_noun
@@ -127,7 +127,7 @@ def noun_for_audience(noun: str) -> str:
 def event_type_display_name(event_type: str) -> str:
     """Return an event type's display name. The portal uses the name that customers are sent."""
     return (
-        runtime().settings.conventions.event_type_for_customer(event_type)
+        runtime().settings.conventions.white_label_event_type(event_type)
         if is_portal_request()
         else event_type
     )
@@ -135,7 +135,7 @@ def event_type_display_name(event_type: str) -> str:
 
 def reword_for_portal(message: str) -> str:
     """Replace our nouns in a message with the customer's words, except inside quotes."""
-    return _PORTAL_VOCABULARY_PATTERN.sub(lambda found: noun_for_audience(found[0]), message)
+    return _PORTAL_VOCABULARY_PATTERN.sub(lambda found: portal_or_dashboard_noun(found[0]), message)
 
 
 def cookie_prefix() -> str:
@@ -159,18 +159,18 @@ def cookie_options() -> dict[str, Any]:
 
     A cross-site frame keeps only partitioned cookies, which must be ``Secure``. Over plain HTTP,
     browsers accept that only from localhost, and WebKit never does: see
-    ``add_unpartitioned_cookies``.
+    ``add_webkit_fallback_cookies``.
     """
     is_partitioned = is_portal_request() and (request.is_secure or _may_be_framed_on_localhost())
     return {
-        "path": site_root() or "/",
+        "path": portal_or_dashboard_path() or "/",
         "secure": request.is_secure or is_partitioned,
         "samesite": "None" if is_partitioned else "Lax",
         "partitioned": is_partitioned,
     }
 
 
-def add_unpartitioned_cookies(_app: Flask, response: Response) -> None:
+def add_webkit_fallback_cookies(_app: Flask, response: Response) -> None:
     """Over plain HTTP, repeat each partitioned cookie as an ordinary one, which WebKit accepts.
 
     A request does not show which kind its browser accepts. A browser that accepts both just stores
@@ -205,7 +205,7 @@ class _CoalescedCall(Generic[T]):
     pending: Future[T] | None = None  # the result of the next run, which has not started
 
 
-class Coalescer(Generic[T]):
+class CallCoalescer(Generic[T]):
     """Shares one computation among callers that arrive within ``delay()`` seconds.
 
     A cache could return data older than the signal that made a page refresh, which would then stay

@@ -23,7 +23,7 @@ from fencepost.dashboard import auth
 from fencepost.dashboard.access import tabs
 from fencepost.dashboard.runtime import (
     PORTAL_PATH,
-    add_unpartitioned_cookies,
+    add_webkit_fallback_cookies,
     cookie_name,
     cookie_options,
     is_path_under,
@@ -31,7 +31,7 @@ from fencepost.dashboard.runtime import (
     is_public_docs_request,
     runtime,
 )
-from fencepost.dashboard.ui.branding import logo_origin
+from fencepost.dashboard.ui.branding import external_logo_url_origin
 from fencepost.dashboard.ui.errors import error_page, portal_logged_out_page
 from fencepost.dashboard.ui.htmx import is_htmx_fragment_request
 
@@ -39,7 +39,7 @@ csrf = CSRFProtect()
 
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 _ALLOWED_FETCH_SITES: Final = frozenset({"same-origin", "none"})
-_SAFE_PATH_PREFIX_PATTERN: Final = re.compile(r"(/(?!\.\.?(/|$))[\w.~:@+=-]+)+", re.ASCII)
+_VALID_PROXY_PREFIX_PATTERN: Final = re.compile(r"(/(?!\.\.?(/|$))[\w.~:@+=-]+)+", re.ASCII)
 """A path that needs no quoting in a link or a cookie, and cannot name another site."""
 CONTENT_SECURITY_POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:;"
@@ -130,7 +130,7 @@ def _check_csrf_token() -> None:
     if _is_redeeming_portal_link():
         # A portal link is itself secret, so only check that cookies work. A CSRF check would fail
         # when several frames load at once and overwrite each other's CSRF cookie.
-        if not session or auth.has_lost_probe_cookie():
+        if not session or auth.browser_rejected_test_cookie():
             raise CSRFError
         return
     token = request.headers.get("X-CSRF-Token", "")
@@ -167,7 +167,7 @@ def install_security_headers(app: Flask) -> None:
     """Add security headers to every response, including errors."""
     app.after_request(_add_security_headers)
     # Use request_finished: unlike after_request, it fires after Flask has set the CSRF cookie.
-    request_finished.connect(add_unpartitioned_cookies, app)
+    request_finished.connect(add_webkit_fallback_cookies, app)
 
 
 def _content_security_policy() -> str:
@@ -175,7 +175,7 @@ def _content_security_policy() -> str:
     settings = runtime().settings
     if is_portal_request() and settings.portal_origins:
         policy = policy.removesuffix("'none'") + " ".join(settings.portal_origins)
-    if is_portal_request() and (origin := logo_origin(settings)):
+    if is_portal_request() and (origin := external_logo_url_origin(settings)):
         policy = policy.replace("img-src", f"img-src {origin}")
     return policy
 
@@ -220,7 +220,7 @@ def mount_portal(app: Flask, cookie_prefix: str) -> None:
         environ: WSGIEnvironment, start_response: StartResponse
     ) -> Iterable[bytes]:
         if is_path_under(environ.get("PATH_INFO", ""), PORTAL_PATH):
-            environ = tabs.mount_login_prefix(environ, cookie_prefix)
+            environ = tabs.mount_session_url_prefix(environ, cookie_prefix)
         return inner(environ, start_response)
 
     app.wsgi_app = portal_middleware  # type: ignore[method-assign]
@@ -234,14 +234,14 @@ def trust_proxies(app: Flask, hops: int) -> None:
     """
     inner = ProxyFix(app.wsgi_app, x_for=hops, x_proto=hops, x_host=hops)
 
-    def prefix_middleware(
+    def apply_forwarded_prefix(
         environ: WSGIEnvironment, start_response: StartResponse
     ) -> Iterable[bytes]:
         # Usually only one of several proxies sets the prefix, so the header may have fewer values
         # than there are hops.
         trusted = environ.get("HTTP_X_FORWARDED_PREFIX", "").split(",")[-hops:]
         prefix = trusted[0].strip().rstrip("/")
-        if _SAFE_PATH_PREFIX_PATTERN.fullmatch(prefix):
+        if _VALID_PROXY_PREFIX_PATTERN.fullmatch(prefix):
             environ["SCRIPT_NAME"] = prefix
             path = environ.get("PATH_INFO", "")
             # Strip the prefix if the proxy left it in the path. Never strip it from a portal path,
@@ -254,7 +254,7 @@ def trust_proxies(app: Flask, hops: int) -> None:
                 environ["PATH_INFO"] = path.removeprefix(prefix) or "/"
         return inner(environ, start_response)
 
-    app.wsgi_app = prefix_middleware  # type: ignore[method-assign]
+    app.wsgi_app = apply_forwarded_prefix  # type: ignore[method-assign]
 
 
 def client_socket() -> socket.socket | None:

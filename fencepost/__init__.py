@@ -24,7 +24,7 @@ from fencepost.errors import (
 )
 
 if TYPE_CHECKING:
-    from fencepost.publish import apublish, publish  # noqa: TC004 - see _LazyImportModule
+    from fencepost.publish import apublish, publish  # noqa: TC004 - see _ModuleWithLazyPublish
 
 __all__ = [
     "ConflictError",
@@ -46,7 +46,7 @@ __all__ = [
 ]
 
 
-class _LazyImportModule(ModuleType):
+class _ModuleWithLazyPublish(ModuleType):
     """Imports ``publish`` on first use, which saves receivers and supervising processes 25 MB."""
 
     def __getattr__(self, name: str) -> object:
@@ -63,4 +63,4 @@ class _LazyImportModule(ModuleType):
         return sorted({*vars(self), *__all__})
 
 
-sys.modules[__name__].__class__ = _LazyImportModule
+sys.modules[__name__].__class__ = _ModuleWithLazyPublish

@@ -21,7 +21,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError
 from fencepost.text import escape_to_one_line
 
-Id: TypeAlias = str | int | UUID | Enum
+IdLike: TypeAlias = str | int | UUID | Enum
 """An id from the producer's own tables."""
 
 JSON_CONTENT_TYPE: Final = "application/json"
@@ -35,12 +35,12 @@ TYPE_GLOB_PATTERN: Final = r"^[A-Za-z0-9_:*-]+([./][A-Za-z0-9_:*-]+)*$"
 MAX_GLOB_LENGTH: Final = MAX_EVENT_TYPE_LENGTH  # characters in an event type glob (invoice.*)
 TRACEPARENT_HEADER: Final = "traceparent"
 MAX_TENANT_LENGTH: Final = 128
-EVERY_TENANT: Final = "*"
+TENANT_WILDCARD: Final = "*"
 MAX_REFS: Final = 10
 REF_NAME_PATTERN: Final = r"^[A-Za-z0-9_.-]{1,64}$"
 MAX_REF_VALUE_LENGTH: Final = 128
 TEST_EVENT_TYPE: Final = "fencepost.test"
-TEST_TYPE_PREFIX: Final = f"{TEST_EVENT_TYPE}."
+TEST_EVENT_TYPE_PREFIX: Final = f"{TEST_EVENT_TYPE}."
 """Prefix of the stored type of a test event, which keeps it out of statistics and alerts."""
 
 _EVENT_TYPE_REGEX: Final = re.compile(EVENT_TYPE_PATTERN)
@@ -80,9 +80,9 @@ class PayloadTooLargeError(InvalidInputError):
     """The payload is larger than ``FENCEPOST_MAX_PAYLOAD_BYTES``."""
 
 
-def require_text(name: str, value: object) -> str:
+def require_str_argument(name: str, value: object) -> str:
     """Return an argument as a plain string, or raise InvalidInputError."""
-    text = unwrap_enum_or_lazy_text(value)
+    text = unwrap_enum_or_lazy_string(value)
     if not isinstance(text, str):
         raise InvalidInputError(name, f"{name} must be a str, not {type(value).__name__}")
     return text
@@ -102,11 +102,11 @@ def check_event_type(event_type: str) -> None:
         )
 
 
-def type_of_test_event(event_type: str) -> str | None:
+def type_test_event_is_sent_as(event_type: str) -> str | None:
     """Return the type that a test event is sent as, or None for any other event."""
     if not event_type.startswith(TEST_EVENT_TYPE):
         return None
-    return event_type.removeprefix(TEST_TYPE_PREFIX)
+    return event_type.removeprefix(TEST_EVENT_TYPE_PREFIX)
 
 
 def check_content_type(content_type: str, *, is_utf8: bool = False) -> None:
@@ -134,16 +134,16 @@ def check_idempotency_key(key: str) -> None:
         )
 
 
-def unwrap_enum_or_lazy_text(value: object) -> object:
+def unwrap_enum_or_lazy_string(value: object) -> object:
     """Return an enum member's value, a lazy string's text, and anything else unchanged."""
     if type(value) is str:
         return value
     if isinstance(value, Enum):
-        return unwrap_enum_or_lazy_text(value.value)
-    return str(value) if _is_lazy_text(value) else value
+        return unwrap_enum_or_lazy_string(value.value)
+    return str(value) if _is_lazy_string_proxy(value) else value
 
 
-def _is_lazy_text(value: object) -> bool:
+def _is_lazy_string_proxy(value: object) -> bool:
     """Recognise the lazy strings of Django, Babel and the like by the methods that they forward."""
     if issubclass(type(value), str | type):
         return False
@@ -154,7 +154,7 @@ def _is_lazy_text(value: object) -> bool:
 
 def id_as_text(id_: object) -> object:
     """Convert an integer or UUID to text as PostgreSQL would, and unwrap enums and lazy strings."""
-    match value := unwrap_enum_or_lazy_text(id_):
+    match value := unwrap_enum_or_lazy_string(id_):
         case str() | bool():
             return value
         case UUID():
@@ -193,7 +193,7 @@ def check_tenant(tenant: object) -> str:
             "tenant",
             f"tenant must be 1 to {MAX_TENANT_LENGTH} characters, without control characters",
         )
-    if tenant == EVERY_TENANT:
+    if tenant == TENANT_WILDCARD:
         raise InvalidInputError("tenant", "tenant must name one tenant; * is for subscriptions")
     return tenant
 
@@ -204,7 +204,7 @@ def check_refs(refs: object) -> dict[str, str]:
         raise InvalidInputError("refs", f"refs must map at most {MAX_REFS} names to values")
     checked = {}
     for given_name, given_value in refs.items():
-        name = unwrap_enum_or_lazy_text(given_name)
+        name = unwrap_enum_or_lazy_string(given_name)
         value = id_as_text(given_value)
         if not isinstance(name, str) or not _REF_NAME_REGEX.fullmatch(name):
             raise InvalidInputError(
@@ -294,13 +294,13 @@ def encode_payload(payload: object, content_type: str) -> bytes:
     """
     if isinstance(payload, bytes | bytearray | memoryview):
         return bytes(payload)
-    content_type = require_text("content_type", content_type)
+    content_type = require_str_argument("content_type", content_type)
     if not is_any_json_media_type(content_type):
         advice = "; call .encode() on the text" if isinstance(payload, str) else ""
         raise InvalidInputError(
             "payload", f"a payload must be bytes, unless it is {JSON_CONTENT_TYPE}{advice}"
         )
-    if isinstance(payload, str) and _is_serialized_json(payload):
+    if isinstance(payload, str) and _is_json_object_or_array_text(payload):
         warnings.warn(
             "This payload is a str that holds JSON, so receivers get one quoted string."
             " Pass the object itself, or the text's .encode().",
@@ -326,7 +326,7 @@ def encode_payload(payload: object, content_type: str) -> bytes:
     return text.encode("utf-8", "backslashreplace")
 
 
-def _is_serialized_json(text: str) -> bool:
+def _is_json_object_or_array_text(text: str) -> bool:
     if text.lstrip().startswith(("{", "[")):
         with suppress(ValueError, RecursionError):
             return json.loads(text) is not None
@@ -334,7 +334,7 @@ def _is_serialized_json(text: str) -> bool:
 
 
 def _to_json_value(value: object) -> object:
-    if isinstance(value, UUID | Decimal) or _is_lazy_text(value):
+    if isinstance(value, UUID | Decimal) or _is_lazy_string_proxy(value):
         return str(value)
     if isinstance(value, date | time):
         return value.isoformat()
@@ -476,7 +476,7 @@ def is_traceparent(value: str) -> bool:
     return _TRACEPARENT_REGEX.match(value) is not None
 
 
-def read_traceparent(value: str | None) -> str | None:
+def trim_traceparent_if_valid(value: str | None) -> str | None:
     """Return the part of a ``traceparent`` that we propagate, or None if it is not valid."""
     return value[:_TRACEPARENT_LENGTH] if value and is_traceparent(value) else None
 

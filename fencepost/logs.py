@@ -107,7 +107,7 @@ def install_stderr_logging(level: int) -> None:
     logging.captureWarnings(capture=True)
 
 
-def set_format(log_format: str) -> None:
+def set_log_format(log_format: str) -> None:
     """Switch the installed log to ``logfmt`` or ``json``, once the settings are known."""
     _FORMATTER.log_format = log_format
 

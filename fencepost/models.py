@@ -26,10 +26,10 @@ CERTIFICATE_WARNING_PERIOD: Final = timedelta(days=30)
 MAX_TENANT_CONTACTS: Final = 10
 MAX_TENANT_FEATURES: Final = 100
 
-MAX_REPLAY_RATE: Final = 1_000_000.0
+MAX_REPLAY_RATE_PER_SECOND: Final = 1_000_000.0
 """The highest replay rate, per subscription and second. No database can requeue this fast."""
 
-CLOSED_EARLY_REASON: Final = "closed_early"
+RECEIVER_CLOSED_EARLY_REASON: Final = "closed_early"
 """The ``detail.reason`` of a success whose receiver hung up before it had the whole request."""
 
 
@@ -60,7 +60,7 @@ class ErrorClass(StrEnum):
     TOKEN_UNAVAILABLE = "token_unavailable"  # noqa: S105
 
     @property
-    def stored_as(self) -> ErrorClass:
+    def stored_error_class(self) -> ErrorClass:
         """The value that is stored in ``last_error``.
 
         TOKEN_UNAVAILABLE is stored as HTTP_5XX, which is what release 0.4.0 searches for. The SQL
@@ -69,7 +69,7 @@ class ErrorClass(StrEnum):
         return ErrorClass.HTTP_5XX if self is ErrorClass.TOKEN_UNAVAILABLE else self
 
 
-class FailureCode(StrEnum):
+class FailureSubcategory(StrEnum):
     """A finer category than ``ErrorClass``, which decides how much of a failure a tenant sees.
 
     A trail row stores the code in ``detail.code``; without a code, its error class applies. Tenants
@@ -120,7 +120,7 @@ class Lease(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class EndpointSlowdown:
+class EndpointThrottling:
     """Why workers send fewer requests at a time to an endpoint, and since when."""
 
     subscription_id: UUID
@@ -230,7 +230,7 @@ class Tenant:
 
 
 @dataclass(frozen=True, slots=True)
-class TenantActivity:
+class TenantHealthStats:
     """Health figures for a tenant's endpoints."""
 
     endpoints: int
@@ -286,9 +286,9 @@ class TrailRow:
     detail: Mapping[str, object] | None
 
     @property
-    def is_closed_early(self) -> bool:
+    def did_receiver_close_early(self) -> bool:
         """Whether the receiver responded and hung up before it had the whole request."""
-        return (self.detail or {}).get("reason") == CLOSED_EARLY_REASON
+        return (self.detail or {}).get("reason") == RECEIVER_CLOSED_EARLY_REASON
 
 
 @dataclass(frozen=True, slots=True)
@@ -303,14 +303,14 @@ class FencedWrite:
     detail: Mapping[str, object] | None
 
 
-RELAYED_EVENT_NODE_PREFIX: Final = "outbox of "
+RELAYED_EVENT_HOST_PREFIX: Final = "outbox of "
 """Prefix of a relayed event's ``node``. The source's name follows."""
 
 
-def source_name_from_node(node: object) -> str | None:
+def source_name_from_event_host(node: object) -> str | None:
     """Return the source that an event's ``node`` names, if any."""
-    is_relayed = isinstance(node, str) and node.startswith(RELAYED_EVENT_NODE_PREFIX)
-    return str(node).removeprefix(RELAYED_EVENT_NODE_PREFIX) if is_relayed else None
+    is_relayed = isinstance(node, str) and node.startswith(RELAYED_EVENT_HOST_PREFIX)
+    return str(node).removeprefix(RELAYED_EVENT_HOST_PREFIX) if is_relayed else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -384,7 +384,7 @@ class BulkAction(ABC):
         return {}
 
     @property
-    def remaining(self) -> int:
+    def remaining_count(self) -> int:
         """The number of eligible deliveries not yet reached, even if the action was cancelled."""
         return self.eligible - self.processed_count - self.skipped
 
@@ -416,17 +416,17 @@ class Replay(BulkAction):
         return self.requeued
 
     @property
-    def order(self) -> Literal["newest_first", "oldest_first"]:
+    def sending_order(self) -> Literal["newest_first", "oldest_first"]:
         """The sending order, by time of DLQ entry or creation."""
         return "newest_first" if self.is_newest_first else "oldest_first"
 
     @property
     def kind_specific_options(self) -> Mapping[str, object]:
         """The rate and order."""
-        return {"rate_per_second": self.rate_per_second, "order": self.order}
+        return {"rate_per_second": self.rate_per_second, "order": self.sending_order}
 
     @property
-    def in_flight(self) -> int:
+    def unfinished_requeued_count(self) -> int:
         """The number of requeued deliveries that are waiting or being sent."""
         return self.requeued - self.delivered - self.failed - self.passed_on
 
@@ -538,7 +538,7 @@ class Worker:
 
 
 @dataclass(frozen=True, slots=True)
-class DeliveriesMissingKey:
+class MissingKeyBacklog:
     """Deliveries that wait for the same missing encryption key."""
 
     why: str  # a message that names the missing key and how to restore it

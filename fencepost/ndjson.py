@@ -18,7 +18,7 @@ from fencepost.errors import InvalidInputError
 
 MAX_LINES_PER_BATCH: Final = 1000
 _MAX_INTEGER_DIGITS: Final = 255
-_MAX_LINE_OVERHEAD_BYTES: Final = 32_768
+_MAX_NON_PAYLOAD_LINE_BYTES: Final = 32_768
 ALLOWED_FIELDS: Final = frozenset(
     {"event_type", "payload", "payload_base64", "content_type", "idempotency_key"}
     | {"tenant", "refs", "subscription"}
@@ -39,7 +39,7 @@ class InvalidLineError(InvalidInputError):
         self.parses = parses
 
 
-class LongLineError(InvalidLineError):
+class LineTooLongError(InvalidLineError):
     """A line is too long for its payload to be within the size limit."""
 
 
@@ -47,7 +47,7 @@ class TooManyLinesError(InvalidInputError):
     """The batch has more lines than one request may carry; split it."""
 
 
-class EventEnvelope(NamedTuple):
+class EventRoutingAndRefs(NamedTuple):
     """An event's tenant, references and target subscription."""
 
     tenant: str | None = None
@@ -55,16 +55,16 @@ class EventEnvelope(NamedTuple):
     subscription: UUID | None = None
 
 
-def parse_event_envelope(tenant: object, refs: object, subscription: object) -> EventEnvelope:
+def parse_event_envelope(tenant: object, refs: object, subscription: object) -> EventRoutingAndRefs:
     """Validate an event's tenant, references and subscription, each of which may be None."""
     tenant_id = None if tenant is None else payloads.check_tenant(tenant)
     references = None if refs is None else payloads.check_refs(refs)
     subscription_id = None if subscription is None else payloads.check_subscription_id(subscription)
-    return EventEnvelope(tenant_id, references, subscription_id)
+    return EventRoutingAndRefs(tenant_id, references, subscription_id)
 
 
 @dataclass(frozen=True, slots=True)
-class EventLine:
+class ParsedEventLine:
     """One parsed line of a batch. Only its structure has been validated."""
 
     line: int
@@ -73,7 +73,7 @@ class EventLine:
     payload: bytes = field(repr=False)
     """The source bytes of ``payload``, or the decoded ``payload_base64``."""
     idempotency_key: str | None = None
-    address: EventEnvelope = field(default=EventEnvelope(), repr=False)
+    address: EventRoutingAndRefs = field(default=EventRoutingAndRefs(), repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,16 +87,16 @@ class JsonMember:
 
 def parse_event_lines(
     body: bytes, max_payload_bytes: int = 262_144, max_lines: int = MAX_LINES_PER_BATCH
-) -> list[EventLine]:
+) -> list[ParsedEventLine]:
     """Parse a batch, or raise ``InvalidLineError`` or ``TooManyLinesError``.
 
     Lines end with LF or CRLF, which is optional on the last one. Blank lines are skipped, but count
     as lines unless they are trailing. A leading byte order mark is ignored.
     """
-    entries: list[EventLine] = []
+    entries: list[ParsedEventLine] = []
     body = body.removeprefix(codecs.BOM_UTF8)
     # A payload can take up to three times its size in a line: as base64 with its slashes escaped.
-    max_line_bytes = 3 * max_payload_bytes + _MAX_LINE_OVERHEAD_BYTES
+    max_line_bytes = 3 * max_payload_bytes + _MAX_NON_PAYLOAD_LINE_BYTES
     for number, line in enumerate(io.BytesIO(body.rstrip()), start=1):
         if number > max_lines:
             message = f"A batch has at most {max_lines} lines; split it into several."
@@ -109,12 +109,12 @@ def parse_event_lines(
             message = (
                 f"it has {len(line)} bytes, and the limit for a payload is {max_payload_bytes}."
             )
-            raise LongLineError(number, "payload", message)
+            raise LineTooLongError(number, "payload", message)
         entries.append(_parse_line(number, line))
     return entries
 
 
-def _parse_line(number: int, line: bytes) -> EventLine:
+def _parse_line(number: int, line: bytes) -> ParsedEventLine:
     if line.lstrip().startswith(b"["):
         message = "this is a JSON array; send one object a line, as `jq -c '.[]'` prints them."
         raise InvalidLineError(number, "body", message, parses=False)
@@ -134,17 +134,17 @@ def _parse_line(number: int, line: bytes) -> EventLine:
     except json.JSONDecodeError as error:
         message = f"{error.msg} at character {error.pos + 1}."
         raise InvalidLineError(number, "body", message, parses=False) from None
-    except DuplicateKeyError as error:
+    except DuplicateJsonKeyError as error:
         raise InvalidLineError(number, error.key, "this field appears twice.") from None
     if unknown := sorted(members.keys() - ALLOWED_FIELDS):
         message = f"there is no such field; use {', '.join(sorted(ALLOWED_FIELDS))}."
         raise InvalidLineError(number, unknown[0], message)
     values = {name: member.value for name, member in members.items()}
     try:
-        envelope = parse_event_envelope(*map(values.get, EventEnvelope._fields))
+        envelope = parse_event_envelope(*map(values.get, EventRoutingAndRefs._fields))
     except InvalidInputError as error:
         raise InvalidLineError(number, error.field, str(error)) from None
-    return EventLine(
+    return ParsedEventLine(
         line=number,
         event_type=_read_string_field(number, members, "event_type"),
         content_type=_read_string_field(
@@ -199,7 +199,7 @@ def _read_idempotency_key(number: int, members: Mapping[str, JsonMember]) -> str
     return key
 
 
-class DuplicateKeyError(Exception):
+class DuplicateJsonKeyError(Exception):
     """A JSON object has a duplicate key."""
 
     def __init__(self, key: str) -> None:
@@ -211,12 +211,12 @@ def parse_object_members(text: str) -> dict[str, JsonMember]:
     """Parse exactly one JSON object and return its members with their offsets.
 
     ``json`` parses the keys and values; only the punctuation between them is handled here. Raises
-    ``JSONDecodeError``, ``DuplicateKeyError`` or, for deep nesting, ``RecursionError``.
+    ``JSONDecodeError``, ``DuplicateJsonKeyError`` or, for deep nesting, ``RecursionError``.
     """
     members: dict[str, JsonMember] = {}
     for key, member in _iter_members(text):
         if key in members:
-            raise DuplicateKeyError(key)
+            raise DuplicateJsonKeyError(key)
         members[key] = member
     return members
 
@@ -229,7 +229,7 @@ def _iter_members(text: str) -> Iterator[tuple[str, JsonMember]]:
         while True:
             if text[at : at + 1] != '"':
                 raise json.JSONDecodeError("Expected a name in double quotes", text, at)
-            key, at = _DECODER.raw_decode(text, at)
+            key, at = _LOSSY_NUMBER_JSON_DECODER.raw_decode(text, at)
             start = _skip_expected_char(text, _skip_whitespace(text, at), ":", "Expected a colon")
             value, end = _decode_value_at(text, start)
             yield key, JsonMember(value, start, end)
@@ -257,7 +257,7 @@ def _skip_expected_char(text: str, at: int, mark: str, message: str) -> int:
 
 def _decode_value_at(text: str, at: int) -> tuple[object, int]:
     try:
-        return _DECODER.raw_decode(text, at)
+        return _LOSSY_NUMBER_JSON_DECODER.raw_decode(text, at)
     except _NonFiniteNumberError:
         message = "NaN and Infinity are not JSON, in the value"
         raise json.JSONDecodeError(message, text, at) from None
@@ -277,7 +277,7 @@ def _parse_json_integer(digits: str) -> float:
 
 # Parsed numbers are only used as ids, so floats and very long integers are not converted. That
 # keeps a number with 5,000 digits cheap and safe to parse.
-_DECODER: Final = json.JSONDecoder(
+_LOSSY_NUMBER_JSON_DECODER: Final = json.JSONDecoder(
     parse_constant=_refuse_nan_or_infinity,
     parse_int=_parse_json_integer,
     parse_float=lambda _digits: 0.0,

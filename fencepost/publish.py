@@ -35,7 +35,7 @@ from fencepost.events import JSON_CONTENT_TYPE, encode_payload
 from fencepost.relay import rows as outbox_rows
 from fencepost.settings import Settings
 from fencepost.settings.producing import load_for_producer
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
 if TYPE_CHECKING:
     from jsonschema_rs import Validator
@@ -44,14 +44,14 @@ log = logging.getLogger(__name__)
 
 TEST_EVENT_TYPE: Final = events.TEST_EVENT_TYPE
 
-_SQL: Final = load_sql_file("publishing/publish.sql")
-_OUTBOX_SQL: Final = load_sql_file("relay/outbox.sql")
+_SQL: Final = load_named_statements("publishing/publish.sql")
+_SOURCE_OUTBOX_SQL: Final = load_named_statements("relay/outbox.sql")
 _MAX_EVENTS_PER_STATEMENT: Final = 1000
 # How long a producer caches which keys the workers have. Workers may get new keys at any time.
-_KEY_CACHE_NANOSECONDS: Final = 60_000_000_000
+_WORKER_KEYS_TTL_NANOSECONDS: Final = 60_000_000_000
 _CATALOGUE_CACHE_NANOSECONDS: Final = 5_000_000_000
 _MAX_CACHED_VALIDATORS: Final = 10_000
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _UNSUPPORTED_DRIVER_ADVICE: Final = (
     ". With another driver, call the SQL function in your transaction instead:"
     " SELECT webhook_publish_json('invoice.paid', JSON), or for bytes"
@@ -65,9 +65,9 @@ def publish(
     payload: object,
     *,
     content_type: str = JSON_CONTENT_TYPE,
-    idempotency_key: events.Id | None = None,
-    tenant: events.Id | None = None,
-    refs: Mapping[str, events.Id] | None = None,
+    idempotency_key: events.IdLike | None = None,
+    tenant: events.IdLike | None = None,
+    refs: Mapping[str, events.IdLike] | None = None,
     subscription: UUID | str | None = None,
     traceparent: str | None = None,
     producer: Producer | None = None,
@@ -117,14 +117,16 @@ def publish(
         TypeError: The connection is unsupported. The message names the SQL function to use instead.
     """
     producer = producer or _producer_of_this_process()
-    run = _join_transaction(connection, producer)
+    run = _make_statement_runner(connection, producer)
     body = encode_payload(payload, content_type)
     event = new_event(event_type, body, content_type, idempotency_key, tenant, refs, subscription)
     document = producer.check(event)
     trace = _resolve_traceparent(traceparent)
     if producer.to_outbox:
         return connections.run_statements(_write_to_outbox(event, producer, trace), run)
-    producer = _producer_with_worker_keys(producer, run, connections.database_identity(connection))
+    producer = _load_keys_and_get_producer(
+        producer, run, connections.database_cache_key(connection)
+    )
     if not producer.catalogue.is_known_valid(event, document):
         connections.run_statements(producer.catalogue.check(event), run)
     (row,) = run(*_build_publish_statement(event, producer, trace))
@@ -137,9 +139,9 @@ async def apublish(
     payload: object,
     *,
     content_type: str = JSON_CONTENT_TYPE,
-    idempotency_key: events.Id | None = None,
-    tenant: events.Id | None = None,
-    refs: Mapping[str, events.Id] | None = None,
+    idempotency_key: events.IdLike | None = None,
+    tenant: events.IdLike | None = None,
+    refs: Mapping[str, events.IdLike] | None = None,
     subscription: UUID | str | None = None,
     traceparent: str | None = None,
     producer: Producer | None = None,
@@ -153,7 +155,7 @@ async def apublish(
         The event id, which receivers see as ``webhook-id``.
     """
     producer = producer or _producer_of_this_process()
-    run = await _join_transaction_async(connection, producer)
+    run = await _make_async_statement_runner(connection, producer)
     body = encode_payload(payload, content_type)
     event = new_event(event_type, body, content_type, idempotency_key, tenant, refs, subscription)
     document = producer.check(event)
@@ -163,7 +165,7 @@ async def apublish(
     if producer.needs_keys:
         rows = await run(_qualify_sql_with_schema(_SQL.read_payload_keys, producer.schema), {})
         await asyncio.to_thread(producer.load_keys, rows)
-    database = connections.database_identity(connection)
+    database = connections.database_cache_key(connection)
     producer = await connections.run_statements_async(
         _producer_for_database(producer, database), run
     )
@@ -190,20 +192,22 @@ def publish_event_batch(
         InvalidInputError: An event is invalid. Nothing was published.
     """
     producer = producer or _producer_of_this_process()
-    run = _join_transaction(connection, producer)
+    run = _make_statement_runner(connection, producer)
     if producer.to_outbox:
         _validate_events(events, producer, run)
         steps = (_write_to_outbox(event, producer, traceparent) for event in events)
         return [Published(connections.run_statements(each, run), duplicate=False) for each in steps]
-    producer = _producer_with_worker_keys(producer, run, connections.database_identity(connection))
+    producer = _load_keys_and_get_producer(
+        producer, run, connections.database_cache_key(connection)
+    )
     _validate_events(events, producer, run)
-    are_plain = all(map(_is_plain_event, events))
+    are_plain = all(map(_can_use_simple_sql, events))
     # A large batch takes several statements, so check all its tenants and subscriptions before
     # writing any event.
     if not are_plain and len(events) > _MAX_EVENTS_PER_STATEMENT:
         for row in run(
             _qualify_sql_with_schema(_SQL.find_refusal, producer.schema),
-            _recipient_sql_params(events),
+            _tenant_and_subscription_params(events),
         ):
             _raise_if_event_refused(row, total=len(events))
     template = _SQL.publish_sealed_many if are_plain else _SQL.publish_sealed_many_for
@@ -221,7 +225,7 @@ def publish_event_batch(
             except IdempotencyConflictError as error:
                 position = len(published) + 1
                 raise IdempotencyConflictError(
-                    _error_text_with_position(error, position, len(events))
+                    _error_text_with_event_number(error, position, len(events))
                 ) from None
     return published
 
@@ -236,7 +240,7 @@ def _validate_events(
                 connections.run_statements(producer.catalogue.check(event), run)
         except InvalidInputError as error:
             raise type(error)(
-                error.field, _error_text_with_position(error, position, len(events))
+                error.field, _error_text_with_event_number(error, position, len(events))
             ) from None
 
 
@@ -248,7 +252,7 @@ def validate_and_seal_events(
     The result has None for each invalid event. Always use ``producer`` with the same database,
     because it caches that database's keys and schemas.
     """
-    producer = _producer_with_worker_keys(producer, run, None)
+    producer = _load_keys_and_get_producer(producer, run, None)
 
     def seal_if_valid(event: NewEvent) -> SealedEvent | None:
         try:
@@ -274,16 +278,20 @@ def publish_test_to_subscription(
 
     Requires the dashboard's database role.
     """
-    run = _join_transaction(connection, producer)
-    stored_type = TEST_EVENT_TYPE if event_type is None else events.TEST_TYPE_PREFIX + event_type
+    run = _make_statement_runner(connection, producer)
+    stored_type = (
+        TEST_EVENT_TYPE if event_type is None else events.TEST_EVENT_TYPE_PREFIX + event_type
+    )
     if len(stored_type) > events.MAX_EVENT_TYPE_LENGTH:
-        longest = events.MAX_EVENT_TYPE_LENGTH - len(events.TEST_TYPE_PREFIX)
+        longest = events.MAX_EVENT_TYPE_LENGTH - len(events.TEST_EVENT_TYPE_PREFIX)
         raise InvalidInputError(
             "event_type", f"a test's event type has at most {longest} characters"
         )
     event = NewEvent(stored_type, encode_payload(payload, JSON_CONTENT_TYPE))
     events.check_payload(event.payload, JSON_CONTENT_TYPE, max_bytes=producer.max_payload_bytes)
-    producer = _producer_with_worker_keys(producer, run, connections.database_identity(connection))
+    producer = _load_keys_and_get_producer(
+        producer, run, connections.database_cache_key(connection)
+    )
     parameters = dict(
         _sql_params_for_event(producer.seal(event), producer), subscription_id=subscription_id
     )
@@ -303,7 +311,7 @@ def publish_internal_events(
         for event_type, payload in events
     ]
     parameters = _sql_params_for_batch([producer.seal(event) for event in new_events], producer)
-    run = _join_transaction(connection, producer)
+    run = _make_statement_runner(connection, producer)
     run(_qualify_sql_with_schema(_SQL.publish_own, producer.schema), parameters)
 
 
@@ -332,40 +340,42 @@ def _write_to_outbox(
         "idempotency_key": event.idempotency_key,
         "subscription": event.subscription,
         "traceparent": traceparent,
-        "encrypted": outbox_rows.encrypt(row, producer.keyring),
+        "encrypted": outbox_rows.encrypt_payload_and_refs(row, producer.keyring),
     }
-    yield _qualify_sql_with_schema(_OUTBOX_SQL.insert, producer.schema), parameters
+    yield _qualify_sql_with_schema(_SOURCE_OUTBOX_SQL.insert, producer.schema), parameters
     return row.event_id
 
 
-def _join_transaction(connection: AnyConnection, producer: Producer) -> connections.StatementRunner:
+def _make_statement_runner(
+    connection: AnyConnection, producer: Producer
+) -> connections.StatementRunner:
     run = connections.join_transaction(connection, advice=_UNSUPPORTED_DRIVER_ADVICE)
 
     def run_translating_errors(
-        statement: str, parameters: connections.Parameters
+        statement: str, parameters: connections.NamedSqlParameters
     ) -> connections.Rows:
-        with _translate_errors(producer):
+        with _translate_database_errors(producer):
             return run(statement, parameters)
 
     return run_translating_errors
 
 
-async def _join_transaction_async(
+async def _make_async_statement_runner(
     connection: AnyConnection, producer: Producer
 ) -> connections.AsyncStatementRunner:
     run = await connections.join_transaction_async(connection, advice=_UNSUPPORTED_DRIVER_ADVICE)
 
     async def run_translating_errors(
-        statement: str, parameters: connections.Parameters
+        statement: str, parameters: connections.NamedSqlParameters
     ) -> connections.Rows:
-        with _translate_errors(producer):
+        with _translate_database_errors(producer):
             return await run(statement, parameters)
 
     return run_translating_errors
 
 
 @contextmanager
-def _translate_errors(producer: Producer) -> Iterator[None]:
+def _translate_database_errors(producer: Producer) -> Iterator[None]:
     """Turn database errors, such as a missing schema or privilege, into errors with advice."""
     schema = producer.schema
     try:
@@ -410,7 +420,7 @@ def _translate_errors(producer: Producer) -> Iterator[None]:
                 raise
 
 
-def _producer_with_worker_keys(
+def _load_keys_and_get_producer(
     producer: Producer, run: connections.StatementRunner, database: object
 ) -> Producer:
     if producer.needs_keys:
@@ -531,15 +541,15 @@ def _qualify_sql_with_schema(statement: str, schema: str) -> str:
     return statement.replace("{node}", _SQL.node).replace("{schema}", quoted)
 
 
-def _is_plain_event(event: NewEvent) -> bool:
+def _can_use_simple_sql(event: NewEvent) -> bool:
     """Return whether an event has no tenant, subscription or refs, and so can use simpler SQL."""
     return event.tenant is None and event.subscription is None and not event.refs
 
 
 def _build_publish_statement(
     event: NewEvent, producer: Producer, traceparent: str | None
-) -> tuple[str, connections.Parameters]:
-    statement = _SQL.publish_sealed if _is_plain_event(event) else _SQL.publish_sealed_for
+) -> tuple[str, connections.NamedSqlParameters]:
+    statement = _SQL.publish_sealed if _can_use_simple_sql(event) else _SQL.publish_sealed_for
     parameters = _sql_params_for_event(producer.seal(event), producer, traceparent)
     return _qualify_sql_with_schema(statement, producer.schema), parameters
 
@@ -550,7 +560,7 @@ def _raise_if_event_refused(row: Sequence[Any], *, start: int = 0, total: int = 
         case [*_, int(position), str(refusal)]:
             name = refusal.partition(" ")[0]
             raise InvalidInputError(
-                name, _error_text_with_position(refusal, start + position, total)
+                name, _error_text_with_event_number(refusal, start + position, total)
             )
         case _:
             pass
@@ -559,7 +569,7 @@ def _raise_if_event_refused(row: Sequence[Any], *, start: int = 0, total: int = 
 def _resolve_traceparent(traceparent: str | None) -> str | None:
     if traceparent is None:
         return events.current_traceparent()
-    traceparent = events.require_text("traceparent", traceparent)
+    traceparent = events.require_str_argument("traceparent", traceparent)
     events.check_traceparent(traceparent)
     return traceparent
 
@@ -597,20 +607,20 @@ def _sql_params_for_batch(
         "sealed": [sealed.sealed for sealed in batch],
         "macs": [sealed.mac or b"" for sealed in batch],
         "refs": [sealed.refs or b"" for sealed in batch],
-        **_recipient_sql_params([sealed.event for sealed in batch]),
+        **_tenant_and_subscription_params([sealed.event for sealed in batch]),
         "node": producer.node,
         "traceparent": traceparent,
     }
 
 
-def _recipient_sql_params(batch: Sequence[NewEvent]) -> Mapping[str, object]:
+def _tenant_and_subscription_params(batch: Sequence[NewEvent]) -> Mapping[str, object]:
     return {
         "tenants": [event.tenant or "" for event in batch],
         "subscriptions": [str(event.subscription or "") for event in batch],
     }
 
 
-def _error_text_with_position(error: Exception | str, position: int, total: int) -> str:
+def _error_text_with_event_number(error: Exception | str, position: int, total: int) -> str:
     return str(error) if total == 1 else f"event {position}: {error}"
 
 
@@ -628,9 +638,11 @@ class NewEvent:
 
     def __post_init__(self) -> None:
         for name in ("event_type", "content_type"):
-            object.__setattr__(self, name, events.require_text(name, getattr(self, name)))
+            object.__setattr__(self, name, events.require_str_argument(name, getattr(self, name)))
         if self.idempotency_key is not None:
-            key = events.require_text("idempotency_key", events.id_as_text(self.idempotency_key))
+            key = events.require_str_argument(
+                "idempotency_key", events.id_as_text(self.idempotency_key)
+            )
             object.__setattr__(self, "idempotency_key", key)
         if not isinstance(self.payload, bytes | bytearray | memoryview):
             raise InvalidInputError("payload", "the payload of a NewEvent must be bytes")
@@ -715,7 +727,7 @@ class Producer:
     @property
     def needs_keys(self) -> bool:
         """Whether ``load_keys`` must be called before sealing the next event."""
-        return self.keyring.wrapped is not None and self.keyring.wrapped.needs_load
+        return self.keyring.wrapped is not None and self.keyring.wrapped.needs_load_before_sealing
 
     def load_keys(self, rows: Sequence[Sequence[Any]]) -> None:
         """Unwrap any new payload keys with AWS KMS."""
@@ -738,10 +750,10 @@ class Producer:
         """Cache and return a producer whose key the workers have, or raise KeyUnavailableError."""
         cached = replace(
             self,
-            keyring=self.keyring.with_workers_key_first(rows, "payloads"),
+            keyring=self.keyring.with_sealing_key_workers_have(rows, "payloads"),
             catalogue=catalogue or _JsonSchemaCache(),
         )
-        self._by_database[database] = self.clock() + _KEY_CACHE_NANOSECONDS, cached
+        self._by_database[database] = self.clock() + _WORKER_KEYS_TTL_NANOSECONDS, cached
         return cached
 
     def new_id(self) -> UUID:
@@ -815,4 +827,4 @@ def uuid7(unix_ms: int, random: bytes) -> UUID:
 
 def uuid7_timestamp(id_: UUID) -> datetime:
     """Return the creation time of a UUIDv7, to the millisecond."""
-    return _EPOCH + timedelta(milliseconds=id_.int >> 80)
+    return _UNIX_EPOCH + timedelta(milliseconds=id_.int >> 80)

@@ -18,20 +18,26 @@ from fencepost.connections.on_django import IGNORE_TEST_ATOMIC_ENV_VAR
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.references import unseal_refs
 from fencepost.errors import SchemaError
-from fencepost.events import JSON_CONTENT_TYPE, Id, check_refs, check_tenant, is_application_json
+from fencepost.events import (
+    JSON_CONTENT_TYPE,
+    IdLike,
+    check_refs,
+    check_tenant,
+    is_application_json,
+)
 from fencepost.publish import Producer, _producer_of_this_process, _qualify_sql_with_schema
-from fencepost.relay.rows import Row, decrypt
+from fencepost.relay.rows import Row, decrypt_payload_and_refs
 from fencepost.settings.producing import load_for_producer
 from fencepost.store.publishing import testing as store
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
 __all__ = ["KEYS", "PublishedEvent", "apublished", "install", "published", "reset"]
 
 KEYS: Final = "tests:ZmVuY2Vwb3N0IHRlc3RzOiBub3QgYSBzZWNyZXQgLi4="
 """The value that ``install`` sets ``FENCEPOST_KEYS`` to. This key is public."""
 
-_SQL: Final = load_sql_file("publishing/publish.sql")
-_OUTBOX_SQL: Final = load_sql_file("relay/outbox.sql")
+_SQL: Final = load_named_statements("publishing/publish.sql")
+_OUTBOX_SQL: Final = load_named_statements("relay/outbox.sql")
 
 
 class _TypeAndPayload(NamedTuple):
@@ -72,7 +78,7 @@ def install(connection: connections.AnyConnection, *, strict: bool = False) -> N
     settings = load_for_producer()
     if not settings.outbox and find_spec("alembic") is None:
         raise SchemaError("Creating the schema needs: pip install 'fencepost[server]'")
-    create = store.install_outbox if settings.outbox else store.install_test_schema
+    create = store.install_outbox if settings.outbox else store.migrate_test_database
     create(url, settings.schema)
 
 
@@ -87,14 +93,14 @@ def reset(connection: connections.AnyConnection) -> None:
         ConflictError: An open transaction has locked some of the rows.
     """
     settings = load_for_producer()
-    delete_events = store.reset_outbox if settings.outbox else store.delete_test_events
+    delete_events = store.reset_outbox if settings.outbox else store.delete_all_events_in_test_db
     delete_events(connections.connection_string(connection), settings.schema)
 
 
 def published(
     connection: connections.AnyConnection,
     *,
-    tenant: Id | None = None,
+    tenant: IdLike | None = None,
     producer: Producer | None = None,
 ) -> list[PublishedEvent]:
     """List the events visible to this connection, including those it has not committed.
@@ -115,7 +121,7 @@ def published(
 async def apublished(
     connection: connections.AnyConnection,
     *,
-    tenant: Id | None = None,
+    tenant: IdLike | None = None,
     producer: Producer | None = None,
 ) -> list[PublishedEvent]:
     """Like ``published``, for any connection that ``apublish`` accepts."""
@@ -124,7 +130,7 @@ async def apublished(
 
 
 def _read_published_events(
-    tenant: Id | None, producer: Producer | None
+    tenant: IdLike | None, producer: Producer | None
 ) -> connections.StatementGenerator[list[PublishedEvent]]:
     producer = producer or _producer_of_this_process()
     parameters = {"tenant": None if tenant is None else check_tenant(tenant)}
@@ -172,8 +178,8 @@ def _decrypt_outbox_row(columns: Sequence[Any], keyring: Keyring) -> PublishedEv
         binary_payload=binary_payload,
         encrypted=encrypted,
     )
-    row = decrypt(stored, keyring)
-    body = row.body or b""
+    row = decrypt_payload_and_refs(stored, keyring)
+    body = row.plaintext_payload or b""
     decoded = json.loads(body) if is_application_json(content_type or JSON_CONTENT_TYPE) else body
     event = PublishedEvent(event_type, decoded)
     event.tenant = tenant

@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 from fencepost.errors import InvalidInputError
 
-MAX_REASON_TEXT_LENGTH: Final = 300
+MAX_AUDIT_REASON_LENGTH: Final = 300
 _MAX_EMAIL_LENGTH: Final = 254
 _EMAIL_PATTERN: Final = re.compile(
     r"[\w!#$%&'*+/=?^`{|}~-]+(\.[\w!#$%&'*+/=?^`{|}~-]+)*@[a-z0-9-]+(\.[a-z0-9-]+)+", re.ASCII
@@ -21,7 +21,9 @@ _EMAIL_PATTERN: Final = re.compile(
 _UNSAFE_CHARACTER_PATTERN: Final = re.compile(
     "[\x00-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069\ud800-\udfff]"
 )
-_UNSAFE_EXCEPT_WHITESPACE: Final = re.compile(f"(?![\t\n\r]){_UNSAFE_CHARACTER_PATTERN.pattern}")
+_UNSAFE_NON_WHITESPACE_PATTERN: Final = re.compile(
+    f"(?![\t\n\r]){_UNSAFE_CHARACTER_PATTERN.pattern}"
+)
 _WHITESPACE_ESCAPES: Final = {"\t": r"\t", "\n": r"\n", "\r": r"\r"}
 _BIDI_CONTROLS: Final = frozenset("\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2068\u2069")
 """Unicode's bidirectional controls, which can make text display misleadingly."""
@@ -39,7 +41,9 @@ def escape_to_one_line(text: str) -> str:
 
 def escape_keeping_lines(text: str) -> str:
     """Like ``escape_to_one_line``, but keep tabs and line breaks."""
-    return text if text.isprintable() else _UNSAFE_EXCEPT_WHITESPACE.sub(_escape_character, text)
+    return (
+        text if text.isprintable() else _UNSAFE_NON_WHITESPACE_PATTERN.sub(_escape_character, text)
+    )
 
 
 def _escape_character(match: re.Match[str]) -> str:

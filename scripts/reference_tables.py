@@ -128,7 +128,7 @@ def codes() -> str:
 
 def dead_reasons() -> str:
     """Return the reasons for which a delivery is a dead letter."""
-    rows = ((f"`{reason}`", words) for reason, words in explanation._DLQ_REASONS.items())
+    rows = ((f"`{reason}`", words) for reason, words in explanation._DLQ_REASON_PHRASES.items())
     return table(("Reason", "Meaning"), rows)
 
 
@@ -167,7 +167,7 @@ def alert_events() -> str:
             _time(rule.opens_after),
             _time(rule.closes_after),
         )
-        for kind, rule in alerts.RULES.items()
+        for kind, rule in alerts.RULE_BY_ALERT_KIND.items()
     ]
     return table(("Event", "When", "Opens after", "Closes after"), rows)
 
@@ -230,7 +230,7 @@ def limits() -> str:
             "Overlap of two secrets": _time(signing.MAX_ROTATION_OVERLAP),
             "A certificate or key": _size(options.MAX_PEM_LENGTH),
             "OAuth2 parameters": credentials.MAX_OAUTH2_PARAMETERS,
-            "Attempts": options.MAX_ATTEMPTS,
+            "Attempts": options.MAX_ATTEMPTS_UPPER_BOUND,
             "Wait between attempts": _time(options.MAX_BACKOFF_SECONDS),
             "Requests in flight": options.MAX_IN_FLIGHT_REQUESTS,
             "Deadline": _time(options.MAX_ATTEMPT_DEADLINE_SECONDS),
@@ -246,21 +246,21 @@ def limits() -> str:
         },
         "Expression": {
             "Characters": saving.MAX_EXPRESSION_LENGTH,
-            "Processor time for one event": _time(sandbox.MAX_CPU_SECONDS),
+            "Processor time for one event": _time(sandbox.MAX_CPU_SECONDS_PER_JOB),
             "Memory, enforced on Linux": _size(sandbox.MAX_MEMORY_BYTES),
             "Transformed body": _size(sandbox.MAX_RESULT_BYTES),
         },
         "Tenant": {
             "Contacts": models.MAX_TENANT_CONTACTS,
             "Features": models.MAX_TENANT_FEATURES,
-            "Life of a portal link": _time(accounts.MAX_PORTAL_LINK_SECONDS),
+            "Life of a portal link": _time(accounts.MAX_PORTAL_LINK_TTL_SECONDS),
         },
         "Customer": {
             "Endpoints; then 409": setting("tenant_max_endpoints"),
             "Replays and backfills an hour; then 429": setting("tenant_replays_per_hour"),
             "Test events a minute; then 429": subscriptions.MAX_TEST_EVENTS_PER_MINUTE,
             "API tokens": own_tokens.MAX_TOKENS_PER_TENANT,
-            "Deadline": _time(spec.MAX_CUSTOMER_DEADLINE_SECONDS),
+            "Deadline": _time(spec.MAX_CUSTOMER_ATTEMPT_SECONDS),
             "Overlap of two secrets": _time(subscriptions.MAX_CUSTOMER_SECRET_OVERLAP),
         },
         "API": {
@@ -269,7 +269,7 @@ def limits() -> str:
             "Other bodies, apart from event types": _size(requests.MAX_BODY_BYTES),
             "Items on a page": shapes.MAX_LIMIT,
             "Values of one filter": filters.MAX_VALUES_PER_FILTER,
-            "Characters in a reason": text.MAX_REASON_TEXT_LENGTH,
+            "Characters in a reason": text.MAX_AUDIT_REASON_LENGTH,
             "Life of a token, if it has one": _time(timedelta(accounts.MAX_TOKEN_LIFETIME_DAYS)),
         },
         "Event type": {

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from fencepost.settings import Settings
-from fencepost.worker.worker import OUTCOME_WRITE_MARGIN_SECONDS
+from fencepost.worker.worker import OUTCOME_WRITE_GRACE_SECONDS
 
 UNITS = sorted((Path(__file__).parents[1] / "deploy/systemd").glob("*.service"))
 MOST_EXPOSED = "15"
@@ -67,4 +67,4 @@ def test_c18_a_worker_has_the_time_to_finish_what_it_has_sent() -> None:
     """By default; who lets requests take longer gives the unit more time, too."""
     (unit,) = [unit for unit in UNITS if "worker" in unit.name]
     (given,) = re.findall(r"^TimeoutStopSec=(\d+)$", unit.read_text(), re.MULTILINE)
-    assert int(given) > Settings.load({}).deadline_seconds + 2 * OUTCOME_WRITE_MARGIN_SECONDS
+    assert int(given) > Settings.load({}).deadline_seconds + 2 * OUTCOME_WRITE_GRACE_SECONDS

@@ -31,7 +31,7 @@ def main(arguments: list[str] | None = None) -> int:
     install_stop_handlers(stop)
     try:
         settings = Settings.load(require=("keys", "endpoint_keys"), program="worker")
-        logs.set_format(settings.log_format)
+        logs.set_log_format(settings.log_format)
         logs.log_settings_warnings(settings.warnings)
         with ensure_database_running(settings) as connected_settings:
             return Worker(connected_settings, name=options.name).run(stop)

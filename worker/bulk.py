@@ -20,7 +20,7 @@ from fencepost.models import BulkAction
 from fencepost.store.connections import set_statement_timeout, set_timeout_and_async_commit
 from fencepost.store.sending import bulk
 from fencepost.worker.claim import ReplayThrottle
-from fencepost.worker.loop import RECONNECT_ERRORS, StepConnection
+from fencepost.worker.loop import ERRORS_NEEDING_RECONNECT, ReconnectingDbConnection
 
 log = logging.getLogger(__name__)
 
@@ -30,7 +30,7 @@ IDLE_POLL_SECONDS: Final = 1.0
 STATEMENT_TIMEOUT: Final = timedelta(minutes=2)
 """A long statement timeout, because a list filter that matches few rows can force a full scan."""
 
-OUTCOME_COUNT_INTERVAL_SECONDS = 0.5
+REPLAY_RECOUNT_INTERVAL_SECONDS = 0.5
 """How often the outcomes of requeued deliveries are counted."""
 
 PAUSE_TO_BATCH_TIME_RATIO = 0.2
@@ -48,7 +48,7 @@ def run_next_batch(
     try:
         with conn.transaction():
             return run_batch(conn, action)
-    except (psycopg.OperationalError, *RECONNECT_ERRORS):
+    except (psycopg.OperationalError, *ERRORS_NEEDING_RECONNECT):
         raise  # a transient error does not fail the bulk action: the batch is retried later
     except (FencepostError, psycopg.Error) as error:
         failure = " ".join(str(error).split())[:300]
@@ -62,7 +62,7 @@ class BulkReplayStep:
 
     def __init__(
         self,
-        db: StepConnection,
+        db: ReconnectingDbConnection,
         *,
         worker_id: str,
         throttle: ReplayThrottle,
@@ -78,13 +78,13 @@ class BulkReplayStep:
 
     def __call__(self) -> float:
         """Run one batch and return the seconds until the next."""
-        with self._db.use() as conn:
+        with self._db.borrow() as conn:
             work = bulk.read_pending_replay_work(conn)
             if (
                 work.has_outcomes
-                and self._clock() - self._counted_at >= OUTCOME_COUNT_INTERVAL_SECONDS
+                and self._clock() - self._counted_at >= REPLAY_RECOUNT_INTERVAL_SECONDS
             ):
-                self._update_replay_counters(conn)
+                self._recount_and_pause_failing(conn)
             if work.due_in is None:
                 self._throttle.stop_throttling()
                 return IDLE_POLL_SECONDS
@@ -96,7 +96,7 @@ class BulkReplayStep:
                 before = bulk.lock_due_replay(conn)
                 if before is None:  # another worker is running this batch
                     return IDLE_POLL_SECONDS
-                after = run_next_batch(conn, before, bulk.requeue_batch)
+                after = run_next_batch(conn, before, bulk.run_replay_batch)
         if after.state == "RUNNING" and after.rate_per_second is None:
             self._throttle.start_throttling()
         else:
@@ -111,7 +111,7 @@ class BulkReplayStep:
             return PAUSE_TO_BATCH_TIME_RATIO * (self._clock() - began)
         return 0.0
 
-    def _update_replay_counters(self, conn: Connection[Any]) -> None:
+    def _recount_and_pause_failing(self, conn: Connection[Any]) -> None:
         """Count outcomes, and pause replays whose receivers are still failing."""
         self._counted_at = self._clock()
         with conn.transaction():
@@ -124,12 +124,12 @@ class BulkReplayStep:
 class BulkDiscardStep:
     """Runs bulk discards, a batch at a time."""
 
-    def __init__(self, db: StepConnection) -> None:
+    def __init__(self, db: ReconnectingDbConnection) -> None:
         self._db = db
 
     def __call__(self) -> float:
         """Run one batch and return the seconds until the next."""
-        with self._db.use() as conn:
+        with self._db.borrow() as conn:
             if not bulk.is_any_discard_running(conn):
                 return IDLE_POLL_SECONDS
             with conn.transaction():

@@ -19,22 +19,22 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.store.sending.fanout import FanOutResult, LeaseAllowance
+from fencepost.store.sending.fanout import FanOutLeaseLimits, FanOutResult
 from fencepost.store.sending.leases import (
-    FIRST_CLAIM_CURSOR,
-    BacklogEnd,
+    INITIAL_CLAIM_CURSOR,
     ClaimCursor,
     ClaimedDelivery,
     ClaimResult,
+    FirstLivePosition,
     FreeCapacity,
     claim_due_deliveries,
-    find_backlog_ends,
+    find_first_live_positions,
 )
-from fencepost.worker.in_flight import InFlight
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.in_flight import HeldLeaseRegistry
+from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.start import DeliveryStarter
 
-WAIT_PER_EMPTY_CLAIM_SECONDS = 0.4
+BACKOFF_PER_EMPTY_CLAIM_SECONDS = 0.4
 MAX_CLAIM_INTERVAL_SECONDS = 2.0
 """After a scan of all subscriptions finds nothing, the wait grows with the scan's number of claims.
 
@@ -50,7 +50,7 @@ MIN_CLAIM_INTERVAL_SECONDS = 0.02
 
 MAX_DELIVERIES_PER_CLAIM = 400
 
-FAN_OUT_LOCK_WAIT_SECONDS = 0.1
+CLAIM_LOCK_TIMEOUT_SECONDS = 0.1
 """How long the fan-out waits for a claim to end before it goes on without leasing."""
 
 MIN_SUBSCRIPTIONS_PER_CLAIM = 16
@@ -63,7 +63,7 @@ BACKLOG_SEARCH_INTERVAL_SECONDS = 0.25
 
 BACKLOGS_PER_SEARCH = 100
 
-BACKLOG_AFTER_OUTAGE_SECONDS = 10.0
+MIN_OUTAGE_FOR_BACKLOG_SECONDS = 10.0
 """A worker that could not claim for this long treats what has piled up as a backlog."""
 
 THROTTLED_REPLAYS_PER_CLAIM: Final = 50
@@ -79,7 +79,7 @@ REPLAY_THROTTLE_TTL_SECONDS: Final = 5.0
 _NO_CAPACITY: Final = FreeCapacity(slots=0, share=0)
 
 
-def subscriptions_for_next_claim(claims: ClaimResult) -> int:
+def next_claim_subscription_limit(claims: ClaimResult) -> int:
     """Return how many subscriptions the next claim visits: twice what filled the slots just now."""
     if claims.needed is None:
         return SUBSCRIPTIONS_PER_CLAIM
@@ -95,7 +95,7 @@ def _is_any_capacity_exhausted(capacity: FreeCapacity) -> bool:
     )
 
 
-class BacklogTracker:
+class SubscriptionBacklogTracker:
     """Tracks the subscriptions that are behind, and where their live deliveries begin.
 
     A backlog consists of retries, released deliveries, and events published before the subscription
@@ -104,8 +104,8 @@ class BacklogTracker:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._backlog_ends: dict[UUID, BacklogEnd] = {}
-        self._found_backlog_ends: dict[UUID, BacklogEnd] = {}
+        self._backlog_ends: dict[UUID, FirstLivePosition] = {}
+        self._found_backlog_ends: dict[UUID, FirstLivePosition] = {}
         self._claiming_since: datetime | None = None
         self._could_claim_at = -math.inf
         self._next_search_at = -math.inf
@@ -113,7 +113,7 @@ class BacklogTracker:
     def record_worker_can_claim(self) -> None:
         """Record that the worker is able to claim, even if it has no free slot right now."""
         now = self._clock()
-        if now - self._could_claim_at > BACKLOG_AFTER_OUTAGE_SECONDS:
+        if now - self._could_claim_at > MIN_OUTAGE_FOR_BACKLOG_SECONDS:
             self._claiming_since = None
             self._found_backlog_ends = {}
         self._could_claim_at = now
@@ -123,15 +123,17 @@ class BacklogTracker:
         self.record_worker_can_claim()
         self._claiming_since = self._claiming_since or claims.now
         for id_ in claims.behind:
-            self._backlog_ends.setdefault(id_, BacklogEnd())
+            self._backlog_ends.setdefault(id_, FirstLivePosition())
 
-    def find_where_backlogs_end(self, conn: Connection[Any]) -> Mapping[UUID, BacklogEnd]:
+    def find_live_delivery_starts(self, conn: Connection[Any]) -> Mapping[UUID, FirstLivePosition]:
         """Return where each backlogged subscription's live deliveries start, searching if due."""
         if self._backlog_ends and self._claiming_since and self._clock() >= self._next_search_at:
             # Search the first subscriptions and move them to the end, so that each gets its turn.
             ids = list(islice(self._backlog_ends, BACKLOGS_PER_SEARCH))
             starts = {id_: self._backlog_ends.pop(id_) for id_ in ids}
-            self._backlog_ends |= find_backlog_ends(conn, starts, since=self._claiming_since)
+            self._backlog_ends |= find_first_live_positions(
+                conn, starts, since=self._claiming_since
+            )
             self._found_backlog_ends = {
                 id_: backlog_end
                 for id_, backlog_end in self._backlog_ends.items()
@@ -153,11 +155,11 @@ class ClaimStep:
 
     def __init__(
         self,
-        db: StepConnection,
+        db: ReconnectingDbConnection,
         *,
         worker_id: str,
         lease: timedelta,
-        in_flight: InFlight,
+        in_flight: HeldLeaseRegistry,
         starter: DeliveryStarter,
         throttle: ReplayThrottle,
         may_claim: Callable[[], bool],
@@ -175,8 +177,8 @@ class ClaimStep:
         self._may_claim = may_claim
         self._clock = clock
         self._rng = rng
-        self._backlogs = BacklogTracker(clock)
-        self._cursor: ClaimCursor = FIRST_CLAIM_CURSOR
+        self._backlogs = SubscriptionBacklogTracker(clock)
+        self._cursor: ClaimCursor = INITIAL_CLAIM_CURSOR
         self._is_new_pass = True
         self._has_tenants = False
         self._pass_is_idle = True
@@ -201,37 +203,37 @@ class ClaimStep:
             self._starter.resume_waiting_deliveries(self._db)
             if not self._may_claim():
                 return NO_FREE_SLOT_WAIT_SECONDS
-            with self._db.use() as conn:
-                live = self._backlogs.find_where_backlogs_end(conn)
-                with self._hold_claim_lock():
+            with self._db.borrow() as conn:
+                live = self._backlogs.find_live_delivery_starts(conn)
+                with self._acquire_claim_lock_fairly():
                     leased, wait = self._claim_deliveries(conn, live)
                 if leased:
                     self._starter.start_deliveries(conn, leased)
             return wait
 
     def fan_out_and_lease(
-        self, conn: Connection[Any], fan_out: Callable[[LeaseAllowance], FanOutResult]
+        self, conn: Connection[Any], fan_out: Callable[[FanOutLeaseLimits], FanOutResult]
     ) -> FanOutResult:
         """Run a fan-out that also leases deliveries for the free slots, and send those."""
         with self._fan_out_lock:
-            with self._hold_claim_lock(FAN_OUT_LOCK_WAIT_SECONDS) as has_lock:
+            with self._acquire_claim_lock_fairly(CLAIM_LOCK_TIMEOUT_SECONDS) as has_lock:
                 capacity = self._capacity_for_fan_out() if has_lock else _NO_CAPACITY
-                result = fan_out(LeaseAllowance(capacity, self._lease, self._environment))
+                result = fan_out(FanOutLeaseLimits(capacity, self._lease, self._environment))
                 if not result.claimed:
                     return result
                 # Register the fan-out's leases as if a claim had taken them. If a limit left other
                 # deliveries unleased, the next real claim records which limit it was.
                 claims = ClaimResult(
-                    tuple(result.claimed), result.now, 0, FIRST_CLAIM_CURSOR, {}, None, None
+                    tuple(result.claimed), result.now, 0, INITIAL_CLAIM_CURSOR, {}, None, None
                 )
                 leased = self._in_flight.register_claim(
-                    claims, until=self._starter.renew_leases_until
+                    claims, until=self._starter.lease_renewal_deadline
                 )
             self._starter.start_deliveries(conn, leased, result)
             return result
 
     @contextmanager
-    def _hold_claim_lock(self, timeout: float = -1) -> Iterator[bool]:
+    def _acquire_claim_lock_fairly(self, timeout: float = -1) -> Iterator[bool]:
         # Queue on a second lock first, because Python's locks are not fair: a busy thread could
         # otherwise retake the claim lock forever and starve the other thread.
         with self._fairness_lock:
@@ -255,11 +257,11 @@ class ClaimStep:
         # Cap the slots that the fan-out may fill, because its SQL limits neither all tenants
         # together nor the subscriptions without a tenant.
         if self._has_tenants:
-            slots = min(slots, self._in_flight.free_slots_without_tenant)
+            slots = min(slots, self._in_flight.tenantless_free_slot_count)
         return replace(capacity, slots=slots)
 
     @property
-    def expects_work(self) -> bool:
+    def has_recent_or_upcoming_work(self) -> bool:
         """Whether the last scan of all subscriptions found work, or a delivery is due soon."""
         is_due_soon = self._due_at - self._clock() <= MAX_CLAIM_INTERVAL_SECONDS
         return is_due_soon or self._is_rate_limited or not self._pass_is_idle
@@ -271,7 +273,7 @@ class ClaimStep:
         return is_eager or not self._has_claimed_everything
 
     def _claim_deliveries(
-        self, conn: Connection[Any], backlog_ends: Mapping[UUID, BacklogEnd]
+        self, conn: Connection[Any], backlog_ends: Mapping[UUID, FirstLivePosition]
     ) -> tuple[Sequence[ClaimedDelivery], float]:
         """Run one claim. Return the leased deliveries and the seconds until the next claim."""
         limit = self._throttle.next_claim_limit()
@@ -286,7 +288,7 @@ class ClaimStep:
         # and its cursor keeps its position among them.
         is_stuck = self._has_tenants and capacity.common_room == 0
         if self._is_new_pass:
-            self._begin_subscription_scan(is_stuck=is_stuck)
+            self._reset_subscription_scan(is_stuck=is_stuck)
         self._pass_hit_limit |= is_stuck
         is_among_tenants = not isinstance(self._cursor, UUID)
         is_searching = self._claims_in_pass > 0 and self._pass_is_idle
@@ -307,7 +309,7 @@ class ClaimStep:
         self._backlogs.record_claim_result(claims)
         self._cursor = claims.cursor
         self._has_tenants = claims.has_tenants
-        self._is_new_pass = claims.cursor == FIRST_CLAIM_CURSOR or (
+        self._is_new_pass = claims.cursor == INITIAL_CLAIM_CURSOR or (
             is_stuck and isinstance(claims.cursor, UUID)
         )
         self._claims_in_pass += 1
@@ -315,33 +317,35 @@ class ClaimStep:
         if claims.kept_back or (claims.claimed and self._in_flight.has_recently_hit_limit):
             # For a while, claim again after every finished request. A claim could wrongly look
             # idle: it does not report a shared limit whose row another worker has locked.
-            self._claim_eagerly_until = self._clock() + WAIT_PER_EMPTY_CLAIM_SECONDS
-        self._visit_limits[is_among_tenants] = subscriptions_for_next_claim(claims)
+            self._claim_eagerly_until = self._clock() + BACKOFF_PER_EMPTY_CLAIM_SECONDS
+        self._visit_limits[is_among_tenants] = next_claim_subscription_limit(claims)
         if claims.due_in is not None:
             self._due_at = min(self._due_at, self._clock() + claims.due_in)
         if not claims.claimed:
             return (), self._seconds_after_empty_claim(claims, capacity)
         self._pass_is_idle = False
-        leased = self._in_flight.register_claim_and_limits(
-            claims, until=self._starter.renew_leases_until
+        leased = self._in_flight.register_claim_and_limit_hits(
+            claims, until=self._starter.lease_renewal_deadline
         )
         return leased, self._seconds_to_next_claim(claims, 0)
 
-    def _begin_subscription_scan(self, *, is_stuck: bool) -> None:
+    def _reset_subscription_scan(self, *, is_stuck: bool) -> None:
         """Reset the state that describes one pass over all subscriptions and tenants."""
         self._claims_in_pass = 0
         self._due_at = math.inf
         self._pass_hit_limit = False
         self._is_rate_limited = False
-        self._pass_is_idle = self._cursor == FIRST_CLAIM_CURSOR or is_stuck
+        self._pass_is_idle = self._cursor == INITIAL_CLAIM_CURSOR or is_stuck
 
     def _seconds_after_empty_claim(self, claims: ClaimResult, capacity: FreeCapacity) -> float:
         """Return the seconds until the next claim. Idle only if no subscription had work."""
         was_pass_empty = self._is_new_pass and self._pass_is_idle
         self._pass_hit_limit |= bool(claims.kept_back) or _is_any_capacity_exhausted(capacity)
         self._has_claimed_everything = was_pass_empty and not self._pass_hit_limit
-        self._in_flight.register_claim_and_limits(claims, until=0)
-        idle = min(MAX_CLAIM_INTERVAL_SECONDS, self._claims_in_pass * WAIT_PER_EMPTY_CLAIM_SECONDS)
+        self._in_flight.register_claim_and_limit_hits(claims, until=0)
+        idle = min(
+            MAX_CLAIM_INTERVAL_SECONDS, self._claims_in_pass * BACKOFF_PER_EMPTY_CLAIM_SECONDS
+        )
         default_wait = idle if was_pass_empty else 0
         return self._seconds_to_next_claim(claims, default_wait)
 

@@ -22,7 +22,7 @@ from fencepost.expressions.lanes import EvaluationScheduler, QueuedJob
 from fencepost.expressions.sandbox import (
     EvaluationFailed,
     EvaluationPostponed,
-    FilterRejected,
+    FilterNotMatched,
     TransformedBody,
 )
 from fencepost.models import ErrorClass
@@ -30,23 +30,23 @@ from fencepost.store.sending import bodies
 from fencepost.store.sending.leases import read_endpoints
 from fencepost.store.sending.refused_rows import is_transient_error
 from fencepost.store.sending.settlements import LeaseOutcome
-from fencepost.worker.in_flight import InFlight
-from fencepost.worker.loop import RECONNECT_ERRORS, StepConnection
+from fencepost.worker.in_flight import HeldLeaseRegistry
+from fencepost.worker.loop import ERRORS_NEEDING_RECONNECT, ReconnectingDbConnection
 from fencepost.worker.prepare import (
     EXPRESSION_POSTPONED_REASON,
     PreparedDelivery,
     filtered_out_settlement,
-    lock_timeout_settlement,
+    release_after_lock_timeout,
     release_settlement,
     unsendable_settlement,
 )
 
 log = logging.getLogger(__name__)
 
-RECHECK_SUBSCRIPTION_AFTER_SECONDS: Final = 0.1
+SUBSCRIPTION_STALE_SECONDS: Final = 0.1
 """After waiting this long for expressions, a delivery is released if its subscription changed."""
 
-REDUCE_CONCURRENCY_AFTER_SECONDS: Final = 1.0
+SLOW_EVALUATION_SECONDS: Final = 1.0
 """If a delivery waits this long for its expressions, its subscription's concurrency is halved."""
 
 MAX_QUEUE_WAIT_SECONDS: Final = 30.0
@@ -86,7 +86,7 @@ class ExpressionQueue:
         lanes: EvaluationScheduler,
         *,
         keyring: Keyring,
-        in_flight: InFlight,
+        in_flight: HeldLeaseRegistry,
         wake: Callable[[bool], None],
         on_done: Callable[[], None],
         clock: Callable[[], float],
@@ -129,7 +129,7 @@ class ExpressionQueue:
         now = self._clock()
         held = [_WaitingDelivery(one, now) for one in batch if one.jobs]
         for one in held:
-            self._in_flight.extend_lease_renewal(
+            self._in_flight.keep_renewing_lease_until(
                 one.prepared.claimed.lease, until=now + 4 * MAX_QUEUE_WAIT_SECONDS
             )
         with self._lock:
@@ -143,7 +143,7 @@ class ExpressionQueue:
     def release_all_deliveries(self) -> list[LeaseOutcome]:
         """Release all queued deliveries, because the worker is stopping."""
         with self._lock:
-            self._lanes.withdraw_waiting_tasks(self._waiting_by_job)
+            self._lanes.withdraw_queued_jobs(self._waiting_by_job)
             remaining = [*self._results, *(held.prepared for held in self._waiting_by_job.values())]
             self._waiting_by_job = {}
             self._results = []
@@ -155,7 +155,7 @@ class ExpressionQueue:
                 settlements.append(entry)
         return settlements
 
-    def evaluate_next_batch(self, db: StepConnection, *, is_slow: bool) -> float:
+    def evaluate_next_batch(self, db: ReconnectingDbConnection, *, is_slow: bool) -> float:
         """Evaluate a lane's next batch of expressions, and return the seconds until the next."""
         tasks = [
             *self._jobs_with_locked_rows[is_slow],
@@ -174,7 +174,7 @@ class ExpressionQueue:
                     if self._waiting_by_job.pop(task, None)
                 )
             self._on_done()
-        if self._lanes.has_tasks(is_slow=is_slow):
+        if self._lanes.has_queued_jobs(is_slow=is_slow):
             return 0
         return (
             LOCKED_ROW_RETRY_SECONDS if self._jobs_with_locked_rows[is_slow] else IDLE_POLL_SECONDS
@@ -187,7 +187,7 @@ class ExpressionQueue:
 
     def _wake_evaluator_threads(self) -> None:
         for is_slow in (False, True):
-            if self._lanes.has_tasks(is_slow=is_slow):
+            if self._lanes.has_queued_jobs(is_slow=is_slow):
                 self._wake(is_slow)
 
     def _queue_transforms_after_filters(
@@ -198,7 +198,7 @@ class ExpressionQueue:
         for task in tasks:
             if (held := self._waiting_by_job.get(task)) is None:
                 continue
-            if held.prepared.jobs and _settlement_if_not_sent(task, held) is None:
+            if held.prepared.jobs and _outcome_if_expression_blocks(task, held) is None:
                 self._submit_next_expressions([self._waiting_by_job.pop(task)])
             else:
                 finished[task] = held
@@ -206,7 +206,7 @@ class ExpressionQueue:
 
     def _postpone_overdue_jobs(self) -> dict[QueuedJob, _WaitingDelivery]:
         cutoff = self._clock() - MAX_QUEUE_WAIT_SECONDS
-        tasks = self._lanes.withdraw_waiting_tasks(
+        tasks = self._lanes.withdraw_queued_jobs(
             [t for t, held in self._waiting_by_job.items() if held.since < cutoff]
         )
         for task in tasks:
@@ -216,7 +216,7 @@ class ExpressionQueue:
         return {task: self._waiting_by_job[task] for task in tasks}
 
     def _outcomes_of_finished_jobs(
-        self, db: StepConnection, finished: dict[QueuedJob, _WaitingDelivery]
+        self, db: ReconnectingDbConnection, finished: dict[QueuedJob, _WaitingDelivery]
     ) -> dict[QueuedJob, PreparedDelivery | LeaseOutcome]:
         """Return each task's sendable delivery or its settlement. Omit tasks with a locked row."""
         now = self._clock()
@@ -226,33 +226,33 @@ class ExpressionQueue:
             if isinstance(task.result, TransformedBody)
         }
         outcomes = {
-            task: _settlement_if_not_sent(task, held) or held.prepared
+            task: _outcome_if_expression_blocks(task, held) or held.prepared
             for task, held in finished.items()
             if task not in transformed
         }
         for held in finished.values():
-            if now - held.since > REDUCE_CONCURRENCY_AFTER_SECONDS:
+            if now - held.since > SLOW_EVALUATION_SECONDS:
                 claimed = held.prepared.claimed
                 self._in_flight.reduce_concurrency(claimed.subscription_id, tenant=claimed.tenant)
         stale = {
             t: held.prepared
             for t, held in finished.items()
-            if now - held.since > RECHECK_SUBSCRIPTION_AFTER_SECONDS
+            if now - held.since > SUBSCRIPTION_STALE_SECONDS
         }
         if stale or transformed:
-            outcomes |= self._check_edits_and_store_bodies(db, finished, stale, transformed)
+            outcomes |= self._release_edited_and_save_bodies(db, finished, stale, transformed)
         return outcomes
 
-    def _check_edits_and_store_bodies(
+    def _release_edited_and_save_bodies(
         self,
-        db: StepConnection,
+        db: ReconnectingDbConnection,
         finished: dict[QueuedJob, _WaitingDelivery],
         stale: dict[QueuedJob, PreparedDelivery],
         transformed: dict[QueuedJob, _WaitingDelivery],
     ) -> dict[QueuedJob, PreparedDelivery | LeaseOutcome]:
         """Release the deliveries whose subscription has changed, and store transformed bodies."""
         try:
-            with db.use() as conn:
+            with db.borrow() as conn:
                 changed = _releases_for_edited_subscriptions(conn, stale) if stale else {}
                 transformed = {
                     task: waiting for task, waiting in transformed.items() if task not in changed
@@ -292,20 +292,20 @@ class ExpressionQueue:
 
 def _release_after_store_error(delivery: PreparedDelivery, error: Exception) -> LeaseOutcome:
     """Return the release for a body that could not be stored, with a delay to suit the error."""
-    if isinstance(error, (DatabaseUnavailableError, *RECONNECT_ERRORS)):
+    if isinstance(error, (DatabaseUnavailableError, *ERRORS_NEEDING_RECONNECT)):
         return release_settlement(
             delivery.claimed, "unstored", "the database went away", timedelta(seconds=1)
         )
     if isinstance(error, psycopg.Error) and is_transient_error(error):
-        return lock_timeout_settlement(delivery.claimed)
+        return release_after_lock_timeout(delivery.claimed)
     return release_settlement(delivery.claimed, "unstored", "its body could not be stored")
 
 
-def _settlement_if_not_sent(task: QueuedJob, held: _WaitingDelivery) -> LeaseOutcome | None:
+def _outcome_if_expression_blocks(task: QueuedJob, held: _WaitingDelivery) -> LeaseOutcome | None:
     """Return a settlement if the expression rejected the delivery, failed or was postponed."""
     claimed = held.prepared.claimed
     match task.result:
-        case FilterRejected(condition):
+        case FilterNotMatched(condition):
             return filtered_out_settlement(claimed, condition)
         case EvaluationFailed(message):
             return unsendable_settlement(

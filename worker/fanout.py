@@ -16,25 +16,25 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.events import idempotency_fingerprint
 from fencepost.expressions.lanes import EvaluationScheduler
-from fencepost.expressions.sandbox import EvaluationJob, FilterRejected, InputEvent
-from fencepost.expressions.source import any_reads_event_refs, find_fields_used
+from fencepost.expressions.sandbox import EvaluationJob, FilterNotMatched, InputEvent
+from fencepost.expressions.source import any_expression_reads_refs, find_fields_used
 from fencepost.store.connections import is_through_pooler
-from fencepost.store.history.events import RefHashKey, RefsIndex, get_or_create_ref_hash_key
+from fencepost.store.history.events import RefHashKey, RefsIndexUpdate, get_or_create_ref_hash_key
 from fencepost.store.sending import fanout, refused_rows
 from fencepost.store.sending.fanout import (
+    FanOutLeaseLimits,
     FanOutResult,
     FilteredOutEvent,
-    LeaseAllowance,
     NewlySealedPayload,
-    OutboxPoll,
+    OutboxPollResult,
     OutboxRow,
 )
 from fencepost.worker import hooks
-from fencepost.worker.loop import RECONNECT_ERRORS, StepConnection
+from fencepost.worker.loop import ERRORS_NEEDING_RECONNECT, ReconnectingDbConnection
 
 log = logging.getLogger(__name__)
 
-MAX_BATCH_SIZE = 400
+MAX_EVENTS_PER_BATCH = 400
 MAX_DELIVERIES_PER_BATCH = 20_000
 BUSY_POLL_SECONDS = 0.02
 """Polling interval while busy, so that events are fanned out in batches."""
@@ -51,10 +51,10 @@ IGNORE_NOTIFY_SECONDS = 2.0
 MISSING_KEY_POLL_SECONDS = 0.5
 """Polling interval while waiting for AWS KMS. Workers that have the key fan out in the meantime."""
 
-NO_NOTIFY_POLL_SECONDS = 0.12
+POLL_WITHOUT_LISTEN_SECONDS = 0.12
 """How often an empty outbox is polled while notifications do not work."""
 
-FALLBACK_POLL_SECONDS = 1.0
+POLL_WHILE_LISTENING_SECONDS = 1.0
 """How often an empty outbox is polled while notifications work, in case a notification is lost."""
 
 LONG_IDLE_POLL_SECONDS: Final = 2.0
@@ -70,11 +70,11 @@ NOTIFY_TEST_INTERVAL_SECONDS = 30.0
 """How often the listener sends itself a test notification."""
 
 
-_BatchWriter = Callable[[LeaseAllowance], FanOutResult]
+_WriteBatchFunction = Callable[[FanOutLeaseLimits], FanOutResult]
 
 
-def _write_without_leasing(_: Connection[Any], write: _BatchWriter) -> FanOutResult:
-    return write(LeaseAllowance(fanout.NO_LEASE_ALLOWANCE.room))
+def _write_without_leasing(_: Connection[Any], write: _WriteBatchFunction) -> FanOutResult:
+    return write(FanOutLeaseLimits(fanout.FAN_OUT_WITHOUT_LEASING.room))
 
 
 class FanOut:
@@ -91,13 +91,15 @@ class FanOut:
 
     def __init__(
         self,
-        db: StepConnection,
+        db: ReconnectingDbConnection,
         *,
         keyring: Keyring,
         worker_id: str,
         on_new: Callable[[], None],
         idle_wait: OutboxPollScheduler,
-        direct: Callable[[Connection[Any], _BatchWriter], FanOutResult] = _write_without_leasing,
+        direct: Callable[
+            [Connection[Any], _WriteBatchFunction], FanOutResult
+        ] = _write_without_leasing,
         lanes: EvaluationScheduler | None = None,
         on_unchecked: Callable[[], None] = lambda: None,
     ) -> None:
@@ -109,7 +111,7 @@ class FanOut:
         self._write_and_lease = direct
         self._lanes = lanes or EvaluationScheduler()
         self._on_unchecked = on_unchecked
-        self._last_poll: OutboxPoll | None = None
+        self._last_poll: OutboxPollResult | None = None
         self._hash_key: RefHashKey | None = None
         # True if the last batch made too many deliveries for the fan-out to lease any itself.
         self._has_many_deliveries = False
@@ -118,10 +120,10 @@ class FanOut:
 
     def __call__(self) -> float:
         """Fan out one batch and return the seconds until the next."""
-        with self._db.use() as conn:
+        with self._db.borrow() as conn:
             if self._db.opened != self._connection_count:
                 # After a reconnect, ask producers for NOTIFY again: a crash loses that request.
-                self._idle_wait.forget_notify_request()
+                self._idle_wait.mark_notify_request_stale()
                 self._connection_count = self._db.opened
                 self._last_poll = None
             # After a notification, reuse the last poll of the outbox instead of polling again. A
@@ -140,21 +142,21 @@ class FanOut:
                 # Wake the claim step, which resumes any deliveries that were already leased.
                 self._on_new()
                 is_server_error = refused_rows.is_server_or_network_error(conn, error)
-                if is_server_error or isinstance(error, RECONNECT_ERRORS):
+                if is_server_error or isinstance(error, ERRORS_NEEDING_RECONNECT):
                     raise
                 log.warning("outbox.batch_failed error=%r", refused_rows.first_line_of_error(error))
             return self._fan_out_isolating_bad_rows(conn)
 
-    def _fan_out_in_one_write(self, conn: Connection[Any], poll: OutboxPoll) -> float | None:
+    def _fan_out_in_one_write(self, conn: Connection[Any], poll: OutboxPollResult) -> float | None:
         """Fan out a batch in one write, and return the wait. Return None if it must be split."""
         rows, empties_outbox = self._read_outbox_batch(conn, lock=False)
         if any(row.was_refused for row in rows):
             return None
         if not rows:
-            return self._finish_batch(conn, poll, rows, empties_outbox=empties_outbox)
+            return self._seconds_until_next_batch(conn, poll, rows, empties_outbox=empties_outbox)
         write = self._prepare_batch_writer(conn, rows)
         result = (
-            write(fanout.NO_LEASE_ALLOWANCE)
+            write(fanout.FAN_OUT_WITHOUT_LEASING)
             if self._has_many_deliveries
             else self._write_and_lease(conn, write)
         )
@@ -168,12 +170,12 @@ class FanOut:
                 return self._fan_out_in_one_write(conn, poll)
             case "done":
                 self._has_many_deliveries &= (
-                    result.deliveries > fanout.TENANT_DELIVERIES_PER_BATCH or not empties_outbox
+                    result.deliveries > fanout.MAX_BATCH_DELIVERIES_PER_TENANT or not empties_outbox
                 )
         if result.deliveries > len(result.claimed):
             self._on_new()
         poll = self._last_poll = replace(poll, last_silent=result.last_silent)
-        return self._finish_batch(conn, poll, rows, empties_outbox=empties_outbox)
+        return self._seconds_until_next_batch(conn, poll, rows, empties_outbox=empties_outbox)
 
     def _fan_out_isolating_bad_rows(self, conn: Connection[Any]) -> float:
         """Fan out a batch in a transaction, skipping locked events and those that fail."""
@@ -185,7 +187,7 @@ class FanOut:
             retried = [row.event_id for row in part if row.was_refused]
             refused_rows.clear_refusals_of_rows(conn, "fan-out", retried)
             writer = self._prepare_batch_writer(conn, part)
-            return [writer(fanout.NO_LEASE_ALLOWANCE)]
+            return [writer(fanout.FAN_OUT_WITHOUT_LEASING)]
 
         # Poll again, in case a producer has skipped its NOTIFY since the last poll.
         poll = self._last_poll = fanout.poll_outbox(conn)
@@ -193,19 +195,19 @@ class FanOut:
             if not fanout.try_lock_fan_out(conn):
                 return self._idle_wait.defer_to_lock_holder()
             rows, empties_outbox = self._read_outbox_batch(conn, lock=True)
-            refused_rows.limit_lock_waits(conn)
+            refused_rows.set_short_lock_timeout(conn)
             parts, errors = refused_rows.write_batch_bisecting(conn, rows, write_part)
             refused_rows.record_refused_rows(
                 conn, "fan-out", {row.event_id: error for row, error in errors}
             )
         if any(part.deliveries for part in parts):
             self._on_new()
-        return self._finish_batch(conn, poll, rows, empties_outbox=empties_outbox)
+        return self._seconds_until_next_batch(conn, poll, rows, empties_outbox=empties_outbox)
 
-    def _finish_batch(
+    def _seconds_until_next_batch(
         self,
         conn: Connection[Any],
-        poll: OutboxPoll,
+        poll: OutboxPollResult,
         rows: Sequence[OutboxRow],
         *,
         empties_outbox: bool,
@@ -221,14 +223,14 @@ class FanOut:
     ) -> tuple[Sequence[OutboxRow], bool]:
         """Return the next batch of outbox rows, and whether it empties the outbox."""
         candidates = fanout.read_outbox(
-            conn, MAX_BATCH_SIZE, max_bytes=fanout.MAX_INLINE_PAYLOAD_BYTES, lock=lock
+            conn, MAX_EVENTS_PER_BATCH, max_bytes=fanout.MAX_PREFETCHED_PAYLOAD_BYTES, lock=lock
         )
-        if len(candidates) == MAX_BATCH_SIZE:
-            candidates, self._last_tenant = fanout.add_other_tenants_rows(
+        if len(candidates) == MAX_EVENTS_PER_BATCH:
+            candidates, self._last_tenant = fanout.add_rows_of_next_tenants(
                 conn,
                 candidates,
                 after=self._last_tenant,
-                max_bytes=fanout.MAX_INLINE_PAYLOAD_BYTES,
+                max_bytes=fanout.MAX_PREFETCHED_PAYLOAD_BYTES,
                 lock=lock,
             )
         rows: Sequence[OutboxRow] = candidates
@@ -239,19 +241,19 @@ class FanOut:
                     conn, candidates, max_deliveries=MAX_DELIVERIES_PER_BATCH
                 ),
             )
-        empties_outbox = len(rows) == len(candidates) < MAX_BATCH_SIZE
+        empties_outbox = len(rows) == len(candidates) < MAX_EVENTS_PER_BATCH
         return rows, empties_outbox
 
     def _prepare_batch_writer(
         self, conn: Connection[Any], rows: Sequence[OutboxRow]
-    ) -> _BatchWriter:
+    ) -> _WriteBatchFunction:
         """Encrypt payloads, hash references and apply filters. Return a function for the write."""
         sealed = [self._seal_payload(row) for row in rows]
-        refs = self._build_reference_index(conn, rows)
+        refs = self._index_event_references(conn, rows)
         filterable_rows = [row for row in rows if row.may_be_filtered and not row.is_for_one]
         filtered = self._find_filtered_out_events(conn, filterable_rows) if filterable_rows else []
 
-        def write_batch(leasing: LeaseAllowance) -> FanOutResult:
+        def write_batch(leasing: FanOutLeaseLimits) -> FanOutResult:
             result = fanout.fan_out(
                 conn,
                 sealed,
@@ -267,14 +269,14 @@ class FanOut:
 
         return write_batch
 
-    def _build_reference_index(
+    def _index_event_references(
         self, conn: Connection[Any], rows: Sequence[OutboxRow]
-    ) -> RefsIndex | None:
+    ) -> RefsIndexUpdate | None:
         stored = [refs for row in rows if (refs := row.refs)]
         if not stored:
             return None
         self._hash_key = self._hash_key or get_or_create_ref_hash_key(conn, self._keyring)
-        return RefsIndex.of(stored, self._keyring, self._hash_key)
+        return RefsIndexUpdate.of(stored, self._keyring, self._hash_key)
 
     def _find_filtered_out_events(
         self, conn: Connection[Any], rows: Sequence[OutboxRow]
@@ -292,7 +294,7 @@ class FanOut:
                 payload = self._unseal_payload(row) if reads_payload else b""
                 refs = (
                     row.refs.decrypt(self._keyring)
-                    if row.refs and any_reads_event_refs(*texts)
+                    if row.refs and any_expression_reads_refs(*texts)
                     else {}
                 )
             except (KeyUnavailableError, UndecryptableError):
@@ -307,7 +309,7 @@ class FanOut:
         return [
             FilteredOutEvent(job.subject.id, id_, result.condition)
             for job, id_, result in zip(jobs, subscriptions, results, strict=True)
-            if isinstance(result, FilterRejected)
+            if isinstance(result, FilterNotMatched)
         ]
 
     def _unseal_payload(self, row: OutboxRow) -> bytes:
@@ -362,7 +364,8 @@ class OutboxPollScheduler:
     The mark stays while events are few. Above ``POLL_ABOVE_EVENTS_PER_SECOND`` the worker that fans
     out clears it and polls, and repeats both steps before it sleeps again. A worker that loses the
     fan-out lock stops listening for a while, so that an event wakes only one worker. If that worker
-    dies, or notifications silently fail, other workers find the event in ``FALLBACK_POLL_SECONDS``.
+    dies, or notifications silently fail, other workers find the event in
+    ``POLL_WHILE_LISTENING_SECONDS``.
     """
 
     def __init__(
@@ -415,10 +418,10 @@ class OutboxPollScheduler:
         """Stop listening for a while, as another worker is fanning out. Return the poll delay."""
         self._on_work()
         self._ignore_notify_until = self._clock() + IGNORE_NOTIFY_SECONDS
-        return NO_NOTIFY_POLL_SECONDS
+        return POLL_WITHOUT_LISTEN_SECONDS
 
     def wait_seconds_after_batch(
-        self, conn: Connection[Any], poll: OutboxPoll, *, events: int, newest: int | None
+        self, conn: Connection[Any], poll: OutboxPollResult, *, events: int, newest: int | None
     ) -> float:
         """Return the wait after fanning out all that was waiting, up to outbox id ``newest``."""
         self._on_work()
@@ -438,28 +441,28 @@ class OutboxPollScheduler:
         )
         self._counted_at = now
         if self._is_event_rate_high:
-            self.cancel_notify_request(conn, poll)
+            self.stop_producer_notifications(conn, poll)
             # Wait longer if other workers took some of the events, so that adding workers does not
             # shrink the batches.
-            return min(NO_NOTIFY_POLL_SECONDS, BUSY_POLL_SECONDS * published / events)
+            return min(POLL_WITHOUT_LISTEN_SECONDS, BUSY_POLL_SECONDS * published / events)
         return (
             self.wait_seconds_when_idle(conn, poll) if self._is_listening() else BUSY_POLL_SECONDS
         )
 
-    def wait_seconds_when_idle(self, conn: Connection[Any], poll: OutboxPoll) -> float:
+    def wait_seconds_when_idle(self, conn: Connection[Any], poll: OutboxPollResult) -> float:
         """Return the wait after a poll that found nothing. ``conn`` must be in autocommit."""
         if self._is_event_rate_high:
             return BUSY_POLL_SECONDS
         if not self._is_listening():
-            self.forget_notify_request()
-            return NO_NOTIFY_POLL_SECONDS
+            self.mark_notify_request_stale()
+            return POLL_WITHOUT_LISTEN_SECONDS
         now = self._clock()
-        if not poll.is_marked and now - self._notify_requested_at >= FALLBACK_POLL_SECONDS:
+        if not poll.is_marked and now - self._notify_requested_at >= POLL_WHILE_LISTENING_SECONDS:
             self._on_work()  # a busy worker cancelled the request for NOTIFY, so there is work
-            self.forget_notify_request()
+            self.mark_notify_request_stale()
         if self._request_transaction_id is None or poll.last_silent != self._last_skipped_notify:
             self._last_skipped_notify = poll.last_silent
-            self._request_transaction_id = fanout.request_notifications(
+            self._request_transaction_id = fanout.ask_producers_to_notify(
                 conn, seconds=NOTIFY_REQUEST_TTL_SECONDS
             )
             self._notify_requested_at = now
@@ -469,17 +472,17 @@ class OutboxPollScheduler:
             fanout.renew_notification_request(conn, seconds=NOTIFY_REQUEST_TTL_SECONDS)
             self._notify_requested_at = now
         if poll.oldest_running > self._request_transaction_id:
-            return LONG_IDLE_POLL_SECONDS if self._is_quiet() else FALLBACK_POLL_SECONDS
-        self._poll_seconds = min(FALLBACK_POLL_SECONDS, 2 * self._poll_seconds)
+            return LONG_IDLE_POLL_SECONDS if self._is_quiet() else POLL_WHILE_LISTENING_SECONDS
+        self._poll_seconds = min(POLL_WHILE_LISTENING_SECONDS, 2 * self._poll_seconds)
         return self._poll_seconds
 
-    def cancel_notify_request(self, conn: Connection[Any], poll: OutboxPoll) -> None:
+    def stop_producer_notifications(self, conn: Connection[Any], poll: OutboxPollResult) -> None:
         """Cancel the request for NOTIFY (the sleep mark), so that producers stop notifying."""
-        self.forget_notify_request()
+        self.mark_notify_request_stale()
         if poll.is_marked:
             fanout.cancel_notification_request(conn)
 
-    def forget_notify_request(self) -> None:
+    def mark_notify_request_stale(self) -> None:
         """Make the next wait ask producers for NOTIFY again (step 1 in the class docstring)."""
         self._request_transaction_id = None
 
@@ -494,8 +497,8 @@ class NotifyListener:
 
     def __init__(
         self,
-        db: StepConnection,
-        notifier: StepConnection,
+        db: ReconnectingDbConnection,
+        notifier: ReconnectingDbConnection,
         *,
         on_notify: Callable[[], None],
         clock: Callable[[], float],
@@ -523,7 +526,7 @@ class NotifyListener:
         If this connection is not listening, return ``seconds`` at once, for the caller to wait.
         """
         try:
-            with self._db.use() as conn:
+            with self._db.borrow() as conn:
                 if self._db.opened != self._connection_count:
                     self._set_up_new_connection(conn)
                 should_listen = is_wanted and self._may_listen
@@ -588,5 +591,5 @@ class NotifyListener:
             # Record the time before sending the test NOTIFY, so that a failing test is not repeated
             # at once and does not keep the fan-out in backoff.
             self._test_sent_at = now
-            with self._notifier.use() as conn:
+            with self._notifier.borrow() as conn:
                 fanout.send_test_notification(conn)

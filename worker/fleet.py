@@ -14,14 +14,14 @@ from fencepost.errors import DatabaseUnavailableError, FencepostError
 from fencepost.store import fleet
 from fencepost.store.connections import connect, translate_database_errors
 from fencepost.store.fleet import edits, missed, moves
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 
 log = logging.getLogger(__name__)
 
 OWNER_REPORT_INTERVAL_SECONDS: Final = 2.0
-MEMBERSHIP_CHECK_SECONDS: Final = 15.0
+POLL_WITHOUT_FLEET_SECONDS: Final = 15.0
 """How often a database that is not in a fleet checks whether it has joined one."""
-TENANT_MOVE_CHECK_SECONDS: Final = 5.0
+UNFINISHED_MOVE_POLL_SECONDS: Final = 5.0
 """How often to check for tenant moves that were interrupted."""
 
 
@@ -35,7 +35,7 @@ class ReportToOwnerStep:
     The connection to the owner is closed each time, or every worker of the fleet would hold one.
     """
 
-    def __init__(self, db: StepConnection, *, url: str, schema: str) -> None:
+    def __init__(self, db: ReconnectingDbConnection, *, url: str, schema: str) -> None:
         self._db = db
         self._url = url
         self._schema = schema
@@ -43,13 +43,15 @@ class ReportToOwnerStep:
 
     def __call__(self) -> float:
         """Report once. If the owner is unreachable, the reports stay queued for a later call."""
-        with self._db.use() as conn:
+        with self._db.borrow() as conn:
             nodes = fleet.read_fleet(conn)
             if not nodes:
-                return MEMBERSHIP_CHECK_SECONDS
+                return POLL_WITHOUT_FLEET_SECONDS
             if nodes.this_node.is_owner:
                 return OWNER_REPORT_INTERVAL_SECONDS
-            pause = 0.0 if missed.create_missed_deliveries(conn) else OWNER_REPORT_INTERVAL_SECONDS
+            pause = (
+                0.0 if missed.backfill_late_subscription(conn) else OWNER_REPORT_INTERVAL_SECONDS
+            )
             if not fleet.is_report_to_owner_due(conn):
                 return pause
             url = nodes.owner.url(self._url)
@@ -59,7 +61,7 @@ class ReportToOwnerStep:
                     translate_database_errors(),
                     connect(url, role="worker", schema=self._schema, name=name) as owner,
                 ):
-                    report_count = fleet.report_changes_to_owner(conn, owner)
+                    report_count = fleet.report_row_changes_to_owner(conn, owner)
                     # The owner node is upgraded last, so it may lack a table that this check reads.
                     with suppress(UndefinedTable):
                         edits.hold_work_for_missing_edits(conn, owner)
@@ -71,7 +73,7 @@ class ReportToOwnerStep:
         if self._is_owner_unreachable:
             log.info("owner.back node=%s", nodes.owner.name)
             self._is_owner_unreachable = False
-        return 0.0 if report_count == fleet.MAX_REPORTS_PER_BATCH else pause
+        return 0.0 if report_count == fleet.MAX_ROW_CHANGES_PER_REPORT else pause
 
 
 class RecoverTenantMovesStep:
@@ -81,7 +83,9 @@ class RecoverTenantMovesStep:
     its own thread. If this worker stops, another continues the move.
     """
 
-    def __init__(self, db: StepConnection, *, url: str, schema: str, worker_id: str) -> None:
+    def __init__(
+        self, db: ReconnectingDbConnection, *, url: str, schema: str, worker_id: str
+    ) -> None:
         self._db = db
         self._url = url
         self._schema = schema
@@ -92,16 +96,16 @@ class RecoverTenantMovesStep:
 
     def __call__(self) -> float:
         """Start a thread that resolves interrupted tenant moves, if any move is unfinished."""
-        with self._db.use() as conn:
+        with self._db.borrow() as conn:
             if not fleet.read_fleet(conn):
-                return MEMBERSHIP_CHECK_SECONDS
+                return POLL_WITHOUT_FLEET_SECONDS
             if not moves.has_unfinished_move(conn):
                 self._interrupted_tenants = set()
                 self._last_error = ""
             elif not (self._thread and self._thread.is_alive()):
                 self._thread = threading.Thread(target=self._run, name="moves", daemon=True)
                 self._thread.start()
-        return TENANT_MOVE_CHECK_SECONDS
+        return UNFINISHED_MOVE_POLL_SECONDS
 
     def _run(self) -> None:
         actor = f"worker {self._worker_id}"

@@ -11,7 +11,7 @@ from typing import Any, Final
 from psycopg import Connection
 
 from fencepost.errors import DatabaseUnavailableError, WrongNodeError
-from fencepost.health.alerts import Measurement
+from fencepost.health.alerts import ThresholdBreach
 from fencepost.health.incidents import PauseCause
 from fencepost.health.messages import alert_to_mail_item
 from fencepost.health.notices import Notice
@@ -21,7 +21,7 @@ from fencepost.store.fleet import Node, read_fleet
 from fencepost.store.fleet.nodes import open_node_connections
 from fencepost.store.health import alerts, mail, notices, tracking
 from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, Conventions
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 
 log = logging.getLogger(__name__)
 
@@ -43,13 +43,13 @@ def _connect_to_node(node: Node, url: str, schema: str) -> Connection[Any]:
 class TrackIncidentsStep:
     """Brings the incidents up to date with the trail."""
 
-    def __init__(self, db: StepConnection, *, worker_id: str) -> None:
+    def __init__(self, db: ReconnectingDbConnection, *, worker_id: str) -> None:
         self._db = db
         self._worker_id = worker_id
 
     def __call__(self) -> float:
         """Update the incidents from one batch of trail rows, unless another worker is doing so."""
-        with self._db.use() as conn:
+        with self._db.borrow() as conn:
             is_behind = self.update_incidents(conn) is False
         return 0 if is_behind else INCIDENT_POLL_SECONDS
 
@@ -75,7 +75,7 @@ class UpdateAlertsStep:
 
     def __init__(
         self,
-        db: StepConnection,
+        db: ReconnectingDbConnection,
         *,
         producer: Producer,
         keep: timedelta,
@@ -92,7 +92,7 @@ class UpdateAlertsStep:
 
     def __call__(self) -> float:
         """Evaluate the alerts if that is due and no other worker is doing it."""
-        with self._db.use() as conn:
+        with self._db.borrow() as conn:
             if self._producer.keyring.can_seal and alerts.is_evaluation_due(conn):
                 self._incidents.update_incidents(conn)
                 # Query the other nodes before taking the alerts' lock, because it can take seconds.
@@ -118,7 +118,7 @@ class UpdateAlertsStep:
                     log.warning("alert.%s kind=%s summary=%r", state, alert.kind, alert.summary)
         return alerts.EVALUATION_INTERVAL.total_seconds()
 
-    def _read_node_problems(self, conn: Connection[Any]) -> Sequence[Measurement]:
+    def _read_node_problems(self, conn: Connection[Any]) -> Sequence[ThresholdBreach]:
         if not (fleet := read_fleet(conn)):
             return ()
         with open_node_connections(
@@ -136,7 +136,7 @@ class SendNoticesStep:
 
     def __init__(
         self,
-        db: StepConnection,
+        db: ReconnectingDbConnection,
         producer: Producer,
         *,
         incidents: TrackIncidentsStep,
@@ -160,7 +160,7 @@ class SendNoticesStep:
             return alerts.EVALUATION_INTERVAL.total_seconds()
         # If a tenant starts moving to another node meanwhile, the transaction rolls back, and the
         # new node sends that tenant's notices.
-        with suppress(WrongNodeError), translate_database_errors(), self._db.use() as conn:
+        with suppress(WrongNodeError), translate_database_errors(), self._db.borrow() as conn:
             if not self._incidents.update_incidents(conn):
                 return INCIDENT_POLL_SECONDS
             with conn.transaction():
@@ -171,9 +171,9 @@ class SendNoticesStep:
         return alerts.EVALUATION_INTERVAL.total_seconds()
 
     def _send_due_notices(self, conn: Connection[Any]) -> None:
-        if due := self._drop_notices_of_own_pauses(conn, notices.claim_notices(conn)):
+        if due := self._drop_customer_pause_notices(conn, notices.claim_due_notices(conn)):
             notices.publish_notices(conn, due, self._producer, self._conventions)
-        notices_to_mail = [*notices.claim_legacy_notices(conn), *due]
+        notices_to_mail = [*notices.claim_unmailed_v0_4_notices(conn), *due]
         if notices_to_mail and self._operators is not None:
             notices.queue_notice_mail(conn, notices_to_mail, self._operators)
         for notice in due:
@@ -185,7 +185,7 @@ class SendNoticesStep:
                     notice.due_at.isoformat(),
                 )
 
-    def _drop_notices_of_own_pauses(
+    def _drop_customer_pause_notices(
         self, conn: Connection[Any], due: Sequence[Notice]
     ) -> Sequence[Notice]:
         """Drop the notices of pauses that customers made themselves.

@@ -28,15 +28,15 @@ from fencepost.store.sending.workers import (
     write_slowdowns,
 )
 from fencepost.worker import hooks, metrics
-from fencepost.worker.in_flight import InFlight
-from fencepost.worker.loop import RECONNECT_ERRORS, StepConnection
+from fencepost.worker.in_flight import HeldLeaseRegistry
+from fencepost.worker.loop import ERRORS_NEEDING_RECONNECT, ReconnectingDbConnection
 
 log = logging.getLogger(__name__)
 
-MAX_LEASES_PER_BATCH = 200
+LEASE_RENEWAL_BATCH_SIZE = 200
 SLOWDOWN_REPORT_INTERVAL_SECONDS = 2.0
 
-_LATE_HEARTBEAT_MARKER = -1
+_RESTART_GRACE_PERIOD_SENTINEL = -1
 """The reaper's connection count after late heartbeats. Like a reconnect, it delays reaping."""
 
 
@@ -48,11 +48,11 @@ class Heartbeat:
 
     def __init__(
         self,
-        db: StepConnection,
+        db: ReconnectingDbConnection,
         *,
         worker_id: str,
         lease: timedelta,
-        in_flight: InFlight,
+        in_flight: HeldLeaseRegistry,
         abort: Callable[[Lease], None],
         describe: Callable[[], HeartbeatReport],
         clock: Callable[[], float],
@@ -80,11 +80,13 @@ class Heartbeat:
         other workers still see that this one is alive and leave its leases alone.
         """
         began = self._clock()
-        with self._db.use() as conn:
+        with self._db.borrow() as conn:
             self._record_worker_heartbeat(conn)
             leases = self._in_flight.leases_to_renew()
-            for first in range(0, len(leases), MAX_LEASES_PER_BATCH):
-                lost_leases = self._renew_leases(conn, leases[first : first + MAX_LEASES_PER_BATCH])
+            for first in range(0, len(leases), LEASE_RENEWAL_BATCH_SIZE):
+                lost_leases = self._renew_leases(
+                    conn, leases[first : first + LEASE_RENEWAL_BATCH_SIZE]
+                )
                 for lease in self._in_flight.mark_leases_lost(lost_leases):
                     metrics.LOST_LEASES_COUNTER.inc()
                     log.warning(
@@ -112,16 +114,21 @@ class Heartbeat:
         try:
             self._on_environments(record_heartbeat(conn, self._build_heartbeat()))
         except psycopg.Error as error:
-            if is_outage(error) or isinstance(error, RECONNECT_ERRORS):
+            if is_outage(error) or isinstance(error, ERRORS_NEEDING_RECONNECT):
                 raise
             log.warning("registry.refused error=%s", error.diag.message_primary)
 
 
-class ReportSlowdownsStep:
+class RecordSlowedSubscriptionsStep:
     """Records the subscriptions that this worker has slowed down, for the dashboard to show."""
 
     def __init__(
-        self, db: StepConnection, *, worker_id: str, in_flight: InFlight, clock: Callable[[], float]
+        self,
+        db: ReconnectingDbConnection,
+        *,
+        worker_id: str,
+        in_flight: HeldLeaseRegistry,
+        clock: Callable[[], float],
     ) -> None:
         self._db = db
         self._worker_id = worker_id
@@ -138,7 +145,7 @@ class ReportSlowdownsStep:
             # raises may still have committed.
             self._stored_slowdowns = None
             changed = dict(current.items() - written.items())
-            with self._db.use() as conn:
+            with self._db.borrow() as conn:
                 write_slowdowns(
                     conn, changed, current=current, worker_id=self._worker_id, now=self._clock()
                 )
@@ -160,7 +167,7 @@ class ExpiredLeaseReaper:
 
     def __init__(
         self,
-        db: StepConnection,
+        db: ReconnectingDbConnection,
         *,
         worker_id: str,
         lease: timedelta,
@@ -182,9 +189,9 @@ class ExpiredLeaseReaper:
 
     def __call__(self) -> float:
         """Reap one batch and return the seconds until the next."""
-        with self._db.use() as conn:
+        with self._db.borrow() as conn:
             if not self._may_reap():
-                self._connection_count = _LATE_HEARTBEAT_MARKER
+                self._connection_count = _RESTART_GRACE_PERIOD_SENTINEL
                 return self._interval
             if self._db.opened != self._connection_count or self._grace_period_ends_at is not None:
                 started_at, now = read_server_start_and_now(conn)
@@ -200,7 +207,7 @@ class ExpiredLeaseReaper:
                 worker_id=self._worker_id,
                 exempt_leases=self._own_leases(),
                 silence=self._lease * 2 / 3,
-                batch=MAX_LEASES_PER_BATCH,
+                batch=LEASE_RENEWAL_BATCH_SIZE,
                 rng=self._rng,
             )
         for row in reaped:
@@ -212,4 +219,4 @@ class ExpiredLeaseReaper:
         if reaped:
             hooks.run_hook("reaped", reaped)
             self._on_new()
-        return 0 if len(reaped) == MAX_LEASES_PER_BATCH else self._interval
+        return 0 if len(reaped) == LEASE_RENEWAL_BATCH_SIZE else self._interval

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from typing import Final
 
 from fencepost.store.sending.workers import has_work_to_poll_for
-from fencepost.worker.loop import Step, StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection, Step
 
 IDLE_AFTER_SECONDS: Final = 5.0
 """After this long without work, a worker polls the database much less often."""
 
-POLL_WHILE_IDLE_SECONDS: Final = 10.0
+IDLE_WORK_POLL_SECONDS: Final = 10.0
 """How often an idle worker looks for work that no notification announces."""
 
 IDLE_STEP_INTERVAL_SECONDS: Final = 300.0
@@ -28,7 +28,11 @@ class IdleDetector:
     """
 
     def __init__(
-        self, db: StepConnection, *, while_quiet: Callable[[], None], clock: Callable[[], float]
+        self,
+        db: ReconnectingDbConnection,
+        *,
+        while_quiet: Callable[[], None],
+        clock: Callable[[], float],
     ) -> None:
         self.is_notified: Callable[[], bool] = lambda: False
         """Whether LISTEN/NOTIFY works. If it does not, the worker never slows its polling."""
@@ -53,9 +57,9 @@ class IdleDetector:
         if not self.is_notified():
             self.mark_active()
         elif now >= max(
-            self._active_at + IDLE_AFTER_SECONDS, self._found_idle_at + POLL_WHILE_IDLE_SECONDS
+            self._active_at + IDLE_AFTER_SECONDS, self._found_idle_at + IDLE_WORK_POLL_SECONDS
         ):
-            with self._db.use() as conn:
+            with self._db.borrow() as conn:
                 if has_work_to_poll_for(conn):
                     self.mark_active()
                 else:

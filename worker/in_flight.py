@@ -17,7 +17,7 @@ from uuid import UUID
 
 from fencepost.caches import put_with_eviction
 from fencepost.deliveries.crashes import EXPIRIES_UNTIL_CLAIMED_ALONE
-from fencepost.events import type_of_test_event
+from fencepost.events import type_test_event_is_sent_as
 from fencepost.models import ErrorClass, Lease
 from fencepost.stats.histograms import Histogram
 from fencepost.store.sending.leases import (
@@ -28,16 +28,16 @@ from fencepost.store.sending.leases import (
 )
 from fencepost.store.sending.workers import SlowdownCause, SlowdownReport
 
-WAIT_REASON_RETENTION = timedelta(minutes=10)
+DELIVERY_WAIT_REASON_TTL = timedelta(minutes=10)
 """How long to remember that a subscription hit a limit. Every claim sends these records to SQL."""
 
-MIN_REQUESTS_TO_BATCH_FAILURES = 32
+MIN_IN_FLIGHT_TO_BATCH_FAILURES = 32
 """From this many open requests on, failures are also written in batches, which now fill quickly."""
 
 MAX_DEFERRED_OUTCOMES = 10_000
 """Up to this many outcomes may wait on locked or refused rows without holding up new claims."""
 
-REMEMBER_LIMIT_HIT_SECONDS = 60.0
+RECENT_LIMIT_HIT_WINDOW_SECONDS = 60.0
 """How long to remember that a concurrency limit or ordering made deliveries wait for others."""
 
 SUSPECT_CLAIM_INTERVAL_SECONDS = 0.5
@@ -51,13 +51,13 @@ TENANT_CLAIM_LIMIT = 400
 """How many deliveries a tenant may start in one claim."""
 
 CONTENDED_TENANT_CLAIM_LIMIT = 16
-TENANT_CONTENTION_SECONDS = 2.0
+CONTENDED_LIMIT_TTL_SECONDS = 2.0
 """For this long after another tenant was served, a tenant gets the reduced limit in each claim.
 
 Large claims are cheaper, but delay other tenants.
 """
 
-TENANT_PRIORITY_SECONDS = 60.0
+TENANTLESS_THROTTLE_SECONDS = 60.0
 """For this long after any tenant's delivery, subscriptions without a tenant get smaller claims."""
 
 INITIAL_CONCURRENCY = 2
@@ -65,8 +65,8 @@ MAX_UNBOOSTED_CONCURRENCY = 32
 MAX_BOOSTED_CONCURRENCY = 400
 """Open requests per subscription: at first, after enough successes, and for a fast receiver."""
 
-QUEUEING_LATENCY_FACTOR = 1.25
-QUEUEING_LATENCY_SLACK_MS = 50
+MAX_BOOST_LATENCY_RATIO = 1.25
+BOOST_LATENCY_TOLERANCE_MS = 50
 """A receiver is queueing requests if its latency exceeds its best times the factor, plus slack."""
 
 BOOST_IDLE_EXPIRY_SECONDS = 10.0
@@ -75,7 +75,7 @@ BOOST_IDLE_EXPIRY_SECONDS = 10.0
 MAX_TRACKED_SUBSCRIPTIONS = 2000
 """How many subscriptions' limits are remembered. The least recently used is evicted first."""
 
-MAX_REMEMBERED_GROWN_SHARES = 256
+MAX_CACHED_RAISED_LIMITS = 256
 """How many recently used subscriptions keep an increased share while they have no open request."""
 
 SLOWDOWN_EXPIRY_SECONDS = 300.0
@@ -101,14 +101,14 @@ class HeldLease:
 
 
 @dataclass(slots=True)
-class _SlowdownState:
+class _ReducedConcurrencyState:
     share_before: int
     since: float
     failure: SlowdownCause
     failed_at: float
 
 
-class InFlight:
+class HeldLeaseRegistry:
     """Thread-safe registry of the leases that this process holds.
 
     Args:
@@ -142,7 +142,7 @@ class InFlight:
         self._wait_reasons: dict[SubscriptionOrTenant, tuple[str, datetime]] = {}
         self._slots_full_at: datetime | None = None
         self._deferred_outcomes = 0
-        self._slowdowns: dict[UUID, _SlowdownState] = {}
+        self._slowdowns: dict[UUID, _ReducedConcurrencyState] = {}
         self._claims_paused_until: dict[UUID, float] = {}
         self._subscriptions_at_limit: set[UUID] = set()
         self.has_eased = False
@@ -179,8 +179,8 @@ class InFlight:
                 tenant_room=self._tenant_claim_limit(held=0),
                 tenant_rooms=self._claim_limits_by_tenant(),
                 common_room=min(
-                    self._free_slots_for_tenant(self._requests_without_tenant),
-                    self._claim_limit_without_tenant(boosted),
+                    self._free_slots_for_tenant(self._tenantless_request_count),
+                    self._tenantless_claim_limit(boosted),
                 ),
             )
 
@@ -199,13 +199,13 @@ class InFlight:
         """Whether a concurrency limit or ordering has recently made deliveries wait for others."""
         return bool(self._limit_hit_until)
 
-    def register_claim_and_limits(
+    def register_claim_and_limit_hits(
         self, claims: ClaimResult, *, until: float
     ) -> Sequence[ClaimedDelivery]:
         """Register a claim's leases, and record which subscriptions and tenants hit which limit."""
         leased = self.register_claim(claims, until=until)
         with self._lock:
-            cutoff = claims.now - WAIT_REASON_RETENTION
+            cutoff = claims.now - DELIVERY_WAIT_REASON_TTL
             self._wait_reasons = {
                 id_: wait for id_, wait in self._wait_reasons.items() if wait[1] > cutoff
             }
@@ -261,7 +261,9 @@ class InFlight:
                 slowdown.failed_at = now
             elif len(self._slowdowns) < MAX_TRACKED_SUBSCRIPTIONS:
                 share = self._shares.share_of(subscription_id)
-                self._slowdowns[subscription_id] = _SlowdownState(share, now, failure, now)
+                self._slowdowns[subscription_id] = _ReducedConcurrencyState(
+                    share, now, failure, now
+                )
             timed_out = failure.error == ErrorClass.TIMEOUT
             self._shares.record_failure(subscription_id, timed_out=timed_out, tenant=tenant)
             self._boosts.record_failure(subscription_id)
@@ -287,7 +289,7 @@ class InFlight:
                 for id_, slowdown in self._slowdowns.items()
             }
 
-    def free_slot(self, lease: Lease) -> bool:
+    def free_slot_of_lease(self, lease: Lease) -> bool:
         """Free the slot of a finished delivery and return whether its lease was lost."""
         with self._lock:
             held = self._leases[lease]
@@ -296,10 +298,10 @@ class InFlight:
                 self._decrement_open_requests(held.claimed)
             return held.is_lost
 
-    def should_claims_skip(self, subscription_id: UUID) -> bool:
+    def is_too_busy_for_claim(self, subscription_id: UUID) -> bool:
         """Return whether a subscription has so many open requests that a claim would skip it."""
         with self._lock:
-            return self._boosts.should_claims_skip(
+            return self._boosts.is_too_busy_for_claim(
                 subscription_id, self._requests_by_subscription.get(subscription_id, 0)
             )
 
@@ -308,7 +310,7 @@ class InFlight:
         with self._lock:
             self._deferred_outcomes = min(count, MAX_DEFERRED_OUTCOMES)
 
-    def may_batch_outcome(self, lease: Lease, *, is_delivered: bool = False) -> bool:
+    def may_outcome_wait_for_batch(self, lease: Lease, *, is_delivered: bool = False) -> bool:
         """Return whether an outcome can wait to be batched with others.
 
         It cannot if other deliveries wait for it because of a global limit or ordering. With few
@@ -320,7 +322,7 @@ class InFlight:
         if is_delivered and not self._limit_hit_until:
             return True
         with self._lock:
-            if self._open_requests < MIN_REQUESTS_TO_BATCH_FAILURES and not is_delivered:
+            if self._open_requests < MIN_IN_FLIGHT_TO_BATCH_FAILURES and not is_delivered:
                 return False
             if (held := self._leases.get(lease)) is None:
                 return False
@@ -336,7 +338,9 @@ class InFlight:
                 held = self._leases.pop(lease, None)
                 if self._suspects:
                     self._suspects.pop(lease, None)
-                is_real = held is not None and not type_of_test_event(held.claimed.event_type)
+                is_real = held is not None and not type_test_event_is_sent_as(
+                    held.claimed.event_type
+                )
                 subscription_id = held.claimed.subscription_id if held and is_real else None
                 subscription_ids.append(subscription_id)
                 if held is not None and not held.is_settling:
@@ -344,7 +348,7 @@ class InFlight:
             self._lease_removed.notify_all()
         return subscription_ids
 
-    def extend_lease_renewal(self, lease: Lease, *, until: float) -> None:
+    def keep_renewing_lease_until(self, lease: Lease, *, until: float) -> None:
         """Keep renewing a lease up to the local time ``until``.
 
         A request's deadline starts when it is sent, which may be long after the claim.
@@ -352,7 +356,7 @@ class InFlight:
         with self._lock:
             self._leases[lease].until = until
 
-    def finished_leases(self, leases: Iterable[Lease]) -> list[Lease]:
+    def leases_finished_or_not_held(self, leases: Iterable[Lease]) -> list[Lease]:
         """Return the given leases that already have an outcome or are no longer held."""
         with self._lock:
             return [
@@ -397,10 +401,10 @@ class InFlight:
             return self._open_requests
 
     @property
-    def free_slots_without_tenant(self) -> int:
+    def tenantless_free_slot_count(self) -> int:
         """How many more requests all subscriptions without a tenant may open, if tenants exist."""
         with self._lock:
-            return self._free_slots_for_tenant(self._requests_without_tenant)
+            return self._free_slots_for_tenant(self._tenantless_request_count)
 
     def seconds_to_last_deadline(self) -> float:
         """Return the seconds until the lease of the last open request is no longer renewed."""
@@ -432,7 +436,7 @@ class InFlight:
                 self._last_tenantless_subscription = claimed.subscription_id
             if claimed.tenant != self._last_tenant:
                 self._last_tenant = claimed.tenant
-                self._contended_until = self._served_at + TENANT_CONTENTION_SECONDS
+                self._contended_until = self._served_at + CONTENDED_LIMIT_TTL_SECONDS
             self._served_at = now
         for id_, count in Counter([claimed.subscription_id for claimed in leased]).items():
             self._requests_by_subscription[id_] += count
@@ -442,17 +446,17 @@ class InFlight:
         self._open_requests += len(leased)
 
     @property
-    def _requests_without_tenant(self) -> int:
+    def _tenantless_request_count(self) -> int:
         """The number of open requests of subscriptions without a tenant."""
         return self._open_requests - self._requests_by_tenant.total()
 
-    def _claim_limit_without_tenant(self, boosted: Mapping[UUID, int]) -> int:
+    def _tenantless_claim_limit(self, boosted: Mapping[UUID, int]) -> int:
         """Return how many deliveries the subscriptions without a tenant may start in one claim.
 
         The reduced limit is at least the share of the last such subscription, so that a
         subscription that receives all tenants' events can keep up.
         """
-        if self._clock() > self._tenant_served_at + TENANT_PRIORITY_SECONDS:
+        if self._clock() > self._tenant_served_at + TENANTLESS_THROTTLE_SECONDS:
             return TENANT_CLAIM_LIMIT
         if (last := self._last_tenantless_subscription) is None:
             return CONTENDED_TENANT_CLAIM_LIMIT
@@ -485,7 +489,9 @@ class InFlight:
     def _record_limit_hits(self, parties: Iterable[SubscriptionOrTenant]) -> None:
         now = self._clock()
         recent = {id_: until for id_, until in self._limit_hit_until.items() if until > now}
-        self._limit_hit_until = recent | dict.fromkeys(parties, now + REMEMBER_LIMIT_HIT_SECONDS)
+        self._limit_hit_until = recent | dict.fromkeys(
+            parties, now + RECENT_LIMIT_HIT_WINDOW_SECONDS
+        )
 
     def _decrement_open_requests(self, claimed: ClaimedDelivery) -> None:
         self._open_requests -= 1
@@ -532,7 +538,7 @@ class AdaptiveConcurrencyLimits:
             limit.share += 1
         limit.is_slow = False
         self._failing.pop(subscription_id, None)
-        self._remember_grown_share(subscription_id, limit.share)
+        self._cache_limit_if_raised(subscription_id, limit.share)
         return limit.share
 
     def record_failure(
@@ -545,7 +551,7 @@ class AdaptiveConcurrencyLimits:
         limit.tenant = tenant
         self._failing[subscription_id] = limit
         self._failing.move_to_end(subscription_id)
-        self._remember_grown_share(subscription_id, limit.share)
+        self._cache_limit_if_raised(subscription_id, limit.share)
 
     def share_of(self, subscription_id: UUID) -> int:
         """Return a subscription's share, regardless of the slots that other subscriptions use."""
@@ -565,7 +571,7 @@ class AdaptiveConcurrencyLimits:
             id_: share for id_ in open_requests if (share := self.share_of(id_)) > self.first
         }
         shares |= self._grown_shares
-        timed_out_ids = self._timed_out_subscriptions_in_turn()
+        timed_out_ids = self._timed_out_ids_in_fair_order()
         slots_left = self._slots_for_timed_out - sum(
             open_requests.get(id_, 0) for id_ in timed_out_ids
         )
@@ -588,14 +594,14 @@ class AdaptiveConcurrencyLimits:
             if count >= self.share_of(id_) or id_ in self._failing
         ]
 
-    def _remember_grown_share(self, subscription_id: UUID, share: int) -> None:
+    def _cache_limit_if_raised(self, subscription_id: UUID, share: int) -> None:
         self._grown_shares.pop(subscription_id, None)
         if share > self.first:
             put_with_eviction(
-                self._grown_shares, subscription_id, share, limit=MAX_REMEMBERED_GROWN_SHARES
+                self._grown_shares, subscription_id, share, limit=MAX_CACHED_RAISED_LIMITS
             )
 
-    def _timed_out_subscriptions_in_turn(self) -> list[UUID]:
+    def _timed_out_ids_in_fair_order(self) -> list[UUID]:
         by_party: dict[SubscriptionOrTenant, list[UUID]] = {}
         for id_, limit in self._failing.items():
             if limit.is_slow:
@@ -661,7 +667,7 @@ class ConcurrencyBoosts:
         if (boost := self._boosts.get(subscription_id)) is None:
             return
         boost.best_ms = min(boost.best_ms, latency_ms)
-        limit = boost.best_ms * QUEUEING_LATENCY_FACTOR + QUEUEING_LATENCY_SLACK_MS
+        limit = boost.best_ms * MAX_BOOST_LATENCY_RATIO + BOOST_LATENCY_TOLERANCE_MS
         if latency_ms > limit or boost.share > 2 * boost.used:
             boost.share = max(MAX_UNBOOSTED_CONCURRENCY, boost.share - 0.5)
         elif boost.used >= MAX_UNBOOSTED_CONCURRENCY and boost.claimed_at >= boost.barred_until:
@@ -679,7 +685,7 @@ class ConcurrencyBoosts:
             boost.share = MAX_UNBOOSTED_CONCURRENCY
             boost.barred_until = self._clock() + SLOWDOWN_EXPIRY_SECONDS
 
-    def should_claims_skip(self, subscription_id: UUID, open_count: int) -> bool:
+    def is_too_busy_for_claim(self, subscription_id: UUID, open_count: int) -> bool:
         """Return whether claims should skip a boosted subscription until half its share is free.
 
         Its backlog is then claimed in fewer, larger batches.
@@ -706,7 +712,7 @@ class ConcurrencyBoosts:
             if boost.share > MAX_UNBOOSTED_CONCURRENCY:
                 open_count = open_requests.get(id_, 0)
                 wanted_shares[id_] = (
-                    open_count if self.should_claims_skip(id_, open_count) else int(boost.share)
+                    open_count if self.is_too_busy_for_claim(id_, open_count) else int(boost.share)
                 )
             elif boost.used < MAX_UNBOOSTED_CONCURRENCY:
                 del self._busy_boosts[id_]
@@ -729,7 +735,7 @@ class ConcurrencyBoosts:
         return shares
 
 
-class Throughput:
+class RequestRateTracker:
     """Request rate and latency over the last five minutes, in constant memory."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -740,7 +746,7 @@ class Throughput:
 
     def record_latencies(self, latencies_ms: Iterable[float]) -> None:
         """Record the latencies of finished requests."""
-        new_latencies = Histogram.of(latencies_ms)
+        new_latencies = Histogram.from_durations(latencies_ms)
         now = self._clock()
         with self._lock:
             if self._buckets and now - self._buckets[-1][0] < _THROUGHPUT_BUCKET_SECONDS:

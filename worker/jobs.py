@@ -15,7 +15,7 @@ from fencepost.worker.loop import Step
 
 log = logging.getLogger(__name__)
 
-FAILURES_BEFORE_REPORT: Final = 3
+FAILURES_TO_MARK_JOB_FAILING: Final = 3
 """A job is reported as failing after this many consecutive failures."""
 
 _PAUSED_JOB_POLL_SECONDS: Final = 1.0
@@ -53,7 +53,7 @@ class JobSupervisor:
                 raise
             except Exception as error:
                 failures += 1
-                if failures >= FAILURES_BEFORE_REPORT:
+                if failures >= FAILURES_TO_MARK_JOB_FAILING:
                     self.failing[name] = _describe_error(error)
                 raise
             failures = 0

@@ -23,8 +23,8 @@ from fencepost.store.connections import (
     STATEMENT_TIMEOUT,
     DatabaseRole,
     connect,
+    force_index_scans,
     is_outage,
-    prefer_indexes,
 )
 
 log = logging.getLogger(__name__)
@@ -35,10 +35,10 @@ FIRST_BACKOFF_SECONDS = 0.2
 MAX_BACKOFF_SECONDS = 10.0
 """Bounds of the exponential backoff after a step fails, in seconds."""
 
-SKIP_FAILED_STEP_SECONDS: Final = 5.0
+FAILED_STEP_RETRY_SECONDS: Final = 5.0
 """How long ``RoundRobinSteps`` skips a step that failed."""
 
-RECONNECT_ERRORS = (
+ERRORS_NEEDING_RECONNECT = (
     # "cached plan must not change result type": a migration broke a prepared statement.
     psycopg.errors.FeatureNotSupported,
     # The primary has become a standby. A new connection may reach the new primary.
@@ -156,7 +156,7 @@ class RoundRobinSteps:
             now = self._clock()
             if self._due_at[step] <= now:
                 # Postpone the step beforehand, so that it is skipped for a while if it raises.
-                self._due_at[step] = now + SKIP_FAILED_STEP_SECONDS
+                self._due_at[step] = now + FAILED_STEP_RETRY_SECONDS
                 try:
                     self._due_at[step] = now + step()
                 except DatabaseUnavailableError:
@@ -166,7 +166,7 @@ class RoundRobinSteps:
         return max(0.0, min(self._due_at.values()) - self._clock())
 
 
-class StepConnection:
+class ReconnectingDbConnection:
     """An autocommit connection, reopened on demand. Arguments are as for ``connect``.
 
     Threads may share it. A thread that has waited too long for it opens an extra connection.
@@ -191,12 +191,12 @@ class StepConnection:
         self._idle: list[Connection[Any]] = []  # a stack: the most recently used is taken first
         self._is_connected = False
         self._prefers_indexes = prefers_indexes
-        """Set for steps that write deliveries by id; see ``prefer_indexes``."""
+        """Set for steps that write deliveries by id; see ``force_index_scans``."""
         self.opened = 0
         """Counts the first connect and each reconnect. Steps detect an outage by a new count."""
 
     @contextmanager
-    def use(self) -> Iterator[Connection[Any]]:
+    def borrow(self) -> Iterator[Connection[Any]]:
         """Yield the connection.
 
         Raises:
@@ -207,14 +207,14 @@ class StepConnection:
         conn = idle_conn or self._connect()
         try:
             if idle_conn is None and self._prefers_indexes:
-                prefer_indexes(conn)
+                force_index_scans(conn)
             yield conn
         except psycopg.Error as error:
             if conn.closed or conn.broken or is_outage(error):
                 conn.close()
                 text = " ".join(str(error).split())
                 raise DatabaseUnavailableError(f"The database went away: {text}") from error
-            if isinstance(error, RECONNECT_ERRORS):
+            if isinstance(error, ERRORS_NEEDING_RECONNECT):
                 conn.close()
             raise
         finally:

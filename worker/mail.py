@@ -15,10 +15,10 @@ from jinja2 import Environment, FileSystemLoader, select_autoescape
 from fencepost.resources import resource_path
 from fencepost.settings import Settings
 from fencepost.store.health import mail
-from fencepost.store.health.mail import Mail
+from fencepost.store.health.mail import QueuedMessage
 from fencepost.text import escape_to_one_line
 from fencepost.worker import smtp
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +39,7 @@ class SendMailStep:
     """The step that sends queued e-mails, one at a time. Each e-mail is sent at least once."""
 
     def __init__(
-        self, db: StepConnection, settings: Settings, *, environment: str | None = None
+        self, db: ReconnectingDbConnection, settings: Settings, *, environment: str | None = None
     ) -> None:
         self._db = db
         self._environment = environment
@@ -47,7 +47,7 @@ class SendMailStep:
 
     def __call__(self) -> float:
         """Send the next message that is due."""
-        with self._db.use() as conn:
+        with self._db.borrow() as conn:
             if (queued_mail := mail.claim_message(conn, self._environment)) is None:
                 return IDLE_POLL_SECONDS
             if not self._is_recipient_subscribed(queued_mail):
@@ -63,17 +63,17 @@ class SendMailStep:
             log.warning(
                 "mail.failed id=%s attempt=%d error=%r", queued_mail.id, queued_mail.attempts, error
             )
-        with self._db.use() as conn:
+        with self._db.borrow() as conn:
             mail.record_send_outcome(conn, queued_mail, error, is_final=is_final)
         return 0 if is_final else IDLE_POLL_SECONDS
 
-    def _is_recipient_subscribed(self, queued_mail: Mail) -> bool:
+    def _is_recipient_subscribed(self, queued_mail: QueuedMessage) -> bool:
         if queued_mail.tenant or queued_mail.is_test:
             return queued_mail.is_wanted
         return queued_mail.recipient in self._settings.alert_emails
 
 
-def compose_email(queued_mail: Mail, settings: Settings) -> EmailMessage:
+def compose_email(queued_mail: QueuedMessage, settings: Settings) -> EmailMessage:
     """Write a message in plain text and HTML. A retry has the same Message-ID."""
     name = (
         settings.portal_name if queued_mail.tenant else f"Fencepost {settings.environment}".strip()

@@ -16,7 +16,7 @@ from fencepost.errors import SettingsError
 
 log = logging.getLogger(__name__)
 
-SETTLED_LEASES_COUNTER = Counter("fencepost_settled", "Leases whose end was written.")
+WRITTEN_OUTCOMES_COUNTER = Counter("fencepost_settled", "Leases whose end was written.")
 FENCED_WRITES_COUNTER = Counter("fencepost_fenced_out", "Writes that fencing refused.")
 LOST_LEASES_COUNTER = Counter(
     "fencepost_leases_lost", "Leases found lost while their request was open."
@@ -24,7 +24,7 @@ LOST_LEASES_COUNTER = Counter(
 EXPIRED_LEASES_COUNTER = Counter(
     "fencepost_leases_expired", "Expired leases that this worker took back."
 )
-IN_FLIGHT_GAUGE = Gauge("fencepost_in_flight", "Slots in use.")
+SLOTS_IN_USE_GAUGE = Gauge("fencepost_in_flight", "Slots in use.")
 WORKER_READY_GAUGE = Gauge(
     "fencepost_worker_ready", "1 if this worker can renew leases and write outcomes."
 )

@@ -27,16 +27,16 @@ from fencepost.deliveries.retry import (
     get_response_header,
     parse_retry_after,
 )
-from fencepost.events import type_of_test_event
-from fencepost.models import AttemptResult, ErrorClass, FailureCode, Lease, OutgoingRequest
+from fencepost.events import type_test_event_is_sent_as
+from fencepost.models import AttemptResult, ErrorClass, FailureSubcategory, Lease, OutgoingRequest
 from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.subscriptions.credentials import OAuth2Client
 from fencepost.subscriptions.request import user_agent
-from fencepost.worker.in_flight import InFlight
+from fencepost.worker.in_flight import HeldLeaseRegistry
 from fencepost.worker.prepare import MAX_CACHED_ENDPOINTS, PreparedDelivery, release_settlement
 from fencepost.worker.send import client_certificate_and_key
 from fencepost.worker.transport.base import Transport
-from fencepost.worker.transport.call import MAX_RESPONSE_BODY_READ_BYTES, LongResponseRequest
+from fencepost.worker.transport.call import MAX_RESPONSE_BODY_READ_BYTES, RequestKeepingLongResponse
 
 log = logging.getLogger(__name__)
 
@@ -52,15 +52,15 @@ MAX_URGENT_TOKEN_RETRY_SECONDS: Final = 10.0
 
 MAX_RETRY_AFTER_SECONDS: Final = 3600.0
 
-MIN_KEEP_REJECTED_TOKEN_SECONDS = 10.0
-MAX_KEEP_REJECTED_TOKEN_SECONDS = 6 * 3600.0
+MIN_REJECTED_TOKEN_USE_SECONDS = 10.0
+MAX_REJECTED_TOKEN_USE_SECONDS = 6 * 3600.0
 """Bounds of how long a token is kept although an endpoint has rejected it.
 
 The first rejected token is replaced at once. If the replacements are rejected too, each is kept
 twice as long as the last, because providers count and charge for tokens.
 """
 
-TOKEN_LIKELY_EXPIRED_SECONDS: Final = 300.0
+LIKELY_EXPIRY_AGE_SECONDS: Final = 300.0
 """A token first rejected after this age has probably expired, so it is replaced without backoff."""
 
 DEFAULT_TOKEN_LIFETIME_SECONDS = 600.0
@@ -89,7 +89,7 @@ _NON_BEARER_TOKEN_TYPES: Final = frozenset({"dpop", "pop", "mac", "n_a"})
 This is a deny list because servers call bearer tokens many things, such as ``jwt-bearer``.
 """
 
-_NO_RESPONSE_REASONS: Final[Mapping[ErrorClass | None, str]] = {
+_NO_RESPONSE_TEXT_BY_ERROR: Final[Mapping[ErrorClass | None, str]] = {
     ErrorClass.DNS: "has a name that was not found",
     ErrorClass.CONNECT: "could not be reached",
     ErrorClass.TLS: "has no working TLS",
@@ -133,7 +133,7 @@ class TokenCache:
         self,
         transport: Transport,
         *,
-        in_flight: InFlight,
+        in_flight: HeldLeaseRegistry,
         on_answer: Callable[[], None],
         clock: Callable[[], float],
     ) -> None:
@@ -179,13 +179,13 @@ class TokenCache:
                     self._queue_until_token_arrives(delivery, since, now)
         return ready
 
-    def release_waiting_deliveries(self) -> list[LeaseOutcome]:
+    def give_back_waiting_deliveries(self) -> list[LeaseOutcome]:
         """Release the waiting deliveries, because the worker is stopping."""
         waiting = self.waiting
         self.waiting = []
         return [release_settlement(delivery.claimed, "draining") for delivery, _ in waiting]
 
-    def record_token_failure(self, delivery: PreparedDelivery) -> timedelta:
+    def record_missing_or_rejected(self, delivery: PreparedDelivery) -> timedelta:
         """Record that an attempt's token was missing or rejected. Return the wait for a new one.
 
         If the new token is more than ``MAX_TOKEN_RETRY_SECONDS`` away, a rejected attempt does not
@@ -205,7 +205,7 @@ class TokenCache:
             return timedelta(seconds=wait if 0 < wait <= MAX_TOKEN_RETRY_SECONDS else 0)
 
     def _mark_token_rejected(self, state: _TokenState, now: float) -> None:
-        if now - state.issued_at > TOKEN_LIKELY_EXPIRED_SECONDS:
+        if now - state.issued_at > LIKELY_EXPIRY_AGE_SECONDS:
             state.kept_for = 0
         state.usable_until = min(state.usable_until, max(now, state.issued_at + state.kept_for))
         if state.failure is None:
@@ -213,8 +213,8 @@ class TokenCache:
             state.urgent_at = state.issued_at + MAX_URGENT_TOKEN_RETRY_SECONDS
         state.is_refused = True
         state.kept_for = min(
-            MAX_KEEP_REJECTED_TOKEN_SECONDS,
-            max(MIN_KEEP_REJECTED_TOKEN_SECONDS, 2 * state.kept_for),
+            MAX_REJECTED_TOKEN_USE_SECONDS,
+            max(MIN_REJECTED_TOKEN_USE_SECONDS, 2 * state.kept_for),
         )
 
     def _token_state_for(self, delivery: PreparedDelivery) -> _TokenState:
@@ -239,7 +239,7 @@ class TokenCache:
             max_request_seconds = self._transport.deadline + (
                 delivery.endpoint.sealed.deadline_seconds or 0
             )
-            self._in_flight.extend_lease_renewal(
+            self._in_flight.keep_renewing_lease_until(
                 delivery.claimed.lease, until=now + max_request_seconds + MAX_TOKEN_RETRY_SECONDS
             )
         delivery.has_waited = True
@@ -250,7 +250,7 @@ class TokenCache:
     ) -> None:
         if state.is_asking:
             return
-        is_urgent = now >= state.urgent_at and _needs_token_urgently(
+        is_urgent = now >= state.urgent_at and _may_skip_token_backoff(
             delivery, has_no_token=bool(state.failure)
         )
         if is_urgent and state.is_refused:
@@ -310,7 +310,7 @@ class TokenCache:
         self._on_answer()
 
 
-def _needs_token_urgently(delivery: PreparedDelivery, *, has_no_token: bool) -> bool:
+def _may_skip_token_backoff(delivery: PreparedDelivery, *, has_no_token: bool) -> bool:
     """Return whether a delivery justifies requesting a token before the backoff ends.
 
     Replays and tests do, because somebody is checking a fix. So does a last attempt without a
@@ -319,7 +319,11 @@ def _needs_token_urgently(delivery: PreparedDelivery, *, has_no_token: bool) -> 
     claimed = delivery.claimed
     is_replay = claimed.first_attempt_at is None and claimed.attempt_count > 0
     is_last = claimed.attempt_count - claimed.budget_start + 1 >= claimed.max_attempts
-    return is_replay or bool(type_of_test_event(claimed.event_type)) or (is_last and has_no_token)
+    return (
+        is_replay
+        or bool(type_test_event_is_sent_as(claimed.event_type))
+        or (is_last and has_no_token)
+    )
 
 
 def _result_for_missing_token(reply: AttemptResult, message: str) -> AttemptResult:
@@ -332,7 +336,7 @@ def _result_for_missing_token(reply: AttemptResult, message: str) -> AttemptResu
     if reply.status is None:
         detail["summary"] = _describe_no_response(reply)
     else:
-        detail["code"] = FailureCode.TOKEN_REFUSED
+        detail["code"] = FailureSubcategory.TOKEN_REFUSED
     return AttemptResult(
         None, ErrorClass.TOKEN_UNAVAILABLE, escape_and_truncate(message), detail=detail
     )
@@ -363,7 +367,7 @@ def build_token_request(delivery: PreparedDelivery) -> OutgoingRequest:
         form |= {"client_id": client.client_id, "client_secret": client.client_secret}
     else:
         headers["Authorization"] = f"Basic {_basic_credentials(client)}"
-    return LongResponseRequest(
+    return RequestKeepingLongResponse(
         # Pass a dummy lease, so that losing a delivery's lease does not abort the token request.
         Lease(sealed.id, "", 0),
         client.token_url,
@@ -393,7 +397,7 @@ def _basic_credentials(client: OAuth2Client) -> str:
 
 
 def _describe_no_response(reply: AttemptResult) -> str:
-    return f"the token server {_NO_RESPONSE_REASONS.get(reply.error, 'gave no HTTP answer')}"
+    return f"the token server {_NO_RESPONSE_TEXT_BY_ERROR.get(reply.error, 'gave no HTTP answer')}"
 
 
 def parse_token_response(reply: AttemptResult, client: OAuth2Client) -> tuple[str, float]:

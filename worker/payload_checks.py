@@ -16,18 +16,18 @@ from fencepost.expressions.sandbox import (
     EvaluationJob,
     EvaluationPostponed,
     EvaluationResult,
-    FilterRejected,
+    FilterNotMatched,
     InputEvent,
     Sandbox,
 )
 from fencepost.store.publishing import payload_checks
 from fencepost.store.publishing.payload_checks import UncheckedEvent
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 
 log = logging.getLogger(__name__)
 
-FIRST_TRY_CPU_SECONDS = 0.02
-SECOND_TRY_CPU_SECONDS = 3.0
+FIRST_TRY_CPU_LIMIT_SECONDS = 0.02
+SECOND_TRY_CPU_LIMIT_SECONDS = 3.0
 """CPU time limits for checking one event: on the first try, and on a second, slow try.
 
 Second tries run only when no other event waits.
@@ -45,7 +45,9 @@ class PayloadSchemaCheckStep:
     sandbox process runs only while there are events to check.
     """
 
-    def __init__(self, db: StepConnection, *, keyring: Keyring, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, db: ReconnectingDbConnection, *, keyring: Keyring, clock: Callable[[], float]
+    ) -> None:
         self._db = db
         self._keyring = keyring
         self._clock = clock
@@ -70,7 +72,7 @@ class PayloadSchemaCheckStep:
         self._sandbox.close()
 
     def _check_claimed_payloads(self) -> None:
-        limit = SECOND_TRY_CPU_SECONDS if self._is_second_try else FIRST_TRY_CPU_SECONDS
+        limit = SECOND_TRY_CPU_LIMIT_SECONDS if self._is_second_try else FIRST_TRY_CPU_LIMIT_SECONDS
         results = self._sandbox.run_within_time_budget(
             [job for _, job in self._claimed_events], budget=0.25, limit=limit
         )
@@ -85,19 +87,21 @@ class PayloadSchemaCheckStep:
         del self._claimed_events[: len(results)]
         self._store_check_results(checked)
         if slow_event_ids:
-            with self._db.use() as conn:
+            with self._db.borrow() as conn:
                 payload_checks.requeue_as_slow_checks(conn, slow_event_ids)
 
     def _claim_unchecked_events(self) -> bool:
         """Take the next unchecked events and create their jobs. Return whether there were any."""
-        with self._db.use() as conn:
+        with self._db.borrow() as conn:
             events = payload_checks.claim_unchecked_events(conn, BATCH_SIZE, is_slow=False)
             self._is_second_try = not events
             if not events:
                 events = payload_checks.claim_unchecked_events(conn, 1, is_slow=True)
             if not events:
                 return False
-            schemas = payload_checks.read_schemas(conn, {event.event_type for event in events})
+            schemas = payload_checks.read_payload_schemas(
+                conn, {event.event_type for event in events}
+            )
         skipped: list[tuple[UncheckedEvent, str | None]] = []
         for event in events:
             if event.sealed is None or event.event_type not in schemas:
@@ -124,8 +128,8 @@ class PayloadSchemaCheckStep:
 
     def _store_check_results(self, checked: list[tuple[UncheckedEvent, str | None]]) -> None:
         if checked:
-            with self._db.use() as conn:
-                payload_checks.finish_checks(conn, checked)
+            with self._db.borrow() as conn:
+                payload_checks.record_check_results(conn, checked)
         if findings := [(event.id, finding) for event, finding in checked if finding]:
             log.warning("schema.findings count=%d event=%s first=%r", len(findings), *findings[0])
 
@@ -135,4 +139,4 @@ def _describe_check_failure(result: EvaluationResult) -> str | None:
         return "not checked: it took too much time or memory"
     if isinstance(result, EvaluationFailed):
         return f"not checked: {result.message}"
-    return result.condition if isinstance(result, FilterRejected) else None
+    return result.condition if isinstance(result, FilterNotMatched) else None

@@ -17,9 +17,9 @@ from fencepost.store.sending.leases import (
     SealedPayload,
     read_payloads,
 )
-from fencepost.worker.in_flight import InFlight
+from fencepost.worker.in_flight import HeldLeaseRegistry
 
-MAX_SMALL_PAYLOAD_BYTES: Final = 16 * 1024
+MAX_UNBUDGETED_PAYLOAD_BYTES: Final = 16 * 1024
 """Payloads up to this size bypass the memory budget: the concurrency limit bounds their total."""
 
 MAX_BYTES_PER_QUERY: Final = 1024 * 1024
@@ -27,7 +27,7 @@ MAX_BYTES_PER_QUERY: Final = 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
-class _MemoryRequest:
+class _DeliveryMemoryNeed:
     claimed: ClaimedDelivery
     size: int
     # The delivery also holds a transformed body, which is assumed to be as large as the payload.
@@ -35,7 +35,7 @@ class _MemoryRequest:
 
 
 @dataclass(slots=True)
-class _SharedPayload:
+class _RefCountedPayload:
     tenant: str | None  # the tenant whose share of the memory budget this payload uses
     users: int = 0
     payload: SealedPayload | None = None  # None until the payload has been read
@@ -48,14 +48,14 @@ class PayloadMemoryBudget:
     remain free, and all subscriptions without a tenant count as one. The caller must hold a lock.
     """
 
-    def __init__(self, in_flight: InFlight, *, budget: int) -> None:
+    def __init__(self, in_flight: HeldLeaseRegistry, *, budget: int) -> None:
         self._in_flight = in_flight
         self._budget = budget
         self._used_bytes = 0
         self._used_bytes_by_tenant: Counter[str | None] = Counter()
-        self._shared_payloads: dict[UUID, _SharedPayload] = {}
-        self._reservations: dict[Lease, _MemoryRequest] = {}
-        self.waiting: dict[Lease, _MemoryRequest] = {}
+        self._shared_payloads: dict[UUID, _RefCountedPayload] = {}
+        self._reservations: dict[Lease, _DeliveryMemoryNeed] = {}
+        self.waiting: dict[Lease, _DeliveryMemoryNeed] = {}
 
     def reserve_and_load_payloads(
         self,
@@ -68,7 +68,7 @@ class PayloadMemoryBudget:
         large_sizes = {
             id_: payload.size
             for id_, payload in payloads.items()
-            if payload.size > MAX_SMALL_PAYLOAD_BYTES
+            if payload.size > MAX_UNBUDGETED_PAYLOAD_BYTES
         }
         if not large_sizes:
             return claims
@@ -78,7 +78,7 @@ class PayloadMemoryBudget:
             endpoint = endpoints.get(claimed.subscription_id)
             size = large_sizes.get(claimed.event_id)
             if size and endpoint and claimed.lease not in self._reservations:
-                request = _MemoryRequest(claimed, size, endpoint.keeps_bodies)
+                request = _DeliveryMemoryNeed(claimed, size, endpoint.keeps_bodies)
                 if not self._try_reserve_memory(request):
                     self.waiting[claimed.lease] = request
                     continue
@@ -114,21 +114,21 @@ class PayloadMemoryBudget:
             return []
         self._free_memory_of_finished()
         for lease in self.waiting:
-            self._in_flight.extend_lease_renewal(lease, until=until)
+            self._in_flight.keep_renewing_lease_until(lease, until=until)
         return [
             request.claimed
             for request in list(self.waiting.values())
             if self._try_reserve_memory(request)
         ]
 
-    def take_waiting_deliveries(self) -> list[ClaimedDelivery]:
+    def pop_all_awaiting_memory(self) -> list[ClaimedDelivery]:
         """Remove and return the deliveries that wait for memory."""
         self._free_memory_of_finished()
         waiting = self.waiting
         self.waiting = {}
         return [request.claimed for request in waiting.values()]
 
-    def _try_reserve_memory(self, request: _MemoryRequest) -> bool:
+    def _try_reserve_memory(self, request: _DeliveryMemoryNeed) -> bool:
         """Reserve a delivery's bytes, and return whether they fit.
 
         A payload that exceeds the whole budget fits when nothing else is reserved.
@@ -145,7 +145,7 @@ class PayloadMemoryBudget:
             if bytes_left < 0 or exceeds_tenant_share:
                 return False
         if copy is None:
-            copy = self._shared_payloads[claimed.event_id] = _SharedPayload(claimed.tenant)
+            copy = self._shared_payloads[claimed.event_id] = _RefCountedPayload(claimed.tenant)
         copy.users += 1
         self._add_to_used_bytes(claimed.tenant, size)
         self._reservations[claimed.lease] = request
@@ -153,9 +153,9 @@ class PayloadMemoryBudget:
         return True
 
     def _free_memory_of_finished(self) -> None:
-        for lease in self._in_flight.finished_leases(self.waiting):
+        for lease in self._in_flight.leases_finished_or_not_held(self.waiting):
             del self.waiting[lease]
-        for lease in self._in_flight.finished_leases(self._reservations):
+        for lease in self._in_flight.leases_finished_or_not_held(self._reservations):
             request = self._reservations.pop(lease)
             own_body_size = request.size if request.has_own_body else 0
             self._add_to_used_bytes(request.claimed.tenant, -own_body_size)

@@ -17,10 +17,10 @@ from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError, KeyUnavailableError, UndecryptableError
 from fencepost.expressions.sandbox import EvaluationJob, InputEvent
-from fencepost.expressions.source import any_reads_event_refs
+from fencepost.expressions.source import any_expression_reads_refs
 from fencepost.models import AttemptResult, ErrorClass, Lease
 from fencepost.settings import Settings
-from fencepost.store.configuration.event_types import read_type_labels
+from fencepost.store.configuration.event_types import read_display_labels
 from fencepost.store.configuration.subscriptions import (
     unseal_certificate,
     unseal_headers,
@@ -49,14 +49,14 @@ log = logging.getLogger(__name__)
 KEY_UNAVAILABLE_REASON = "key_unavailable"
 EXPRESSION_POSTPONED_REASON = "expression_postponed"
 
-RELEASE_DELAYS = {
+RETRY_DELAY_BY_RELEASE_REASON = {
     "unsupported": timedelta(seconds=60),
     "paused": timedelta(seconds=5),
     "tenant_paused": timedelta(seconds=5),
     "unstored": timedelta(seconds=60),
     "draining": timedelta(),
 }
-"""Delay before a released delivery is due again. ``OutageBackoff`` sets it for missing keys."""
+"""Delay before a released delivery is due again. For a missing key, the backoff sets it."""
 
 MAX_CACHED_ENDPOINTS = 10_000
 """Size of the cache of decrypted endpoints. The oldest entry is evicted."""
@@ -83,7 +83,7 @@ class DecryptedEndpoint:
     sends_secret: bool = field(init=False)
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "signature", self.sealed.signature)
+        object.__setattr__(self, "signature", self.sealed.signature_format)
         object.__setattr__(
             self, "sends_secret", templates.sends_plain_secret(self.sealed.header_templates)
         )
@@ -128,13 +128,13 @@ def release_settlement(
         claimed.lease,
         State.LEASED,
         Cause.RELEASE,
-        delay=RELEASE_DELAYS[reason] if delay is None else delay,
+        delay=RETRY_DELAY_BY_RELEASE_REASON[reason] if delay is None else delay,
         message=message,
         reason=reason,
     )
 
 
-def lock_timeout_settlement(claimed: ClaimedDelivery) -> LeaseOutcome:
+def release_after_lock_timeout(claimed: ClaimedDelivery) -> LeaseOutcome:
     """Return the release of a delivery whose statement gave up waiting for a lock."""
     leases_without_attempt = claimed.lease.fencing_token - claimed.attempt_count
     return release_settlement(
@@ -148,7 +148,7 @@ def filtered_out_settlement(claimed: ClaimedDelivery, condition: str) -> LeaseOu
     return LeaseOutcome(claimed.lease, State.LEASED, Cause.FILTER, detail=detail, reason="filtered")
 
 
-def _endpoint_needs_event_data(sealed: SealedEndpoint) -> object:
+def _endpoint_needs_event_details(sealed: SealedEndpoint) -> object:
     return (
         sealed.is_for_every_tenant
         or sealed.filter
@@ -157,7 +157,7 @@ def _endpoint_needs_event_data(sealed: SealedEndpoint) -> object:
     )
 
 
-def _delivery_needs_event_data(delivery: PreparedDelivery) -> object:
+def _delivery_needs_event_details(delivery: PreparedDelivery) -> object:
     sealed = delivery.endpoint.sealed
     return sealed.is_for_every_tenant or sealed.header_templates or _needs_expression_jobs(delivery)
 
@@ -168,7 +168,7 @@ def _needs_filter_evaluation(delivery: PreparedDelivery) -> bool:
 
 def _needs_event_references(delivery: PreparedDelivery) -> bool:
     sealed = delivery.endpoint.sealed
-    return delivery.claimed.first_attempt_at is None and any_reads_event_refs(
+    return delivery.claimed.first_attempt_at is None and any_expression_reads_refs(
         sealed.filter, sealed.transform
     )
 
@@ -189,11 +189,11 @@ class DeliveryPreparer:
         clock: Callable[[], float],
     ) -> None:
         self._conventions = settings.conventions
-        self._rules = settings.endpoint_rules
+        self._rules = settings.endpoint_url_rules
         self._tenant_rules = self._rules.with_customer_safe_errors()
         self._keyring = keyring
         self._endpoint_keyring = endpoint_keyring
-        self._key_backoff = OutageBackoff(clock)
+        self._key_backoff = KeyOrProxyOutageBackoff(clock)
         self._decrypted_endpoints: dict[UUID, DecryptedEndpoint] = {}
         # The release reasons already logged. The set stays small: one entry for each missing key
         # or unknown signature scheme.
@@ -225,15 +225,15 @@ class DeliveryPreparer:
                 ready.append(prepared)
             else:
                 settlements.append(prepared)
-        if any(map(_endpoint_needs_event_data, endpoints.values())):
-            ended = self._add_event_data(conn, ready)
+        if any(map(_endpoint_needs_event_details, endpoints.values())):
+            ended = self._add_event_details(conn, ready)
             ready = [prepared for prepared in ready if prepared.claimed.lease not in ended]
             settlements += ended.values()
         for settlement in settlements:
             self._log_release_reason_once(settlement)
         return ready, settlements
 
-    def _add_event_data(
+    def _add_event_details(
         self, conn: Connection[Any], ready: Sequence[PreparedDelivery]
     ) -> dict[Lease, LeaseOutcome]:
         """Add the tenant, header values and expression jobs, which need more of the event's data.
@@ -243,9 +243,9 @@ class DeliveryPreparer:
         deliveries = {
             delivery.claimed.lease.delivery_id: delivery
             for delivery in ready
-            if _delivery_needs_event_data(delivery)
+            if _delivery_needs_event_details(delivery)
         }
-        contexts = bodies.read_expression_contexts(conn, deliveries)
+        contexts = bodies.read_expression_inputs(conn, deliveries)
         settlements = {}
         with_jobs = []
         with_templates = []
@@ -270,7 +270,7 @@ class DeliveryPreparer:
         self,
         conn: Connection[Any],
         deliveries: Sequence[PreparedDelivery],
-        contexts: Mapping[UUID, bodies.ExpressionContext],
+        contexts: Mapping[UUID, bodies.DeliveryExpressionInput],
     ) -> dict[Lease, LeaseOutcome]:
         """Set the values for header templates. Return settlements for unsendable deliveries."""
 
@@ -280,7 +280,7 @@ class DeliveryPreparer:
                 delivery.claimed.event_type, to_tenant=to_tenant
             )
 
-        def deliveries_whose_templates(
+        def filter_deliveries_by_templates(
             predicate: Callable[[Sequence[str]], bool],
         ) -> list[PreparedDelivery]:
             return [
@@ -290,12 +290,17 @@ class DeliveryPreparer:
             ]
 
         types = set(
-            map(event_type_as_sent, deliveries_whose_templates(templates.needs_event_type_label))
+            map(
+                event_type_as_sent, filter_deliveries_by_templates(templates.needs_event_type_label)
+            )
         )
-        labels = read_type_labels(conn, types) if types else {}
+        labels = read_display_labels(conn, types) if types else {}
         refs = read_stored_refs(
             conn,
-            {o.claimed.event_id for o in deliveries_whose_templates(templates.needs_event_refs)},
+            {
+                o.claimed.event_id
+                for o in filter_deliveries_by_templates(templates.needs_event_refs)
+            },
         )
         settlements = {}
         for delivery in deliveries:
@@ -322,7 +327,7 @@ class DeliveryPreparer:
         self,
         conn: Connection[Any],
         deliveries: Sequence[PreparedDelivery],
-        contexts: Mapping[UUID, bodies.ExpressionContext],
+        contexts: Mapping[UUID, bodies.DeliveryExpressionInput],
     ) -> dict[Lease, LeaseOutcome]:
         """Attach expression jobs or stored bodies. Return settlements for unsendable deliveries.
 
@@ -363,7 +368,7 @@ class DeliveryPreparer:
             if is_retry:
                 continue
             if sealed.transform:
-                text = chat.resolve_transform(sealed.transform)
+                text = chat.expand_transform_template(sealed.transform)
                 content_type = sealed.transform_content_type
                 delivery.jobs.append(
                     EvaluationJob("transform", text, subject, claimed.tenant, content_type)
@@ -375,7 +380,10 @@ class DeliveryPreparer:
         return settlements
 
     def _expression_input(
-        self, delivery: PreparedDelivery, event: bodies.ExpressionContext, refs: StoredRefs | None
+        self,
+        delivery: PreparedDelivery,
+        event: bodies.DeliveryExpressionInput,
+        refs: StoredRefs | None,
     ) -> InputEvent:
         """Return the event as an expression sees it."""
         claimed = delivery.claimed
@@ -462,12 +470,12 @@ class DeliveryPreparer:
         id_ = str(sealed.id)
         url = ring.unseal(sealed.endpoint_sealed, context=("endpoint", id_)).decode()
         check_url(url, self._tenant_rules if sealed.has_tenant else self._rules)
-        OPTIONS["http_method"].validate_or_default(sealed.http_method)
+        OPTIONS["http_method"].validate_or_default_if_none(sealed.http_method)
         templates.check_templates(sealed.header_templates)
         headers: dict[str, str] = {}
         if sealed.headers_sealed is not None:
             headers = unseal_headers(ring, sealed.id, sealed.headers_sealed)
-            check_headers(headers, reserved_names=sealed.signature.header_names)
+            check_headers(headers, reserved_names=sealed.signature_format.header_names)
         secrets = tuple(
             ring.unseal(secret, context=("signing-secret", id_, str(secret_id))).decode()
             for secret_id, secret in zip(sealed.secret_ids, sealed.secrets_sealed, strict=True)
@@ -486,7 +494,7 @@ class DeliveryPreparer:
         return endpoint
 
 
-class OutageBackoff:
+class KeyOrProxyOutageBackoff:
     """Backoff for a missing key or a failing proxy: a quarter of the time that it has lasted.
 
     Each retry adds three trail rows, and a missing key blocks everything it encrypted. Retrying a

@@ -8,11 +8,11 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.deliveries.reasons import ReasonOrigin, reason_for_code
+from fencepost.deliveries.reasons import WhereDetected, reason_for_code
 from fencepost.deliveries.states import Cause
 from fencepost.models import ErrorClass
 from fencepost.store.health.diagnoses import (
-    RELEASE_RECORD_INTERVAL,
+    RELEASE_REASON_WRITE_INTERVAL,
     ReleasedDelivery,
     record_release_reasons,
 )
@@ -20,7 +20,7 @@ from fencepost.store.sending.settlements import LeaseOutcome
 
 
 class ReleaseReasonRecorder:
-    """Records each subscription's release reasons, each once per ``RELEASE_RECORD_INTERVAL``."""
+    """Records a subscription's release reasons, each once per ``RELEASE_REASON_WRITE_INTERVAL``."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -37,7 +37,7 @@ class ReleaseReasonRecorder:
         now = self._clock()
         if now >= self._interval_ends_at:
             self._recorded_reasons = set()
-            self._interval_ends_at = now + RELEASE_RECORD_INTERVAL.total_seconds()
+            self._interval_ends_at = now + RELEASE_REASON_WRITE_INTERVAL.total_seconds()
         releases = []
         for outcome, subscription_id in zip(outcomes, subscription_ids, strict=True):
             is_local_or_release = outcome.is_ours or outcome.cause is Cause.RELEASE
@@ -49,7 +49,7 @@ class ReleaseReasonRecorder:
             reason = outcome.reason or ErrorClass.LOCAL_ERROR
             if (subscription_id, reason) in self._recorded_reasons:
                 continue
-            if reason_for_code(reason).source is not ReasonOrigin.PAUSE:
+            if reason_for_code(reason).source is not WhereDetected.PAUSE:
                 self._recorded_reasons.add((subscription_id, reason))
                 releases.append(
                     ReleasedDelivery(outcome.lease.delivery_id, reason, outcome.message)

@@ -18,15 +18,15 @@ from fencepost.deliveries.retry import (
     ClassifiedAttempt,
     RetryPolicy,
     SuccessCriteria,
-    classify_reply,
+    classify_attempt_result,
     parse_retry_after,
     status_with_phrase,
 )
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
-from fencepost.events import trace_id, type_of_test_event
+from fencepost.events import trace_id, type_test_event_is_sent_as
 from fencepost.logs import LogLineBatch
-from fencepost.models import AttemptResult, ErrorClass, FailureCode, Lease, OutgoingRequest
+from fencepost.models import AttemptResult, ErrorClass, FailureSubcategory, Lease, OutgoingRequest
 from fencepost.store.history.deliveries import seal_response
 from fencepost.store.sending.leases import AttemptStartResult, SealedEndpoint
 from fencepost.store.sending.settlements import LeaseOutcome
@@ -34,19 +34,19 @@ from fencepost.store.sending.workers import SlowdownCause
 from fencepost.subscriptions import chat, templates
 from fencepost.subscriptions.request import request_headers
 from fencepost.worker import hooks
-from fencepost.worker.in_flight import InFlight
+from fencepost.worker.in_flight import HeldLeaseRegistry
 from fencepost.worker.prepare import (
     DecryptedEndpoint,
-    OutageBackoff,
+    KeyOrProxyOutageBackoff,
     PreparedDelivery,
     release_settlement,
 )
 from fencepost.worker.transport.base import Transport
-from fencepost.worker.transport.call import LongResponseRequest
+from fencepost.worker.transport.call import RequestKeepingLongResponse
 
 log = logging.getLogger(__name__)
 
-DATABASE_REFUSAL_RETRY_DELAY = timedelta(minutes=1)
+REFUSED_DB_WRITE_RETRY_DELAY = timedelta(minutes=1)
 """Retry delay after the database refused to record an attempt."""
 
 INTERNAL_ERROR_RETRY_DELAY = timedelta(minutes=1)
@@ -66,7 +66,7 @@ _ATTEMPT_LOG_FORMAT: Final = (
 
 
 @dataclass(slots=True)
-class SentRequest:
+class SentAttemptContext:
     """The context needed to decide the outcome of a request."""
 
     prepared: PreparedDelivery
@@ -98,7 +98,7 @@ def build_signed_request(
     )
     # Ask Discord to confirm the message, with 200 instead of 204.
     wants_confirmation = sealed.transform == "discord" and not sealed.success_statuses
-    request_class = LongResponseRequest if needs_response_body else OutgoingRequest
+    request_class = RequestKeepingLongResponse if needs_response_body else OutgoingRequest
     return request_class(
         lease=claimed.lease,
         url=chat.with_discord_wait_param(endpoint.url) if wants_confirmation else endpoint.url,
@@ -134,7 +134,7 @@ def client_certificate_and_key(endpoint: DecryptedEndpoint) -> tuple[str, str] |
     return None if certificate is None else (certificate.certificate, certificate.key)
 
 
-def _pattern_for_escaped_character(character: str) -> str:
+def _plain_or_escaped_char_pattern(character: str) -> str:
     """Return a regex that matches a character, plain or escaped as in JSON, a URL or HTML."""
     if character.isalnum():
         return character
@@ -146,7 +146,7 @@ def _pattern_for_escaped_character(character: str) -> str:
 def mask_secrets_in_response(reply: AttemptResult, secrets: Sequence[str]) -> AttemptResult:
     """Mask the secrets in a response that echoes the request's headers, as debug pages do."""
     pattern = re.compile(
-        "|".join("".join(map(_pattern_for_escaped_character, secret)) for secret in secrets)
+        "|".join("".join(map(_plain_or_escaped_char_pattern, secret)) for secret in secrets)
     )
 
     def mask_secrets(text: str) -> str:
@@ -160,7 +160,7 @@ def mask_secrets_in_response(reply: AttemptResult, secrets: Sequence[str]) -> At
     )
 
 
-def unsent_settlement(prepared: PreparedDelivery, reason: str) -> LeaseOutcome:
+def outcome_of_unsent_attempt(prepared: PreparedDelivery, reason: str) -> LeaseOutcome:
     """Return the settlement for an attempt that was recorded but never sent."""
     return LeaseOutcome(
         prepared.claimed.lease,
@@ -190,12 +190,12 @@ class Sender:
         self,
         transport: Transport,
         *,
-        in_flight: InFlight,
+        in_flight: HeldLeaseRegistry,
         settle: Callable[[LeaseOutcome], None],
         endpoint_keyring: Keyring,
         keep_responses: str,
         rng: random.Random,
-        report: Callable[[SentRequest, LeaseOutcome], None],
+        report: Callable[[SentAttemptContext, LeaseOutcome], None],
         on_free: Callable[[], None],
         drop_token: Callable[[PreparedDelivery], timedelta],
         clock: Callable[[], float],
@@ -211,44 +211,44 @@ class Sender:
         self._on_slot_freed = on_free
         self._drop_token = drop_token
         self._blame_worker_if_stalled = excuse
-        self._proxy_backoff = OutageBackoff(clock)
+        self._proxy_backoff = KeyOrProxyOutageBackoff(clock)
 
     def send(self, prepared: PreparedDelivery, attempted: AttemptStartResult) -> None:
         """Send one request, unless its ATTEMPTED row could not be written."""
         if attempted.is_locked or attempted.is_refused:
             self._release_unrecorded_attempt(prepared, attempted)
             return
-        sent = SentRequest(prepared, attempted)
+        sent = SentAttemptContext(prepared, attempted)
         if prepared.failure:
-            self._on_reply(sent, prepared.failure)
+            self._on_attempt_result(sent, prepared.failure)
             return
         try:
             request = build_signed_request(prepared, attempted)
-            self._transport.send(request, lambda _, reply: self._on_reply(sent, reply))
+            self._transport.send(request, lambda _, reply: self._on_attempt_result(sent, reply))
         except Exception as error:  # a bug in one request must not fail the rest of the batch
             log.exception("delivery.unsent delivery=%s", prepared.claimed.lease.delivery_id)
             reply = AttemptResult(
                 None, ErrorClass.LOCAL_ERROR, f"could not be sent: {type(error).__name__}"
             )
-            self._on_reply(sent, reply)
+            self._on_attempt_result(sent, reply)
 
     def _release_unrecorded_attempt(
         self, prepared: PreparedDelivery, attempted: AttemptStartResult
     ) -> None:
         claimed = prepared.claimed
-        self._in_flight.free_slot(claimed.lease)
+        self._in_flight.free_slot_of_lease(claimed.lease)
         if attempted.is_locked:
             # Release the delivery with no delay: writing the release waits for the lock anyway.
             self._settle(release_settlement(claimed, "locked", delay=timedelta()))
         else:
-            self._settle(release_settlement(claimed, "refused", delay=DATABASE_REFUSAL_RETRY_DELAY))
+            self._settle(release_settlement(claimed, "refused", delay=REFUSED_DB_WRITE_RETRY_DELAY))
         self._on_slot_freed()
 
-    def _on_reply(self, sent: SentRequest, reply: AttemptResult) -> None:
+    def _on_attempt_result(self, sent: SentAttemptContext, reply: AttemptResult) -> None:
         hooks.run_hook("answered", sent)
         if sent.prepared.endpoint.sends_secret:
             reply = mask_secrets_in_response(reply, sent.prepared.endpoint.secrets)
-        was_lost = self._in_flight.free_slot(sent.prepared.claimed.lease)
+        was_lost = self._in_flight.free_slot_of_lease(sent.prepared.claimed.lease)
         try:
             settlement = decide_attempt_outcome(sent, reply, rng=self._rng, was_lost=was_lost)
         except Exception:  # a bug must not leave the lease held forever
@@ -261,7 +261,7 @@ class Sender:
         self._adjust_concurrency(sent, settlement)
         self._log_attempt(sent, settlement)
         self._settle(self._attach_sealed_response(sent, reply, settlement))
-        if not self._in_flight.should_claims_skip(sent.prepared.claimed.subscription_id):
+        if not self._in_flight.is_too_busy_for_claim(sent.prepared.claimed.subscription_id):
             self._on_slot_freed()
 
     def _with_minimum_retry_delay(
@@ -284,7 +284,7 @@ class Sender:
             return failure
         return replace(failure, delay=max(failure.delay, min_delay))
 
-    def _adjust_concurrency(self, sent: SentRequest, settlement: LeaseOutcome) -> None:
+    def _adjust_concurrency(self, sent: SentAttemptContext, settlement: LeaseOutcome) -> None:
         """Shrink the share of an overloaded or unreachable receiver, and grow a healthy one's."""
         claimed = sent.prepared.claimed
         if settlement.error is None:
@@ -292,7 +292,11 @@ class Sender:
                 claimed.subscription_id, None, latency_ms=settlement.latency_ms
             )
             return
-        if settlement.is_ours or settlement.was_aborted or type_of_test_event(claimed.event_type):
+        if (
+            settlement.is_ours
+            or settlement.was_aborted
+            or type_test_event_is_sent_as(claimed.event_type)
+        ):
             return
         # A hanging OAuth2 or DNS server also ties up request slots, so it counts as a timeout too.
         timed_out = ErrorClass.TIMEOUT in (settlement.error, settlement.detail.get("cause"))
@@ -303,13 +307,13 @@ class Sender:
         self._in_flight.adapt_concurrency(claimed.subscription_id, failure, tenant=claimed.tenant)
 
     def _attach_sealed_response(
-        self, sent: SentRequest, reply: AttemptResult, settlement: LeaseOutcome
+        self, sent: SentAttemptContext, reply: AttemptResult, settlement: LeaseOutcome
     ) -> LeaseOutcome:
         """Attach the encrypted response, if it is to be stored."""
         if reply.status is None or self._keep_responses == "none":
             return settlement
         is_routine = settlement.cause is Cause.SUCCEED and self._keep_responses != "all"
-        if is_routine and not type_of_test_event(sent.prepared.claimed.event_type):
+        if is_routine and not type_test_event_is_sent_as(sent.prepared.claimed.event_type):
             return settlement
         attempted = sent.attempted
         sealed = seal_response(self._keyring, attempted.id, attempted.attempt_count, reply)
@@ -317,7 +321,7 @@ class Sender:
 
 
 def decide_attempt_outcome(
-    sent: SentRequest, reply: AttemptResult, *, rng: random.Random, was_lost: bool = False
+    sent: SentAttemptContext, reply: AttemptResult, *, rng: random.Random, was_lost: bool = False
 ) -> LeaseOutcome:
     """Decide an attempt's outcome from the response and the remaining attempts."""
     claimed = sent.prepared.claimed
@@ -326,7 +330,7 @@ def decide_attempt_outcome(
     if success is None and reply.status in SUCCESS_STATUSES:
         return _delivered_settlement(claimed.lease, reply)
     token_statuses = TOKEN_REJECTED_STATUSES if sent.prepared.endpoint.oauth2 else ()
-    outcome = classify_reply(
+    outcome = classify_attempt_result(
         reply,
         retry_statuses=[*sealed.retry_statuses, *token_statuses],
         no_retry_statuses=sealed.no_retry_statuses,
@@ -348,7 +352,7 @@ def decide_attempt_outcome(
         detail=_failure_detail(reply, outcome.message),
         reason=reason,
         is_ours=outcome.error is ErrorClass.LOCAL_ERROR,
-        pauses=outcome.pauses and not type_of_test_event(claimed.event_type),
+        pauses=outcome.pauses and not type_test_event_is_sent_as(claimed.event_type),
         was_aborted=was_lost and reply.status is None,
     )
 
@@ -357,7 +361,7 @@ def _success_criteria(sealed: SealedEndpoint) -> SuccessCriteria | None:
     if sealed.success_text or sealed.failure_text:
         return SuccessCriteria(sealed.success_statuses, sealed.success_text, sealed.failure_text)
     if sealed.transform in chat.BODY_TEMPLATES:
-        return SuccessCriteria(sealed.success_statuses, says_failed=chat.body_reports_failure)
+        return SuccessCriteria(sealed.success_statuses, says_failed=chat.response_reports_failure)
     return SuccessCriteria(sealed.success_statuses) if sealed.success_statuses else None
 
 
@@ -370,7 +374,7 @@ def _failure_detail(reply: AttemptResult, message: str | None) -> Mapping[str, o
         return reply.detail
     summary = status_with_phrase(reply.status)
     if message == summary:
-        return {**reply.detail, "code": FailureCode.STATUS}
+        return {**reply.detail, "code": FailureSubcategory.STATUS}
     return {**reply.detail, "summary": summary}
 
 
@@ -381,7 +385,7 @@ def _delivered_settlement(lease: Lease, reply: AttemptResult) -> LeaseOutcome:
     )  # fmt: skip
 
 
-def internal_error_settlement(sent: SentRequest, reply: AttemptResult) -> LeaseOutcome:
+def internal_error_settlement(sent: SentAttemptContext, reply: AttemptResult) -> LeaseOutcome:
     """Return the settlement for when a bug prevented deciding the outcome. It uses no attempt."""
     return LeaseOutcome(
         sent.prepared.claimed.lease,
@@ -398,7 +402,7 @@ def internal_error_settlement(sent: SentRequest, reply: AttemptResult) -> LeaseO
 
 
 def _retry_decision(
-    sent: SentRequest, reply: AttemptResult, outcome: ClassifiedAttempt, rng: random.Random
+    sent: SentAttemptContext, reply: AttemptResult, outcome: ClassifiedAttempt, rng: random.Random
 ) -> tuple[Cause, timedelta | None, str | None]:
     if outcome.verdict is AttemptVerdict.REJECT:
         return Cause.REJECT, None, "not_retryable"
@@ -418,8 +422,8 @@ def _retry_decision(
     attempts_used = attempted.attempt_count - claimed.budget_start
     if outcome.error is ErrorClass.LOCAL_ERROR:
         # Local errors do not use up an attempt.
-        return Cause.RETRY, policy.delay(attempts_used, rng), "local_error"
-    delay = policy.next_delay(
+        return Cause.RETRY, policy.delay_with_jitter(attempts_used, rng), "local_error"
+    delay = policy.next_delay_unless_exhausted(
         attempts_used,
         first_attempt_at=attempted.first_attempt_at,
         now=ended_at,
@@ -438,7 +442,7 @@ class AttemptLog:
     def __init__(self) -> None:
         self._lines: Final[deque[tuple[object, ...]]] = deque()
 
-    def buffer_attempt(self, sent: SentRequest, settlement: LeaseOutcome) -> None:
+    def buffer_attempt(self, sent: SentAttemptContext, settlement: LeaseOutcome) -> None:
         """Buffer an attempt's log line, which contains no URL path, payload or secret."""
         claimed = sent.prepared.claimed
         lease = claimed.lease

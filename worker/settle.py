@@ -27,18 +27,18 @@ from fencepost.store.sending.settlements import (
     OutcomeWriteResult,
     pause_after_410_gone,
     record_lease_outcomes,
-    record_missing_keys,
+    record_missing_encryption_keys,
 )
 from fencepost.worker import hooks, metrics
-from fencepost.worker.in_flight import InFlight, Throughput
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.in_flight import HeldLeaseRegistry, RequestRateTracker
+from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.prepare import KEY_UNAVAILABLE_REASON
 from fencepost.worker.releases import ReleaseReasonRecorder
 
 log = logging.getLogger(__name__)
 
 MAX_BATCH_SIZE = 400
-EMPTY_QUEUE_WAIT_SECONDS = 0.5
+EMPTY_QUEUE_TIMEOUT_SECONDS = 0.5
 
 LOCKED_ROW_RETRY_SECONDS = 0.1
 """The delay before writing an outcome again, if its delivery's row was locked."""
@@ -55,7 +55,7 @@ BATCH_LINGER_SECONDS = 0.04
 _ItemT = TypeVar("_ItemT")
 
 
-class DeferredOutcome(NamedTuple):
+class OutcomeAwaitingWriteRetry(NamedTuple):
     """An outcome that could not be written with the rest of its batch."""
 
     item: LeaseOutcome
@@ -72,11 +72,11 @@ class OutcomeWriter:
 
     def __init__(
         self,
-        db: StepConnection,
+        db: ReconnectingDbConnection,
         *,
         worker_id: str,
-        in_flight: InFlight,
-        throughput: Throughput,
+        in_flight: HeldLeaseRegistry,
+        throughput: RequestRateTracker,
         on_taken: Callable[[], None],
         on_settled: Callable[[bool], None],
         clock: Callable[[], float],
@@ -90,16 +90,18 @@ class OutcomeWriter:
         self._clock = clock
         self._queue: BatchQueue[LeaseOutcome] = BatchQueue()
         self._batch: Sequence[LeaseOutcome] = ()
-        self._deferred: dict[Lease, DeferredOutcome] = {}
+        self._deferred: dict[Lease, OutcomeAwaitingWriteRetry] = {}
         self._release_recorder = ReleaseReasonRecorder(clock)
         self._subscriptions_to_pause: set[UUID] = set()
         self.is_well = True
         """Whether the last batch was written. Nothing is claimed while this is False."""
 
     def queue_outcome(self, settlement: LeaseOutcome) -> None:
-        """Queue a settlement without blocking. ``InFlight`` bounds the length of the queue."""
+        """Queue a settlement without blocking. ``HeldLeaseRegistry`` bounds the queue's length."""
         is_delivered = settlement.cause is Cause.SUCCEED
-        can_wait = self._in_flight.may_batch_outcome(settlement.lease, is_delivered=is_delivered)
+        can_wait = self._in_flight.may_outcome_wait_for_batch(
+            settlement.lease, is_delivered=is_delivered
+        )
         self._queue.put(settlement, can_wait=can_wait)
 
     def __call__(self) -> float:
@@ -110,7 +112,7 @@ class OutcomeWriter:
         other, and its lease is renewed until it is written.
         """
         if not self._batch:
-            timeout = LOCKED_ROW_RETRY_SECONDS if self._deferred else EMPTY_QUEUE_WAIT_SECONDS
+            timeout = LOCKED_ROW_RETRY_SECONDS if self._deferred else EMPTY_QUEUE_TIMEOUT_SECONDS
             self._batch = self._queue.take_batch(maximum=MAX_BATCH_SIZE, within=timeout)
             self._on_taken()
         if self._batch:
@@ -125,15 +127,15 @@ class OutcomeWriter:
             ]:
                 self._write(due[:MAX_BATCH_SIZE])
         if self._subscriptions_to_pause:
-            with self._db.use() as conn:
+            with self._db.borrow() as conn:
                 self._subscriptions_to_pause = pause_after_410_gone(
                     conn, self._subscriptions_to_pause, worker_id=self._worker_id
                 )
         return 0
 
     def _write(self, batch: Sequence[LeaseOutcome]) -> None:
-        with self._db.use() as conn:
-            settled, waits = self._write_with_fallback(conn, batch)
+        with self._db.borrow() as conn:
+            settled, waits = self._write_omitting_bad_responses(conn, batch)
             self._batch = ()
             written = (
                 self._defer_unwritten_outcomes(batch, waits) if waits or self._deferred else batch
@@ -153,10 +155,10 @@ class OutcomeWriter:
                 for outcome in written
                 if outcome.reason == KEY_UNAVAILABLE_REASON
             }:
-                record_missing_keys(conn, missing_keys)
+                record_missing_encryption_keys(conn, missing_keys)
             self._release_recorder.record_reasons(conn, written, subscription_ids)
 
-    def _write_with_fallback(
+    def _write_omitting_bad_responses(
         self, conn: Connection[Any], batch: Sequence[LeaseOutcome]
     ) -> tuple[list[OutcomeWriteResult], dict[Lease, float]]:
         """Write a batch. Return the results, and the retry delay in seconds of each unwritten row.
@@ -165,7 +167,9 @@ class OutcomeWriter:
         """
         settled, refused = self._write_isolating_bad_rows(conn, batch)
         if without_responses := [
-            _without_response(item) for item, error in refused if not is_transient_error(error)
+            _outcome_without_response(item)
+            for item, error in refused
+            if not is_transient_error(error)
         ]:
             retried, still_refused = self._write_isolating_bad_rows(conn, without_responses)
             settled += retried
@@ -183,10 +187,12 @@ class OutcomeWriter:
 
     def _retry_seconds_after_error(self, lease: Lease, error: psycopg.Error) -> float:
         if is_transient_error(error):
-            return transient_retry_delay(self._failed_write_count(lease) + 1).total_seconds()
+            return transient_retry_delay(
+                self._refused_write_count_for_lease(lease) + 1
+            ).total_seconds()
         return REFUSED_WRITE_RETRY_SECONDS
 
-    def _failed_write_count(self, lease: Lease) -> int:
+    def _refused_write_count_for_lease(self, lease: Lease) -> int:
         earlier = self._deferred.get(lease)
         return earlier.errors if earlier else 0
 
@@ -207,19 +213,21 @@ class OutcomeWriter:
         now = self._clock()
         written = []
         for outcome in batch:
-            errors = self._failed_write_count(outcome.lease)
+            errors = self._refused_write_count_for_lease(outcome.lease)
             # Remove the outcome first. If deferred again it goes last, so that retries take turns.
             self._deferred.pop(outcome.lease, None)
             if (wait := waits.get(outcome.lease)) is None:
                 written.append(outcome)
             else:
                 errors = errors + 1 if wait > LOCKED_ROW_RETRY_SECONDS else 0
-                self._deferred[outcome.lease] = DeferredOutcome(outcome, now + wait, errors)
+                self._deferred[outcome.lease] = OutcomeAwaitingWriteRetry(
+                    outcome, now + wait, errors
+                )
         self._in_flight.set_deferred_outcome_count(len(self._deferred))
         return written
 
     def _log_and_count_results(self, settled: Sequence[OutcomeWriteResult]) -> None:
-        metrics.SETTLED_LEASES_COUNTER.inc(sum(row.settled for row in settled))
+        metrics.WRITTEN_OUTCOMES_COUNTER.inc(sum(row.settled for row in settled))
         for row in settled:
             if row.fenced:
                 metrics.FENCED_WRITES_COUNTER.inc()
@@ -228,7 +236,7 @@ class OutcomeWriter:
                 log.warning("subscription.paused reason=410 delivery=%s", row.id)
 
 
-def _without_response(outcome: LeaseOutcome) -> LeaseOutcome:
+def _outcome_without_response(outcome: LeaseOutcome) -> LeaseOutcome:
     """Return the outcome without the receiver's response, message and details."""
     return replace(outcome, message="not recorded", detail={}, response=None)
 

@@ -19,7 +19,7 @@ _FQDN_PATTERN: Final = re.compile(
     r"(?!localhost\.)([a-z0-9-]+\.)+[a-z][a-z0-9-]*(?<!\.localdomain)"
 )
 _ENHANCED_STATUS_PATTERN: Final = re.compile(r"5\.\d{1,3}\.\d{1,3}\b")
-_BAD_RECIPIENT_CODES: Final = frozenset(
+_BAD_RECIPIENT_STATUS_CODES: Final = frozenset(
     {"5.1.1", "5.1.2", "5.1.3", "5.1.4", "5.1.6", "5.1.10", "5.2.1"}
 )
 """Enhanced status codes (RFC 3463, 7505) for an unknown, moved or disabled mailbox or domain.
@@ -86,7 +86,7 @@ def _connect_and_send(url: str, message: EmailMessage, ehlo_name: str) -> None:
 def _classify_rejection(code: int, reply: bytes | str, *, knows_recipient: bool) -> SendFailure:
     text = reply.decode(errors="replace") if isinstance(reply, bytes) else reply
     enhanced = _ENHANCED_STATUS_PATTERN.match(text)
-    is_bad_recipient = enhanced is not None and enhanced[0] in _BAD_RECIPIENT_CODES
+    is_bad_recipient = enhanced is not None and enhanced[0] in _BAD_RECIPIENT_STATUS_CODES
     is_final = knows_recipient and is_bad_recipient and str(code).startswith("5")
     return SendFailure(_printable_ascii_error(f"the mail server answered {code} {text}"), is_final)
 

@@ -16,7 +16,7 @@ STALL_THRESHOLD_SECONDS: Final = 3.0
 """A longer gap between two calls of the detector means that the process was frozen, not busy."""
 
 
-class StallDetector:
+class ProcessFreezeDetector:
     """A step that detects a stall as a gap between its own calls.
 
     A frozen worker keeps its leases if it wakes before another worker reaps them. By then its
@@ -36,7 +36,7 @@ class StallDetector:
         self._checked_at = now
         return STALL_CHECK_INTERVAL_SECONDS
 
-    def blame_worker_if_stalled(self, failure: LeaseOutcome) -> LeaseOutcome:
+    def mark_as_worker_fault_if_stalled(self, failure: LeaseOutcome) -> LeaseOutcome:
         """Return a new failure, marked as the worker's fault if its request overlapped a stall."""
         now = self._clock()
         # Date the request slightly earlier: it may have been signed before a stall and sent after.

@@ -24,19 +24,19 @@ from fencepost.store.sending.leases import (
 from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.worker import hooks, metrics
 from fencepost.worker.expressions import ExpressionQueue
-from fencepost.worker.in_flight import InFlight
-from fencepost.worker.loop import RECONNECT_ERRORS, StepConnection
+from fencepost.worker.in_flight import HeldLeaseRegistry
+from fencepost.worker.loop import ERRORS_NEEDING_RECONNECT, ReconnectingDbConnection
 from fencepost.worker.oauth import TokenCache
-from fencepost.worker.payloads import MAX_SMALL_PAYLOAD_BYTES, PayloadMemoryBudget
+from fencepost.worker.payloads import MAX_UNBUDGETED_PAYLOAD_BYTES, PayloadMemoryBudget
 from fencepost.worker.prepare import (
     CANNOT_PREPARE_MESSAGE,
     MAX_CACHED_ENDPOINTS,
     DeliveryPreparer,
     PreparedDelivery,
-    lock_timeout_settlement,
+    release_after_lock_timeout,
     release_settlement,
 )
-from fencepost.worker.send import Sender, unsent_settlement
+from fencepost.worker.send import Sender, outcome_of_unsent_attempt
 
 
 class SealedEndpointCache:
@@ -86,7 +86,7 @@ class DeliveryStarter:
         *,
         worker_id: str,
         lease: timedelta,
-        in_flight: InFlight,
+        in_flight: HeldLeaseRegistry,
         preparer: DeliveryPreparer,
         payloads: PayloadMemoryBudget,
         expressions: ExpressionQueue,
@@ -115,7 +115,7 @@ class DeliveryStarter:
         self._prepare_lock = threading.Lock()
 
     @property
-    def renew_leases_until(self) -> float:
+    def lease_renewal_deadline(self) -> float:
         """The local time up to which a lease that is taken now is renewed."""
         return self._clock() + self._lease_renewal_seconds
 
@@ -145,38 +145,38 @@ class DeliveryStarter:
         """Prepare and send leased deliveries. After an error, they are kept to be resumed."""
         hooks.run_hook("claimed", leased)
         self._prepare_and_send_batch(
-            conn, _DeliveryBatch(leased, until=self.renew_leases_until), fan_out_result
+            conn, _DeliveryBatch(leased, until=self.lease_renewal_deadline), fan_out_result
         )
 
-    def resume_waiting_deliveries(self, db: StepConnection) -> None:
+    def resume_waiting_deliveries(self, db: ReconnectingDbConnection) -> None:
         """Continue deliveries that waited for the database, a token, an expression or memory."""
         self._finish_interrupted_batches(db)
-        batch = _DeliveryBatch(until=self.renew_leases_until)
+        batch = _DeliveryBatch(until=self.lease_renewal_deadline)
         with self._prepare_lock:
             if self._tokens.waiting or self._expressions.has_results:
-                batch.ready = self._select_ready_to_send(())
+                batch.ready = self._queue_unready_and_take_ready(())
             batch.taken = self._payloads.take_deliveries_that_fit(until=batch.until)
         if batch.taken or batch.ready:
             self._interrupted_batches.append(batch)
             self._finish_interrupted_batches(db)
 
-    def release_waiting_deliveries(self, db: StepConnection) -> None:
+    def release_waiting_deliveries(self, db: ReconnectingDbConnection) -> None:
         """Finish interrupted batches and release all other waiting deliveries, for shutdown."""
         self._settle_without_sending(
             [
                 *self._expressions.release_all_deliveries(),
-                *self._tokens.release_waiting_deliveries(),
+                *self._tokens.give_back_waiting_deliveries(),
             ]
         )
         self._finish_interrupted_batches(db)
         self._settle_without_sending(
             release_settlement(claimed, "draining")
-            for claimed in self._payloads.take_waiting_deliveries()
+            for claimed in self._payloads.pop_all_awaiting_memory()
         )
 
-    def _finish_interrupted_batches(self, db: StepConnection) -> None:
+    def _finish_interrupted_batches(self, db: ReconnectingDbConnection) -> None:
         while self._interrupted_batches:
-            with db.use() as conn:
+            with db.borrow() as conn:
                 self._prepare_and_send_batch(conn, self._interrupted_batches.popleft())
 
     def _prepare_and_send_batch(
@@ -208,7 +208,7 @@ class DeliveryStarter:
         try:
             if fan_out_result is None:
                 events = {claimed.event_id for claimed in claims}
-                payloads = read_payloads(conn, events, max_bytes=MAX_SMALL_PAYLOAD_BYTES)
+                payloads = read_payloads(conn, events, max_bytes=MAX_UNBUDGETED_PAYLOAD_BYTES)
                 endpoints = read_endpoints(conn, {claimed.subscription_id for claimed in claims})
             else:
                 payloads = fan_out_result.payloads
@@ -218,7 +218,7 @@ class DeliveryStarter:
                 ready, settlements = self._preparer.prepare_deliveries(
                     conn, claims, payloads, endpoints
                 )
-        except (psycopg.OperationalError, *RECONNECT_ERRORS):
+        except (psycopg.OperationalError, *ERRORS_NEEDING_RECONNECT):
             # After a transient database error, retry the batch as long as its leases are renewed.
             if self._clock() > batch.until:
                 self._in_flight.remove_leases(claimed.lease for claimed in claims)
@@ -235,9 +235,11 @@ class DeliveryStarter:
             raise
         self._settle_without_sending(settlements)
         with self._prepare_lock:
-            batch.ready += self._select_ready_to_send(ready)
+            batch.ready += self._queue_unready_and_take_ready(ready)
 
-    def _select_ready_to_send(self, prepared: Sequence[PreparedDelivery]) -> list[PreparedDelivery]:
+    def _queue_unready_and_take_ready(
+        self, prepared: Sequence[PreparedDelivery]
+    ) -> list[PreparedDelivery]:
         evaluated, settlements = self._expressions.enqueue_and_take_ready(prepared)
         self._settle_without_sending(settlements)
         return self._tokens.attach_tokens_or_queue(evaluated)
@@ -281,22 +283,24 @@ class DeliveryStarter:
                 self._in_flight.remove_leases([delivery.claimed.lease])  # the lease was lost
             elif row.is_repeat:
                 self._settle_without_sending(
-                    [unsent_settlement(delivery, "the database went away")]
+                    [outcome_of_unsent_attempt(delivery, "the database went away")]
                 )
             elif row.has_timed_out:
-                self._settle_without_sending([lock_timeout_settlement(delivery.claimed)])
+                self._settle_without_sending([release_after_lock_timeout(delivery.claimed)])
             elif is_late:
-                self._settle_without_sending([unsent_settlement(delivery, "the lease ran out")])
+                self._settle_without_sending(
+                    [outcome_of_unsent_attempt(delivery, "the lease ran out")]
+                )
             else:
                 renewal_seconds = self._lease_renewal_seconds + (
                     delivery.endpoint.sealed.deadline_seconds or 0
                 )
-                self._in_flight.extend_lease_renewal(
+                self._in_flight.keep_renewing_lease_until(
                     delivery.claimed.lease, until=now + renewal_seconds
                 )
                 self._sender.send(delivery, row)
 
     def _settle_without_sending(self, settlements: Iterable[LeaseOutcome]) -> None:
         for settlement in settlements:
-            self._in_flight.free_slot(settlement.lease)
+            self._in_flight.free_slot_of_lease(settlement.lease)
             self._settle(settlement)

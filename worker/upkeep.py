@@ -22,14 +22,14 @@ from fencepost.store.health import mail
 from fencepost.store.health.diagnoses import delete_old_release_reasons
 from fencepost.store.health.tracking import delete_old_incidents
 from fencepost.store.history.events import index_refs
-from fencepost.store.history.retention import expire_events, expire_trail
+from fencepost.store.history.retention import delete_expired_events, delete_expired_trails
 from fencepost.store.relay import refusals
 from fencepost.store.sending import workers
 from fencepost.store.sending.refused_rows import delete_stale_refusals
 from fencepost.store.sending.settlements import prune_missing_key_records
 from fencepost.store.statistics import backlog, rollups
 from fencepost.store.statistics.rollups import RollupProgress
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 
 log = logging.getLogger(__name__)
 
@@ -38,7 +38,7 @@ DLQ_RECOUNT_INTERVAL_SECONDS: Final = 10.0
 ERASURE_POLL_SECONDS: Final = 5.0
 STATEMENT_TIMEOUT: Final = timedelta(minutes=2)
 
-ROLLUP_INTERVAL: Final = timedelta(seconds=5)
+STATISTICS_ROLLUP_RUN_INTERVAL: Final = timedelta(seconds=5)
 """Time between rollups, across all workers."""
 
 MIN_TRANSACTIONS_PER_ROLLUP = 16
@@ -49,20 +49,20 @@ TARGET_ROWS_PER_ROLLUP: Final = 50_000
 """Target number of rows per rollup: about half a second's work."""
 
 
-class DeleteStaleRecordsStep:
+class DeleteExpiredRecordsStep:
     """Deletes expired idempotency keys, old mail, old incidents and the like. Safe in parallel."""
 
-    def __init__(self, db: StepConnection, *, keep: timedelta) -> None:
+    def __init__(self, db: ReconnectingDbConnection, *, keep: timedelta) -> None:
         self._db = db
         self._retention = keep
 
     def __call__(self) -> float:
         """Run every task. An error is raised only after the remaining tasks have run."""
-        with self._db.use() as conn, ExitStack() as tasks:
+        with self._db.borrow() as conn, ExitStack() as tasks:
             tasks.callback(delete_expired_keys, conn)
             tasks.callback(mail.delete_old_mail, conn, keep=self._retention)
             tasks.callback(delete_old_incidents, conn, keep=self._retention)
-            tasks.callback(refusals.delete_old_discarded, conn, keep=self._retention)
+            tasks.callback(refusals.prune_discarded_refusals, conn, keep=self._retention)
             tasks.callback(refusals.erase_for_removed_tenants, conn)
             for delete in (
                 delete_stale_refusals,
@@ -77,7 +77,7 @@ class DeleteStaleRecordsStep:
 class IndexEventReferencesStep:
     """Indexes the event references that a fan-out skipped because it lacked their key."""
 
-    def __init__(self, db: StepConnection, keyring: Keyring) -> None:
+    def __init__(self, db: ReconnectingDbConnection, keyring: Keyring) -> None:
         self._db = db
         self._keyring = keyring
 
@@ -85,7 +85,7 @@ class IndexEventReferencesStep:
         """Index one batch and return the seconds until the next."""
         if not self._keyring.can_seal:
             return IDLE_POLL_SECONDS
-        with self._db.use() as conn, conn.transaction():
+        with self._db.borrow() as conn, conn.transaction():
             has_more = index_refs(conn, self._keyring)
         return 0 if has_more else IDLE_POLL_SECONDS
 
@@ -97,7 +97,7 @@ class StatisticsRollupStep:
     few rows, halves after one with many, and drops to a quarter after an error such as a timeout.
     """
 
-    def __init__(self, db: StepConnection, *, keep: timedelta) -> None:
+    def __init__(self, db: ReconnectingDbConnection, *, keep: timedelta) -> None:
         self._db = db
         self._retention = keep
         self._transactions = INITIAL_TRANSACTIONS_PER_ROLLUP
@@ -105,17 +105,17 @@ class StatisticsRollupStep:
 
     def __call__(self) -> float:
         """Run one rollup and return the seconds until the next."""
-        with self._db.use() as conn:
+        with self._db.borrow() as conn:
             idle = rollups.read_time_since_rollup(conn)
-            if not self._is_behind and timedelta() <= idle < ROLLUP_INTERVAL:
-                return (ROLLUP_INTERVAL - idle).total_seconds()
+            if not self._is_behind and timedelta() <= idle < STATISTICS_ROLLUP_RUN_INTERVAL:
+                return (STATISTICS_ROLLUP_RUN_INTERVAL - idle).total_seconds()
             with conn.transaction():
                 set_timeout_and_async_commit(conn, STATEMENT_TIMEOUT)
                 set_short_lock_timeout(conn)
                 if not rollups.try_lock_rollups(conn):
-                    return ROLLUP_INTERVAL.total_seconds()
+                    return STATISTICS_ROLLUP_RUN_INTERVAL.total_seconds()
                 self._is_behind = self._roll_up_and_compact(conn)
-        return 0.0 if self._is_behind else ROLLUP_INTERVAL.total_seconds()
+        return 0.0 if self._is_behind else STATISTICS_ROLLUP_RUN_INTERVAL.total_seconds()
 
     def _roll_up_and_compact(self, conn: Connection[Any]) -> bool:
         """Run a rollup and, if caught up, compact old statistics. Return whether work remains."""
@@ -139,7 +139,7 @@ class StatisticsRollupStep:
                 conn, before=progress.fold_before, keep=self._retention
             )
         if progress.whole_day is not None:
-            rollups.write_day_and_longer_sums(conn, progress.whole_day)
+            rollups.write_sums_ending_with_day(conn, progress.whole_day)
         elif progress.has_whole_half:
             rollups.write_half_hour_sums(conn)
         return progress.whole_day is not None
@@ -148,7 +148,9 @@ class StatisticsRollupStep:
 class RetentionStep:
     """Deletes finished deliveries older than ``keep``, one batch and one worker at a time."""
 
-    def __init__(self, db: StepConnection, *, keep: timedelta, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, db: ReconnectingDbConnection, *, keep: timedelta, clock: Callable[[], float]
+    ) -> None:
         self._db = db
         self._retention = keep
         self._clock = clock
@@ -156,8 +158,8 @@ class RetentionStep:
     def __call__(self) -> float:
         """Delete a batch of events, or, when there are no more, a batch of their trails."""
         began = self._clock()
-        with self._db.use() as conn:
-            expired = expire_events(conn, keep=self._retention)
+        with self._db.borrow() as conn:
+            expired = delete_expired_events(conn, keep=self._retention)
             if expired.events:
                 log.info(
                     "retention.expired events=%d deliveries=%d", expired.events, expired.deliveries
@@ -168,21 +170,21 @@ class RetentionStep:
             with conn.transaction():
                 set_statement_timeout(conn, STATEMENT_TIMEOUT)
                 set_short_lock_timeout(conn)
-                has_more = expire_trail(conn, keep=self._retention)
+                has_more = delete_expired_trails(conn, keep=self._retention)
         return self._clock() - began if has_more else IDLE_POLL_SECONDS
 
 
 class TenantErasureStep:
     """Erases the data of removed tenants, one batch at a time."""
 
-    def __init__(self, db: StepConnection, *, clock: Callable[[], float]) -> None:
+    def __init__(self, db: ReconnectingDbConnection, *, clock: Callable[[], float]) -> None:
         self._db = db
         self._clock = clock
 
     def __call__(self) -> float:
         """Erase one batch, if any is due."""
         began = self._clock()
-        with self._db.use() as conn:
+        with self._db.borrow() as conn:
             if (tenant := tenants.next_tenant_to_erase(conn)) is None:
                 return ERASURE_POLL_SECONDS
             has_more = tenants.erase_batch(conn, tenant)
@@ -194,12 +196,12 @@ class TenantErasureStep:
 class CountDeadLettersStep:
     """Periodically counts dead letters by cause."""
 
-    def __init__(self, db: StepConnection) -> None:
+    def __init__(self, db: ReconnectingDbConnection) -> None:
         self._db = db
 
     def __call__(self) -> float:
         """Recount, unless a worker has done so recently."""
-        with self._db.use() as conn:
+        with self._db.borrow() as conn:
             if backlog.is_dlq_recount_due(conn):
                 with conn.transaction():
                     set_statement_timeout(conn, STATEMENT_TIMEOUT)

@@ -24,7 +24,7 @@ from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.connections import STATEMENT_TIMEOUT
 from fencepost.store.installation import environment
-from fencepost.store.schema import check_revision
+from fencepost.store.schema import check_schema_compatible
 from fencepost.store.sending.workers import HeartbeatReport, record_heartbeat
 from fencepost.systemd import ServiceNotifier
 from fencepost.worker import health, metrics, upkeep
@@ -33,27 +33,27 @@ from fencepost.worker.claim import ClaimStep, ReplayThrottle
 from fencepost.worker.expressions import ExpressionQueue
 from fencepost.worker.fanout import FanOut, NotifyListener, OutboxPollScheduler
 from fencepost.worker.fleet import RecoverTenantMovesStep, ReportToOwnerStep
-from fencepost.worker.heartbeat import ExpiredLeaseReaper, Heartbeat, ReportSlowdownsStep
-from fencepost.worker.idle import POLL_WHILE_IDLE_SECONDS, IdleDetector
-from fencepost.worker.in_flight import InFlight, Throughput
+from fencepost.worker.heartbeat import ExpiredLeaseReaper, Heartbeat, RecordSlowedSubscriptionsStep
+from fencepost.worker.idle import IDLE_WORK_POLL_SECONDS, IdleDetector
+from fencepost.worker.in_flight import HeldLeaseRegistry, RequestRateTracker
 from fencepost.worker.jobs import JobSupervisor
 from fencepost.worker.loop import (
     MAX_BACKOFF_SECONDS,
     Loop,
+    ReconnectingDbConnection,
     RoundRobinSteps,
     Step,
-    StepConnection,
     backoff_seconds,
 )
 from fencepost.worker.oauth import TokenCache
 from fencepost.worker.payload_checks import PayloadSchemaCheckStep
 from fencepost.worker.payloads import PayloadMemoryBudget
 from fencepost.worker.prepare import DeliveryPreparer
-from fencepost.worker.relay.intake import RelayContext
+from fencepost.worker.relay.intake import SharedRelayResources
 from fencepost.worker.relay.leases import SourceLeases
 from fencepost.worker.send import AttemptLog, Sender
 from fencepost.worker.settle import OutcomeWriter
-from fencepost.worker.stalls import StallDetector
+from fencepost.worker.stalls import ProcessFreezeDetector
 from fencepost.worker.start import DeliveryStarter
 from fencepost.worker.status import SystemdStatusStep
 from fencepost.worker.transport import make_transport
@@ -61,7 +61,7 @@ from fencepost.worker.transport.base import Transport
 
 log = logging.getLogger(__name__)
 
-OUTCOME_WRITE_MARGIN_SECONDS = 10.0
+OUTCOME_WRITE_GRACE_SECONDS = 10.0
 """Seconds allowed after a request's deadline for writing its outcome."""
 
 IDLE_ROLLUP_INTERVAL_SECONDS: Final = 25.0
@@ -96,7 +96,7 @@ class Worker:
         ]
         lease = timedelta(seconds=settings.lease_seconds)
         rng = self._rng = random.SystemRandom()
-        self._connections: list[StepConnection] = []
+        self._connections: list[ReconnectingDbConnection] = []
         self._claim_db = self._make_step_connection("claim", prefers_indexes=True)
         self._upkeep_db = self._make_step_connection("upkeep", patience=0.1)
         self._outcome_db = self._make_step_connection("settle", prefers_indexes=True)
@@ -106,15 +106,15 @@ class Worker:
         self._jobs = JobSupervisor(settings.environment)
         self._state = "running"
         self._is_stopping = threading.Event()
-        self._lease_renewal_seconds = settings.deadline_seconds + OUTCOME_WRITE_MARGIN_SECONDS
+        self._lease_renewal_seconds = settings.deadline_seconds + OUTCOME_WRITE_GRACE_SECONDS
         self._transport = transport or make_transport(settings)
-        self.in_flight = InFlight(
+        self.in_flight = HeldLeaseRegistry(
             concurrency=settings.concurrency,
             share=settings.max_in_flight_per_subscription,
             backlog=4 * settings.concurrency,
             clock=monotonic_seconds,
         )
-        self._throughput = Throughput(monotonic_seconds)
+        self._throughput = RequestRateTracker(monotonic_seconds)
         self._attempt_log = AttemptLog()
         self._lanes = EvaluationScheduler()
         self._outcome_writer = OutcomeWriter(
@@ -132,7 +132,7 @@ class Worker:
             on_answer=self._wake_claim_loop,
             clock=monotonic_seconds,
         )
-        stalls = StallDetector(monotonic_seconds)
+        stalls = ProcessFreezeDetector(monotonic_seconds)
         self._stalls_loop = self._make_step_thread("stalls", stalls)
         sender = Sender(
             self._transport,
@@ -143,9 +143,9 @@ class Worker:
             rng=rng,
             report=self._attempt_log.buffer_attempt,
             on_free=self._on_slot_freed,
-            drop_token=tokens.record_token_failure,
+            drop_token=tokens.record_missing_or_rejected,
             clock=monotonic_seconds,
-            excuse=stalls.blame_worker_if_stalled,
+            excuse=stalls.mark_as_worker_fault_if_stalled,
         )
         self._heartbeat = Heartbeat(
             self._make_step_connection("heartbeat", statement_limit=lease / 3),
@@ -230,7 +230,7 @@ class Worker:
             self._make_fan_out_loop(keyring, on_unchecked=checks_loop.wake),
             *self._lane_loops.values(),
             checks_loop,
-            self._make_step_thread("reaper", self._make_polling_job("reaper", reaper)),
+            self._make_step_thread("reaper", self._make_job_that_slows_when_idle("reaper", reaper)),
             self._make_step_thread("background", self._make_heavy_database_jobs(throttle)),
             self._make_step_thread("upkeep", self._make_quick_database_jobs(keyring)),
             self._make_source_leases_loop(keyring, endpoint_keyring),
@@ -240,10 +240,12 @@ class Worker:
 
             send_mail = SendMailStep(self._upkeep_db, settings, environment=settings.environment)
             self._loops_stopped_first.append(
-                self._make_step_thread("mail", self._make_polling_job("mail", send_mail))
+                self._make_step_thread(
+                    "mail", self._make_job_that_slows_when_idle("mail", send_mail)
+                )
             )
 
-    def _make_polling_job(self, name: str, step: Step) -> Step:
+    def _make_job_that_slows_when_idle(self, name: str, step: Step) -> Step:
         return self._jobs.make_supervised_step(
             name, self._idle_detector.run_less_often_when_idle(step)
         )
@@ -263,11 +265,13 @@ class Worker:
             upkeep.StatisticsRollupStep(db, keep=keep), IDLE_ROLLUP_INTERVAL_SECONDS
         )
         return RoundRobinSteps(
-            self._make_polling_job("replays", replays),
+            self._make_job_that_slows_when_idle("replays", replays),
             self._jobs.make_supervised_step("statistics", rollups),
-            self._make_polling_job("discards", BulkDiscardStep(db)),
-            self._make_polling_job("dead letter counts", upkeep.CountDeadLettersStep(db)),
-            self._make_polling_job(
+            self._make_job_that_slows_when_idle("discards", BulkDiscardStep(db)),
+            self._make_job_that_slows_when_idle(
+                "dead letter counts", upkeep.CountDeadLettersStep(db)
+            ),
+            self._make_job_that_slows_when_idle(
                 "erasure", upkeep.TenantErasureStep(db, clock=monotonic_seconds)
             ),
             self._jobs.make_supervised_step(
@@ -300,30 +304,34 @@ class Worker:
             operators=settings.alert_emails if settings.smtp_url else None,
             conventions=settings.conventions,
         )
-        slowdowns = ReportSlowdownsStep(
+        slowdowns = RecordSlowedSubscriptionsStep(
             db, worker_id=self.worker_id, in_flight=self.in_flight, clock=monotonic_seconds
         )
         moves = RecoverTenantMovesStep(
             db, url=url, schema=settings.schema, worker_id=self.worker_id
         )
         return RoundRobinSteps(
-            self._make_polling_job("upkeep", upkeep.DeleteStaleRecordsStep(db, keep=keep)),
-            self._make_polling_job("references", upkeep.IndexEventReferencesStep(db, keyring)),
-            self._make_polling_job("incidents", incidents),
+            self._make_job_that_slows_when_idle(
+                "upkeep", upkeep.DeleteExpiredRecordsStep(db, keep=keep)
+            ),
+            self._make_job_that_slows_when_idle(
+                "references", upkeep.IndexEventReferencesStep(db, keyring)
+            ),
+            self._make_job_that_slows_when_idle("incidents", incidents),
             self._jobs.make_supervised_step("alerts", alerts),
             self._jobs.make_supervised_step("notices", notices),
             self._jobs.make_supervised_step("slowdowns", slowdowns),
-            self._make_polling_job(
+            self._make_job_that_slows_when_idle(
                 "fleet reports", ReportToOwnerStep(db, url=url, schema=settings.schema)
             ),
-            self._make_polling_job("moves", moves),
+            self._make_job_that_slows_when_idle("moves", moves),
             self._jobs.track_failures("idle check", self._idle_detector),
             clock=monotonic_seconds,
         )
 
     def _make_source_leases_loop(self, keyring: Keyring, endpoint_keyring: Keyring) -> Loop:
         settings = self._settings
-        context = RelayContext(
+        context = SharedRelayResources(
             db=self._make_step_connection("relay"),
             url=settings.database_url or "",
             producer=Producer(keyring, settings.schema),
@@ -352,11 +360,11 @@ class Worker:
 
     def _make_claim_step(self) -> Step:
         throttled_step = self._idle_detector.run_less_often_when_idle(
-            self._claim_step, POLL_WHILE_IDLE_SECONDS
+            self._claim_step, IDLE_WORK_POLL_SECONDS
         )
 
         def claim_step() -> float:
-            if self._claim_step.expects_work:
+            if self._claim_step.has_recent_or_upcoming_work:
                 self._idle_detector.mark_active()
             return throttled_step()
 
@@ -426,7 +434,7 @@ class Worker:
         """
         at_exit = ExitStack()
         try:
-            if not self._check_schema(stop):
+            if not self._wait_for_db_and_check_schema(stop):
                 return 0
             self._start_threads_and_metrics(at_exit)
             # Wake every second, because Python runs signal handlers only in this thread. After
@@ -445,7 +453,7 @@ class Worker:
             at_exit.close()
 
     def _start_threads_and_metrics(self, at_exit: ExitStack) -> None:
-        metrics.IN_FLIGHT_GAUGE.set_function(lambda: self.in_flight.slots_used)
+        metrics.SLOTS_IN_USE_GAUGE.set_function(lambda: self.in_flight.slots_used)
         if self._settings.worker_bind is not None:
             bind = self._settings.worker_bind
             server = metrics.start_metrics_server(
@@ -470,14 +478,14 @@ class Worker:
         """Whether the worker can renew leases and write outcomes."""
         return self._heartbeat.is_fresh and self._outcome_writer.is_well
 
-    def _check_schema(self, stop: threading.Event) -> bool:
+    def _wait_for_db_and_check_schema(self, stop: threading.Event) -> bool:
         """Wait for the database and check its schema. Return False if stopped while waiting."""
         failures = 0
         reason: str | None = None
         while not stop.is_set():
             try:
-                with self._upkeep_db.use() as conn:
-                    check_revision(conn)
+                with self._upkeep_db.borrow() as conn:
+                    check_schema_compatible(conn)
                     # A read-only standby cannot record this worker's environment. The first
                     # heartbeat after the standby's promotion records it instead.
                     with suppress(ReadOnlySqlTransaction):
@@ -514,23 +522,23 @@ class Worker:
             finish.start()
             self._claim_step.is_finished.wait(self._lease_renewal_seconds)
             finish.stop()
-            finish.join(OUTCOME_WRITE_MARGIN_SECONDS)
+            finish.join(OUTCOME_WRITE_GRACE_SECONDS)
         self._heartbeat_loop.wake()
         is_empty = self.in_flight.wait_until_no_leases(
             max(self._lease_renewal_seconds, self.in_flight.seconds_to_last_deadline())
         )
         self._transport.close(wait=0)
         self._settle_loop.stop()
-        self._settle_loop.join(OUTCOME_WRITE_MARGIN_SECONDS)
+        self._settle_loop.join(OUTCOME_WRITE_GRACE_SECONDS)
         self._attempt_log.flush_to_log()
         self._heartbeat_loop.stop()
-        self._heartbeat_loop.join(OUTCOME_WRITE_MARGIN_SECONDS)
+        self._heartbeat_loop.join(OUTCOME_WRITE_GRACE_SECONDS)
         self._state = "stopped"
         if not is_empty:
             log.error("worker.left_work worker=%s", self.worker_id)
             return 1
         try:
-            with self._make_step_connection("stop").use() as conn:
+            with self._make_step_connection("stop").borrow() as conn:
                 record_heartbeat(conn, self._build_heartbeat())
         except DatabaseUnavailableError:  # harmless: every outcome is already written
             log.warning("database.away loop=stop")
@@ -550,10 +558,10 @@ class Worker:
         statement_limit: timedelta = STATEMENT_TIMEOUT,
         prefers_indexes: bool = False,
         patience: float = 0,
-    ) -> StepConnection:
+    ) -> ReconnectingDbConnection:
         if self._settings.database_url is None:
             raise ValueError("a worker needs a database URL")
-        db = StepConnection(
+        db = ReconnectingDbConnection(
             self._settings.database_url,
             schema=self._settings.schema,
             name=f"fencepost worker {name}",

@@ -34,16 +34,20 @@ class TenantCursorCodec(CursorCodec):
 
 def encrypt_cursor(secret: bytes, text: str) -> str:
     """Encrypt a signed cursor."""
-    sealed = _cipher(secret).encrypt(text.encode(), None)
+    sealed = _derive_cursor_cipher(secret).encrypt(text.encode(), None)
     return base64.urlsafe_b64encode(sealed).decode().rstrip("=")
 
 
 def decrypt_cursor(secret: bytes, text: str) -> str:
     """Decrypt a cursor. Text that does not decrypt is returned as is, for the signature check."""
     with suppress(InvalidTag, ValueError):
-        return _cipher(secret).decrypt(base64.urlsafe_b64decode(f"{text}=="), None).decode()
+        return (
+            _derive_cursor_cipher(secret)
+            .decrypt(base64.urlsafe_b64decode(f"{text}=="), None)
+            .decode()
+        )
     return text
 
 
-def _cipher(secret: bytes) -> AESSIV:
+def _derive_cursor_cipher(secret: bytes) -> AESSIV:
     return AESSIV(hmac.digest(secret, b"fencepost.cursor.hidden", "sha256"))

@@ -15,30 +15,34 @@ from wsgiref.types import WSGIEnvironment
 from flask import request
 from werkzeug.http import parse_cookie
 
-from fencepost.dashboard.runtime import PORTAL_ENVIRON_KEY, PORTAL_PATH, portal_root
+from fencepost.dashboard.runtime import PORTAL_PATH, PORTAL_ROOT_ENVIRON_KEY, portal_root_path
 
 # The WSGI environment holds the session cookie that the request's URL selects under this key.
-_COOKIE_ENVIRON_KEY: Final = "fencepost.portal_cookie"
-_LACKS_LOGIN_PREFIX_KEY: Final = "fencepost.portal_keyless"
-_LOGIN_KEY_LENGTH: Final = 16
-_LOGIN_PREFIX_PATTERN: Final = re.compile(rf"/s/[0-9a-f]{{{_LOGIN_KEY_LENGTH}}}(?=[/?#]|\Z)")
+_SESSION_COOKIE_ENVIRON_KEY: Final = "fencepost.portal_cookie"
+_NO_SESSION_PREFIX_ENVIRON_KEY: Final = "fencepost.portal_keyless"
+_URL_PREFIX_HASH_LENGTH: Final = 16
+_SESSION_URL_PREFIX_PATTERN: Final = re.compile(
+    rf"/s/[0-9a-f]{{{_URL_PREFIX_HASH_LENGTH}}}(?=[/?#]|\Z)"
+)
 # A login link starts a new login, so its URL does not get the /s/<key> prefix of an existing login.
 _LOGIN_LINK_PATH: Final = re.compile("/login/.")
 
 
-def mount_login_prefix(environ: WSGIEnvironment, cookie_prefix: str) -> WSGIEnvironment:
+def mount_session_url_prefix(environ: WSGIEnvironment, cookie_prefix: str) -> WSGIEnvironment:
     """Return a portal request's WSGI environment, with the login's prefix in ``SCRIPT_NAME``."""
     root = environ.get("SCRIPT_NAME", "") + PORTAL_PATH
-    key, path = _split_login_prefix(environ["PATH_INFO"].removeprefix(PORTAL_PATH))
+    key, path = _split_session_url_prefix(environ["PATH_INFO"].removeprefix(PORTAL_PATH))
     prefix = "__Secure-" if environ["wsgi.url_scheme"] == "https" else ""
     cookies = parse_cookie(environ).getlist(f"{prefix}{cookie_prefix}session")
-    cookie = next((each for each in cookies if each and key in {"", _login_prefix(each)}), None)
+    cookie = next(
+        (each for each in cookies if each and key in {"", _session_url_prefix(each)}), None
+    )
     is_keyless = not key and cookie is not None and not _LOGIN_LINK_PATH.match(path)
-    login_prefix = _login_prefix(cookie) if cookie and is_keyless else key
+    login_prefix = _session_url_prefix(cookie) if cookie and is_keyless else key
     return environ | {
-        PORTAL_ENVIRON_KEY: root,
-        _COOKIE_ENVIRON_KEY: cookie,
-        _LACKS_LOGIN_PREFIX_KEY: is_keyless,
+        PORTAL_ROOT_ENVIRON_KEY: root,
+        _SESSION_COOKIE_ENVIRON_KEY: cookie,
+        _NO_SESSION_PREFIX_ENVIRON_KEY: is_keyless,
         "SCRIPT_NAME": root + login_prefix,
         "PATH_INFO": path or "/",
     }
@@ -46,24 +50,24 @@ def mount_login_prefix(environ: WSGIEnvironment, cookie_prefix: str) -> WSGIEnvi
 
 def current_session_cookie() -> str | None:
     """Return the session cookie that matches the key in this request's URL."""
-    cookie: str | None = request.environ[_COOKIE_ENVIRON_KEY]
+    cookie: str | None = request.environ[_SESSION_COOKIE_ENVIRON_KEY]
     return cookie
 
 
-def lacks_login_prefix() -> bool:
+def lacks_session_url_prefix() -> bool:
     """Return whether the URL has no login key, so that the browser's latest login is used."""
-    return bool(request.environ.get(_LACKS_LOGIN_PREFIX_KEY))
+    return bool(request.environ.get(_NO_SESSION_PREFIX_ENVIRON_KEY))
 
 
-def login_root_path(session_cookie: str) -> str:
+def session_root_path(session_cookie: str) -> str:
     """Return the URL prefix of a login's pages."""
-    return portal_root() + _login_prefix(session_cookie)
+    return portal_root_path() + _session_url_prefix(session_cookie)
 
 
-def with_login_prefix(url: str, session_cookie: str) -> str:
+def with_session_url_prefix(url: str, session_cookie: str) -> str:
     """Rewrite a portal URL, with or without a login key, to use this session's key."""
-    root = login_root_path(session_cookie)
-    _, path = _split_login_prefix(url.removeprefix(portal_root()))
+    root = session_root_path(session_cookie)
+    _, path = _split_session_url_prefix(url.removeprefix(portal_root_path()))
     return root + path
 
 
@@ -71,7 +75,9 @@ def current_csrf_token() -> str | None:
     """Return the CSRF token of this request's login. Logins in other tabs do not invalidate it."""
     cookie = current_session_cookie()
     return (
-        csrf_token_of_session(cookie) if cookie and request.script_root != portal_root() else None
+        csrf_token_of_session(cookie)
+        if cookie and request.script_root != portal_root_path()
+        else None
     )
 
 
@@ -80,13 +86,13 @@ def csrf_token_of_session(session_cookie: str) -> str:
     return _hash_session_cookie("form", session_cookie)
 
 
-def _split_login_prefix(path: str) -> tuple[str, str]:
-    match = _LOGIN_PREFIX_PATTERN.match(path)
+def _split_session_url_prefix(path: str) -> tuple[str, str]:
+    match = _SESSION_URL_PREFIX_PATTERN.match(path)
     return (match[0], path[match.end() :]) if match else ("", path)
 
 
-def _login_prefix(session_cookie: str) -> str:
-    return f"/s/{_hash_session_cookie('address', session_cookie)[:_LOGIN_KEY_LENGTH]}"
+def _session_url_prefix(session_cookie: str) -> str:
+    return f"/s/{_hash_session_cookie('address', session_cookie)[:_URL_PREFIX_HASH_LENGTH]}"
 
 
 def _hash_session_cookie(purpose: str, session_cookie: str) -> str:

@@ -13,7 +13,7 @@ from psycopg import Connection
 
 from fencepost import shapes
 from fencepost.access.accounts import hash_random_password
-from fencepost.dashboard.api.requests import accepts_json_body, takes_query
+from fencepost.dashboard.api.requests import accepts_json_body, accepts_query_parameters
 from fencepost.dashboard.api.responses import CreatedResponse, location_header
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_role, resolve_acting_tenant
@@ -66,7 +66,7 @@ def read_user(user_id: str) -> shapes.UserWithSessions:
 def set_role(user_id: str, body: dict[str, Any]) -> shapes.User:
     """Change a user's role and end their sessions."""
     change = partial(accounts.set_role, role=body["role"])
-    return _change_user("user.set_role", user_id, change, request_body=body)
+    return _apply_audited_user_change("user.set_role", user_id, change, request_body=body)
 
 
 @blueprint.post("/users/<user_id>/disable")
@@ -74,7 +74,9 @@ def set_role(user_id: str, body: dict[str, Any]) -> shapes.User:
 @accepts_json_body()
 def disable_user(user_id: str, body: dict[str, Any]) -> shapes.User:
     """Disable a user immediately. Their name and audit history are kept."""
-    return _change_user("user.disable", user_id, accounts.disable_user, request_body=body)
+    return _apply_audited_user_change(
+        "user.disable", user_id, accounts.disable_user, request_body=body
+    )
 
 
 @blueprint.post("/users/<user_id>/enable")
@@ -82,7 +84,9 @@ def disable_user(user_id: str, body: dict[str, Any]) -> shapes.User:
 @accepts_json_body()
 def enable_user(user_id: str, body: dict[str, Any]) -> shapes.User:
     """Enable a disabled user."""
-    return _change_user("user.enable", user_id, accounts.enable_user, request_body=body)
+    return _apply_audited_user_change(
+        "user.enable", user_id, accounts.enable_user, request_body=body
+    )
 
 
 @blueprint.post("/users/<user_id>/reset-password")
@@ -112,10 +116,12 @@ def end_sessions(user_id: str, body: dict[str, Any]) -> shapes.User:
             logins.end_sessions(conn, id_, actor=actor)
         return user
 
-    return _change_user("user.end_sessions", user_id, end_user_sessions, request_body=body)
+    return _apply_audited_user_change(
+        "user.end_sessions", user_id, end_user_sessions, request_body=body
+    )
 
 
-def _change_user(
+def _apply_audited_user_change(
     action: str, user_id: str, change: Callable[..., User], *, request_body: dict[str, Any]
 ) -> shapes.User:
     id_ = parse_path_id(user_id, "user")
@@ -130,7 +136,7 @@ def _user_with_login_url(user: User, link: str) -> shapes.UserWithLogin:
 
 @blueprint.get("/tokens")
 @requires_role("admin")
-@takes_query(shapes.TokenQuery)
+@accepts_query_parameters(shapes.TokenQuery)
 def list_tokens() -> shapes.Listing[shapes.Token]:
     """List tokens, newest first, including revoked and expired ones. Not paginated."""
     with transaction() as conn:

@@ -7,7 +7,7 @@ from typing import Any
 
 from fencepost import operations as ops
 from fencepost import shapes
-from fencepost.dashboard.api.requests import accepts_json_body, takes_query
+from fencepost.dashboard.api.requests import accepts_json_body, accepts_query_parameters
 from fencepost.dashboard.api.responses import (
     CreatedResponse,
     ListResponse,
@@ -18,7 +18,7 @@ from fencepost.dashboard.api.responses import (
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.database import request_connection
 from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.models import Discard, Replay
@@ -28,14 +28,14 @@ from fencepost.store.sending import bulk
 
 @blueprint.get("/replays")
 @requires_role("viewer")
-@takes_query(shapes.Window)
+@accepts_query_parameters(shapes.Window)
 def list_replays() -> ListResponse[shapes.Replay]:
     """List replays, newest first, without drafts."""
     window = decode_pagination("replays")
     page = ops.bulk.list_started_actions(
         ctx, Replay, limit=window.limit, after=window.after, before=window.before
     )
-    return paginated_response(page, convert.replay_json, scope="replays")
+    return paginated_response(page, convert.bulk_replay_json, scope="replays")
 
 
 @blueprint.post("/replays")
@@ -46,12 +46,12 @@ def draft_replay(body: dict[str, Any]) -> CreatedResponse[shapes.DetailedReplay]
     scope = DeliveryFilter.from_json(body["filter"])
     draft = ops.bulk.draft_replay(
         ctx,
-        ops.deliveries.list_filter_for_caller(ctx, scope),
+        ops.deliveries.complete_list_filter(ctx, scope),
         reason=body.get("reason"),
         rate=body.get("rate_per_second"),
         newest_first=bool(_is_newest_first(body)),
     )
-    return _draft_response(draft)
+    return _created_draft_response(draft)
 
 
 @blueprint.post("/replays/<replay_id>/redraft")
@@ -60,10 +60,12 @@ def draft_replay(body: dict[str, Any]) -> CreatedResponse[shapes.DetailedReplay]
 def redraft_replay(replay_id: str, body: dict[str, Any]) -> CreatedResponse[shapes.DetailedReplay]:
     """Draft the deliveries that a cancelled or failed replay did not reach, on the same terms."""
     del body
-    return _draft_response(ops.bulk.draft_rest_of_replay(ctx, parse_path_id(replay_id, "replay")))
+    return _created_draft_response(
+        ops.bulk.draft_rest_of_replay(ctx, parse_path_id(replay_id, "replay"))
+    )
 
 
-def _draft_response(draft: Replay) -> CreatedResponse[shapes.DetailedReplay]:
+def _created_draft_response(draft: Replay) -> CreatedResponse[shapes.DetailedReplay]:
     document = convert.detailed_replay_json(draft, ops.bulk.list_replay_parts(ctx, draft))
     return document, 201, location_header(f"/api/v1/replays/{draft.id}")
 
@@ -83,12 +85,12 @@ def draft_backfill(
     draft = ops.bulk.draft_backfill(
         ctx,
         id_,
-        since=bulk.parse_past_time(connection(), "since", body["since"]),
-        until=bulk.parse_past_time(connection(), "until", body.get("until", "-0s")),
+        since=bulk.parse_past_time(request_connection(), "since", body["since"]),
+        until=bulk.parse_past_time(request_connection(), "until", body.get("until", "-0s")),
         reason=body.get("reason"),
         rate=body.get("rate_per_second"),
     )
-    return _draft_response(draft)
+    return _created_draft_response(draft)
 
 
 @blueprint.get("/replays/<replay_id>")
@@ -113,7 +115,9 @@ def start_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
         newest_first=_is_newest_first(body),
         confirm=body.get("confirm"),
     )
-    return convert.replay_json(ops.bulk.start_action(ctx, Replay, id_, start_draft, asked=body))
+    return convert.bulk_replay_json(
+        ops.bulk.start_action(ctx, Replay, id_, start_draft, asked=body)
+    )
 
 
 @blueprint.post("/replays/<replay_id>/pause")
@@ -146,22 +150,24 @@ def _is_newest_first(body: dict[str, Any]) -> bool | None:
 
 
 def _change_replay_state(
-    verb: bulk.ActionCommand, replay_id: str, body: dict[str, Any]
+    verb: bulk.PauseResumeOrCancel, replay_id: str, body: dict[str, Any]
 ) -> shapes.Replay:
     id_ = parse_path_id(replay_id, "replay")
-    return convert.replay_json(ops.bulk.change_action_state(ctx, Replay, id_, verb, asked=body))
+    return convert.bulk_replay_json(
+        ops.bulk.change_action_state(ctx, Replay, id_, verb, asked=body)
+    )
 
 
 @blueprint.get("/discards")
 @requires_role("viewer")
-@takes_query(shapes.Window)
+@accepts_query_parameters(shapes.Window)
 def list_discards() -> ListResponse[shapes.Discard]:
     """List discards, newest first, without drafts."""
     window = decode_pagination("discards")
     page = ops.bulk.list_started_actions(
         ctx, Discard, limit=window.limit, after=window.after, before=window.before
     )
-    return paginated_response(page, convert.discard_json, scope="discards")
+    return paginated_response(page, convert.bulk_discard_json, scope="discards")
 
 
 @blueprint.post("/discards")
@@ -171,16 +177,16 @@ def draft_discard(body: dict[str, Any]) -> CreatedResponse[shapes.Discard]:
     """Draft a discard and count its deliveries without changing them."""
     scope = DeliveryFilter.from_json(body["filter"])
     draft = ops.bulk.draft_discard(
-        ctx, ops.deliveries.list_filter_for_caller(ctx, scope), reason=body.get("reason")
+        ctx, ops.deliveries.complete_list_filter(ctx, scope), reason=body.get("reason")
     )
-    return convert.discard_json(draft), 201, location_header(f"/api/v1/discards/{draft.id}")
+    return convert.bulk_discard_json(draft), 201, location_header(f"/api/v1/discards/{draft.id}")
 
 
 @blueprint.get("/discards/<discard_id>")
 @requires_role("viewer")
 def read_discard(discard_id: str) -> shapes.Discard:
     """Get a discard and its progress."""
-    return convert.discard_json(
+    return convert.bulk_discard_json(
         ops.bulk.find_action(ctx, Discard, parse_path_id(discard_id, "discard"))
     )
 
@@ -198,7 +204,9 @@ def start_discard(discard_id: str, body: dict[str, Any]) -> shapes.Discard:
         reason=body.get("reason"),
         confirm=body.get("confirm"),
     )
-    return convert.discard_json(ops.bulk.start_action(ctx, Discard, id_, start_draft, asked=body))
+    return convert.bulk_discard_json(
+        ops.bulk.start_action(ctx, Discard, id_, start_draft, asked=body)
+    )
 
 
 @blueprint.post("/discards/<discard_id>/cancel")
@@ -207,6 +215,6 @@ def start_discard(discard_id: str, body: dict[str, Any]) -> shapes.Discard:
 def cancel_discard(discard_id: str, body: dict[str, Any]) -> shapes.Discard:
     """Cancel a discard or its draft. Deliveries already discarded stay discarded."""
     id_ = parse_path_id(discard_id, "discard")
-    return convert.discard_json(
+    return convert.bulk_discard_json(
         ops.bulk.change_action_state(ctx, Discard, id_, "cancel", asked=body)
     )

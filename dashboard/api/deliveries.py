@@ -10,15 +10,19 @@ from flask import g, request
 
 from fencepost import operations as ops
 from fencepost import shapes
-from fencepost.dashboard.api.requests import accepts_json_body, takes_query
+from fencepost.dashboard.api.requests import accepts_json_body, accepts_query_parameters
 from fencepost.dashboard.api.responses import ListResponse, decode_pagination, paginated_response
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import Role, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import SLOW_QUERY_TIMEOUT, transaction
 from fencepost.dashboard.ui.exchange import read_exchange
-from fencepost.dashboard.ui.names import locate_delivery, parse_path_id, read_attempt_number
-from fencepost.dashboard.ui.revealing import read_visible_response
+from fencepost.dashboard.ui.names import (
+    parse_delivery_and_switch_node,
+    parse_path_id,
+    read_attempt_number,
+)
+from fencepost.dashboard.ui.revealing import read_response_if_permitted
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import InvalidInputError
 from fencepost.shapes import convert
@@ -33,7 +37,7 @@ _UNRECORDED_HEADERS_NOTE: Final = (
 
 @blueprint.get("/deliveries")
 @requires_role("viewer")
-@takes_query(shapes.DeliveryQuery)
+@accepts_query_parameters(shapes.DeliveryQuery)
 def list_deliveries() -> ListResponse[shapes.Delivery]:
     """List deliveries by creation time, or dead letters by when they entered the DLQ.
 
@@ -49,7 +53,7 @@ def list_deliveries() -> ListResponse[shapes.Delivery]:
     window = decode_pagination(cursor_scope)
     page = ops.deliveries.list_page(
         ctx,
-        ops.deliveries.list_filter_for_caller(ctx, scope),
+        ops.deliveries.complete_list_filter(ctx, scope),
         limit=window.limit,
         after=window.after,
         before=window.before,
@@ -62,7 +66,7 @@ def list_deliveries() -> ListResponse[shapes.Delivery]:
 @requires_role("viewer")
 def read_delivery(delivery_id: str) -> shapes.Delivery:
     """Get a delivery."""
-    id_ = locate_delivery(delivery_id)
+    id_ = parse_delivery_and_switch_node(delivery_id)
     with transaction() as conn:
         delivery = deliveries.get_delivery(conn, id_)
     return convert.delivery_json(delivery)
@@ -72,7 +76,7 @@ def read_delivery(delivery_id: str) -> shapes.Delivery:
 @requires_role("viewer")
 def read_timeline(delivery_id: str) -> shapes.Timeline:
     """Get a delivery's history and an explanation of its state."""
-    id_ = locate_delivery(delivery_id)
+    id_ = parse_delivery_and_switch_node(delivery_id)
     with transaction() as conn:
         detailed = timelines.read_detailed_delivery(conn, id_)
     return convert.timeline_json(detailed.timeline, detailed.explanation)
@@ -100,16 +104,16 @@ def discard_delivery(delivery_id: str, body: dict[str, Any]) -> shapes.Delivery:
 @requires_role("viewer")
 def read_attempt(delivery_id: str, number: str) -> shapes.Attempt:
     """Get an attempt's request, its trail rows and, for operators, the stored response."""
-    id_ = locate_delivery(delivery_id)
+    id_ = parse_delivery_and_switch_node(delivery_id)
     attempt = read_attempt_number(number)
     response = None
     fault = None
     with transaction() as conn:
         detailed = timelines.read_detailed_delivery(conn, id_, limit=1)
-        rows = timelines.read_attempt_rows(conn, id_, attempt)
+        rows = timelines.read_attempt_trail_rows(conn, id_, attempt)
         event = get_event(conn, detailed.delivery.event_id)
         if g.actor.role.is_at_least(Role.OPERATOR):
-            response, fault = read_visible_response(id_, attempt)
+            response, fault = read_response_if_permitted(id_, attempt)
     exchange = read_exchange(
         rows,
         attempt,
@@ -128,7 +132,7 @@ def read_attempt(delivery_id: str, number: str) -> shapes.Attempt:
         "headers_note": _UNRECORDED_HEADERS_NOTE,
         "steps": {step.name: step.ms for step in exchange.steps},
         "rows": [convert.trail_row_json(row) for row in rows],
-        "response": None if response is None else _stored_response_json(response),
+        "response": None if response is None else _receiver_response_json(response),
         "response_fault": fault,
     }
 
@@ -139,7 +143,9 @@ def read_attempt(delivery_id: str, number: str) -> shapes.Attempt:
 def reveal_payload(delivery_id: str, body: dict[str, object]) -> shapes.Payload:
     """Get the original payload. Access is first recorded in the audit log."""
     del body
-    revealed = ops.payloads.reveal_delivery_payload(ctx, locate_delivery(delivery_id))
+    revealed = ops.payloads.reveal_delivery_payload(
+        ctx, parse_delivery_and_switch_node(delivery_id)
+    )
     return {
         "event_id": str(revealed.event.id),
         "event_type": revealed.event.event_type,
@@ -160,11 +166,11 @@ def reveal_transformed_body(delivery_id: str, body: dict[str, object]) -> shapes
     """
     del body
     return convert.request_body_json(
-        ops.payloads.reveal_transformed_body(ctx, locate_delivery(delivery_id))
+        ops.payloads.reveal_transformed_body(ctx, parse_delivery_and_switch_node(delivery_id))
     )
 
 
-def _stored_response_json(response: timelines.StoredResponse) -> shapes.Answer:
+def _receiver_response_json(response: timelines.StoredResponse) -> shapes.Answer:
     return {
         "status": response.status,
         "headers": list(response.headers),
@@ -175,20 +181,20 @@ def _stored_response_json(response: timelines.StoredResponse) -> shapes.Answer:
 
 @blueprint.get("/dlq")
 @requires_role("viewer")
-@takes_query(shapes.DeadQuery)
+@accepts_query_parameters(shapes.DeadQuery)
 def group_dead_letters() -> shapes.DeadGroups:
     """Group dead letters by subscription, error and status, excluding discarded ones."""
     scope = DeliveryFilter.from_params(request.args.to_dict(flat=False))
-    groups = ops.dead_letters.read_groups(
-        ctx, ops.deliveries.list_filter_for_caller(ctx, scope), timeout=SLOW_QUERY_TIMEOUT
+    groups = ops.dead_letters.group_by_subscription(
+        ctx, ops.deliveries.complete_list_filter(ctx, scope), timeout=SLOW_QUERY_TIMEOUT
     )
     return convert.dead_letter_groups_json(groups)
 
 
 @blueprint.get("/search")
 @requires_role("viewer")
-@takes_query(shapes.SearchQuery)
+@accepts_query_parameters(shapes.SearchQuery)
 def search() -> shapes.FoundThings:
     """Search by reference, or by id, idempotency key, tenant or name or a prefix of one."""
     hits = ops.deliveries.search(ctx, request.args["q"], tenant=request.args.get("tenant")).hits
-    return {"data": [convert.to_shape(shapes.Found, hit) for hit in hits]}
+    return {"data": [convert.json_from_attributes(shapes.Found, hit) for hit in hits]}

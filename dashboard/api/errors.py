@@ -30,7 +30,7 @@ from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import request_id
 from fencepost.errors import NodeUnreachableError
 from fencepost.events import InvalidJsonError, PayloadTooLargeError
-from fencepost.ndjson import InvalidLineError, LongLineError, TooManyLinesError
+from fencepost.ndjson import InvalidLineError, LineTooLongError, TooManyLinesError
 
 _log = logging.getLogger("fencepost.api")
 
@@ -38,13 +38,13 @@ _log = logging.getLogger("fencepost.api")
 API_PATH_PREFIX: Final = "/api/"
 PROBLEM_MEDIA_TYPE: Final = "application/problem+json"
 
-_MAX_DETAIL_CHARS: Final = 500
+_MAX_PROBLEM_DETAIL_CHARS: Final = 500
 _MAX_FIELD_NAME_CHARS: Final = 100
 # Matches control, bidirectional and zero-width characters.
 _UNPRINTABLE_PATTERN = re.compile(
     r"[\x00-\x1f\x7f-\x9f\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff]+"
 )
-_RETRY_AFTER_SECONDS: Final = 5
+_RETRY_AFTER_503_SECONDS: Final = 5
 
 # RFC 9110 renamed these two reason phrases, but Python 3.11 still has their RFC 7231 wording.
 _TITLES_BY_STATUS: Final = {413: "Content Too Large", 422: "Unprocessable Content"}
@@ -119,7 +119,7 @@ def problem_response(problem: Problem) -> Response:
         "title": title_for_status(problem.status),
         "status": problem.status,
         "code": problem.code,
-        "detail": to_printable_line(problem.detail, _MAX_DETAIL_CHARS),
+        "detail": to_printable_line(problem.detail, _MAX_PROBLEM_DETAIL_CHARS),
         "request_id": request_id(),
     }
     if problem.field is not None:
@@ -146,7 +146,7 @@ _INTERNAL_ERROR_PROBLEM: Final = Problem(500, "defect", "Internal error. See the
 # The first matching exception class wins, so subclasses come before their bases.
 _STATUS_BY_ERROR: Final[tuple[tuple[type[Exception], int, str], ...]] = (
     (TooManyLinesError, 413, "too_large"),
-    (LongLineError, 413, "too_large"),
+    (LineTooLongError, 413, "too_large"),
     (PayloadTooLargeError, 413, "too_large"),
     (InvalidJsonError, 400, "invalid_json"),
     (errors.PayloadMismatchError, 422, "schema_mismatch"),
@@ -177,7 +177,7 @@ def problem_from_error(error: Exception) -> Problem:
         return Problem(400, "invalid_json", str(error), line=error.line)
     if isinstance(error, psycopg.Error | DBAPIError | PoolExhaustedError):
         return _problem_from_db_error(error)
-    return _problem_from_own_error(error)
+    return _problem_from_fencepost_error(error)
 
 
 def _problem_from_batch_error(
@@ -195,16 +195,18 @@ def _problem_from_batch_error(
     return replace(problem, lines=error.lines)
 
 
-def _problem_from_own_error(error: Exception) -> Problem:
+def _problem_from_fencepost_error(error: Exception) -> Problem:
     for kind, status, code in _STATUS_BY_ERROR:
         if isinstance(error, kind):
-            retry_after = _RETRY_AFTER_SECONDS if status == HTTPStatus.SERVICE_UNAVAILABLE else None
+            retry_after = (
+                _RETRY_AFTER_503_SECONDS if status == HTTPStatus.SERVICE_UNAVAILABLE else None
+            )
             if isinstance(error, errors.RateLimitedError):
                 retry_after = error.retry_after
             return Problem(
                 status,
                 code,
-                disclosure.message_for_caller(error),
+                disclosure.disclosable_error_message(error),
                 field=error.field if isinstance(error, errors.InvalidInputError) else None,
                 line=error.line if isinstance(error, InvalidLineError) else None,
                 headers={} if retry_after is None else {"Retry-After": str(retry_after)},
@@ -214,7 +216,7 @@ def _problem_from_own_error(error: Exception) -> Problem:
 
 def _problem_from_db_error(error: Exception) -> Problem:
     if (translated := translate_db_error(error)) is not None:
-        return _problem_from_own_error(translated)
+        return _problem_from_fencepost_error(translated)
     cause = error.orig if isinstance(error, DBAPIError) else error
     if isinstance(cause, psycopg.errors.ReadOnlySqlTransaction):
         return _unavailable_problem("database_unavailable", "The database is currently read-only.")
@@ -229,7 +231,7 @@ def _problem_from_db_error(error: Exception) -> Problem:
 
 
 def _unavailable_problem(code: str, detail: str) -> Problem:
-    return Problem(503, code, detail, headers={"Retry-After": str(_RETRY_AFTER_SECONDS)})
+    return Problem(503, code, detail, headers={"Retry-After": str(_RETRY_AFTER_503_SECONDS)})
 
 
 def _problem_from_http_error(error: HTTPException) -> Problem:

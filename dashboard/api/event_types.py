@@ -15,18 +15,18 @@ from fencepost.catalogue.entries import EventTypeWithUsage
 from fencepost.dashboard.api.errors import ProblemError
 from fencepost.dashboard.api.requests import (
     accepts_json_body,
-    declare_raw_body,
+    accepts_query_parameters,
+    document_raw_body,
     read_body,
-    takes_query,
 )
 from fencepost.dashboard.api.responses import CreatedResponse, NoContentResponse, location_header
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.database import request_connection
 from fencepost.errors import InvalidInputError
-from fencepost.shapes.convert import catalogue_entry_json, to_shape
+from fencepost.shapes.convert import catalogue_entry_json, json_from_attributes
 from fencepost.store.configuration import event_types
 
 
@@ -40,8 +40,8 @@ def list_event_types() -> shapes.Listing[shapes.CatalogueEntry]:
     if g.actor.tenant is None:
         entries = ops.statistics.run_merged_query(ctx, event_types.list_catalogue_entries)
     else:
-        entries = event_types.list_catalogue_entries(connection())
-    data = [to_shape(shapes.CatalogueEntry, each) for each in entries]
+        entries = event_types.list_catalogue_entries(request_connection())
+    data = [json_from_attributes(shapes.CatalogueEntry, each) for each in entries]
     return {"data": data, "next": None, "prev": None}
 
 
@@ -59,8 +59,8 @@ def add_event_type(body: dict[str, Any]) -> CreatedResponse[shapes.DetailedCatal
 
 @blueprint.post("/event-types/import")
 @requires_role("admin")
-@takes_query(shapes.ImportQuery)
-@declare_raw_body(dict.fromkeys(("application/json", "application/yaml"), shapes.CatalogueFile))
+@accepts_query_parameters(shapes.ImportQuery)
+@document_raw_body(dict.fromkeys(("application/json", "application/yaml"), shapes.CatalogueFile))
 def import_event_types() -> shapes.Imported:
     """Add or update all the types in a file of up to 16 MB, or none.
 
@@ -78,14 +78,14 @@ def import_event_types() -> shapes.Imported:
         if error.problem.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
             raise ProblemError(413, importing.FILE_TOO_LARGE_MESSAGE, field="file") from None
         raise
-    contents = importing.read_event_types(
+    contents = importing.parse_event_types_file(
         data, validation=request.args.get("validation"), name_from=request.args.get("name_from")
     )
     with ctx.audited_action("event_type.import") as (conn, actor):
         result = event_types.import_event_types(
             conn, contents, actor=actor, dry_run=flag in {"1", "true"}
         )
-    return to_shape(shapes.Imported, result)
+    return json_from_attributes(shapes.Imported, result)
 
 
 @blueprint.get("/event-types/<type:event_type>")
@@ -122,7 +122,7 @@ def remove_event_type(event_type: str, body: dict[str, Any]) -> NoContentRespons
 def _read_catalogue_entry(name: str) -> EventTypeWithUsage:
     if g.actor.tenant is None:
         return event_types.get_catalogue_entry(
-            connection(), name, ops.statistics.make_node_query_runner(ctx)
+            request_connection(), name, ops.statistics.make_node_query_runner(ctx)
         )
     # A token that is bound to a tenant gets the entry without the counts of published events.
-    return event_types.get_catalogue_entry(connection(), name)
+    return event_types.get_catalogue_entry(request_connection(), name)

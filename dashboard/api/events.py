@@ -17,9 +17,9 @@ from fencepost.dashboard import idempotency
 from fencepost.dashboard.api.errors import ProblemError
 from fencepost.dashboard.api.requests import (
     accepts_json_body,
-    declare_raw_body,
+    accepts_query_parameters,
+    document_raw_body,
     read_body,
-    takes_query,
 )
 from fencepost.dashboard.api.responses import (
     AcceptedResponse,
@@ -31,10 +31,10 @@ from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import Actor, requires_role, resolve_acting_tenant
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import connection, transaction
+from fencepost.dashboard.db.database import request_connection, transaction
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.ui.event_list import read_event_filter
-from fencepost.dashboard.ui.names import locate_event
+from fencepost.dashboard.ui.names import parse_event_and_switch_node
 from fencepost.deliveries.filters import parse_id
 from fencepost.errors import (
     InvalidInputError,
@@ -42,7 +42,7 @@ from fencepost.errors import (
     NotFoundError,
     UndecryptableError,
 )
-from fencepost.ndjson import EventEnvelope, parse_event_envelope, parse_event_lines
+from fencepost.ndjson import EventRoutingAndRefs, parse_event_envelope, parse_event_lines
 from fencepost.publish import NewEvent, Published, publish_event_batch
 from fencepost.shapes import convert
 from fencepost.store.history import deliveries, events
@@ -60,7 +60,7 @@ _EVENT_ID_PATTERN: Final = re.compile(
 
 @blueprint.get("/events")
 @requires_role("viewer")
-@takes_query(shapes.EventQuery)
+@accepts_query_parameters(shapes.EventQuery)
 def list_events() -> ListResponse[shapes.LoggedEvent]:
     """List events, newest first, also those that went to no subscription.
 
@@ -82,14 +82,14 @@ def read_event(event_id: str) -> shapes.Event:
 
     ``refs`` is empty if they cannot be decrypted.
     """
-    id_ = locate_event(event_id)
+    id_ = parse_event_and_switch_node(event_id)
     with transaction() as conn:
         event = events.get_event(conn, id_)
         rows = deliveries.list_event_deliveries(conn, id_) if event.is_fanned_out else []
         refs = None
         with suppress(KeyUnavailableError, UndecryptableError):
-            refs = events.read_refs(conn, runtime().keyring, id_)
-        finding = events.read_schema_finding(conn, id_)
+            refs = events.read_decrypted_refs(conn, runtime().keyring, id_)
+        finding = events.read_payload_check_failure(conn, id_)
         filtered = bodies.list_filter_rejections(conn, id_)
     return convert.event_json(event, rows, refs=refs, schema_finding=finding, filtered=filtered)
 
@@ -99,19 +99,19 @@ def read_event(event_id: str) -> shapes.Event:
 @accepts_json_body(shapes.Reason)
 def erase_event(event_id: str, body: dict[str, Any]) -> shapes.Event:
     """Permanently delete an event's payload, references and responses. Timelines are kept."""
-    id_ = locate_event(event_id)
+    id_ = parse_event_and_switch_node(event_id)
     with ctx.audited_action("event.erase", id_, request_params=body) as (conn, actor):
         event = events.erase_event(conn, id_, actor=actor, reason=body.get("reason"))
         rows = deliveries.list_event_deliveries(conn, id_)
-        finding = events.read_schema_finding(conn, id_)
+        finding = events.read_payload_check_failure(conn, id_)
         filtered = bodies.list_filter_rejections(conn, id_)
     return convert.event_json(event, rows, schema_finding=finding, filtered=filtered)
 
 
 @blueprint.post("/events/<type:event_type>")
 @requires_role("operator")
-@takes_query(shapes.PublishQuery)
-@declare_raw_body(
+@accepts_query_parameters(shapes.PublishQuery)
+@document_raw_body(
     {payloads.JSON_CONTENT_TYPE: Any, "*/*": shapes.Opaque},
     headers={
         "Idempotency-Key": shapes.IdempotencyKey,
@@ -126,19 +126,19 @@ def publish_event(event_type: str) -> AcceptedResponse[shapes.Published]:
     and ``traceparent`` is propagated to deliveries. The 202 is sent after the commit. A payload
     that its type's schema refuses gets a 422 with the code ``schema_mismatch``.
     """
-    refuse_own_deliveries()
+    refuse_delivery_loop()
     producer = runtime().producer()
     check_event_type_in_path(event_type)
-    content_type = _read_content_type()
+    content_type = _validated_content_type()
     key = idempotency.read_key()
     envelope = _envelope_from_request()
     body = read_body(producer.max_payload_bytes)
     if not body:
         raise ProblemError(400, "The body is empty; send the payload in it.", code="empty_body")
-    content_type = payload_content_type(content_type, body)
+    content_type = corrected_content_type(content_type, body)
     event = NewEvent(event_type, body, content_type, key, *envelope)
 
-    def publish_on_home_node(homes: ops.publishing.NodeByTenant) -> Published:
+    def publish_on_tenant_node(homes: ops.publishing.NodeByTenant) -> Published:
         with (
             fleet.on_node(homes[event.tenant]),
             transaction(timeout=ops.batches.STATEMENT_TIMEOUT) as conn,
@@ -147,14 +147,14 @@ def publish_event(event_type: str) -> AcceptedResponse[shapes.Published]:
                 conn, [event], traceparent=_read_traceparent(), producer=producer
             )[0]
 
-    published = ops.publishing.publish_on_tenant_nodes(ctx, [event.tenant], publish_on_home_node)
+    published = ops.publishing.publish_on_tenant_nodes(ctx, [event.tenant], publish_on_tenant_node)
     return _published_event_json(published), 202
 
 
 @blueprint.post("/events")
 @requires_role("operator")
-@takes_query(shapes.PublishQuery)
-@declare_raw_body(
+@accepts_query_parameters(shapes.PublishQuery)
+@document_raw_body(
     dict.fromkeys(sorted(NDJSON_MEDIA_TYPES), shapes.Batch),
     headers={payloads.TRACEPARENT_HEADER: shapes.TraceParent},
 )
@@ -167,7 +167,7 @@ def publish_batch() -> AcceptedResponse[shapes.PublishedBatch]:
     away leaves nothing published. If a node fails between the commits, the error has the code
     ``partly_published``, and ``lines`` lists those that may be missing.
     """
-    refuse_own_deliveries()
+    refuse_delivery_loop()
     if request.mimetype not in NDJSON_MEDIA_TYPES:
         message = (
             "Send a batch as application/x-ndjson, one object a line and not a JSON array;"
@@ -194,7 +194,7 @@ def check_event_type_in_path(event_type: str) -> None:
         raise InvalidInputError("event_type", "this is an event's id, not an event type")
 
 
-def payload_content_type(content_type: str, body: bytes) -> str:
+def corrected_content_type(content_type: str, body: bytes) -> str:
     """Return the content type to publish with, correcting ``curl -d``'s form type on JSON."""
     is_form = content_type.partition(";")[0].strip().lower() in _FORM_MEDIA_TYPES
     if is_form and payloads.looks_like_json(body):
@@ -202,11 +202,13 @@ def payload_content_type(content_type: str, body: bytes) -> str:
     return content_type
 
 
-def _envelope_from_request() -> EventEnvelope:
+def _envelope_from_request() -> EventRoutingAndRefs:
     return envelope_from_query(request.query_string, request.args, g.actor)
 
 
-def envelope_from_query(query: bytes, args: MultiDict[str, str], actor: Actor) -> EventEnvelope:
+def envelope_from_query(
+    query: bytes, args: MultiDict[str, str], actor: Actor
+) -> EventRoutingAndRefs:
     """Read an event's tenant, references and subscription from a query string.
 
     ``args`` is the same query string, parsed.
@@ -222,10 +224,10 @@ def envelope_from_query(query: bytes, args: MultiDict[str, str], actor: Actor) -
     tenant, _, subscription = parse_event_envelope(
         args.get("tenant"), None, args.get("subscription")
     )
-    return EventEnvelope(resolve_acting_tenant(tenant, actor), refs, subscription)
+    return EventRoutingAndRefs(resolve_acting_tenant(tenant, actor), refs, subscription)
 
 
-def _read_content_type() -> str:
+def _validated_content_type() -> str:
     """Return the payload's content type, or fail with 415 if it is not accepted."""
     value = request.headers.get("Content-Type", payloads.JSON_CONTENT_TYPE)
     try:
@@ -245,7 +247,7 @@ def _published_event_json(published: Published) -> shapes.Published:
     return {"id": str(published.id), "duplicate": published.duplicate}
 
 
-def refuse_own_deliveries() -> None:
+def refuse_delivery_loop() -> None:
     """Reject requests from this installation's own workers, which would loop forever.
 
     The status is 403, so the delivery is dead-lettered without retries.
@@ -261,7 +263,7 @@ def refuse_own_deliveries() -> None:
 
     def node_has_delivery() -> bool:
         with suppress(NotFoundError):
-            return bool(deliveries.get_delivery(connection(), delivery_id))
+            return bool(deliveries.get_delivery(request_connection(), delivery_id))
         return False
 
     if not any(fleet.run_on_each_node(node_has_delivery)):

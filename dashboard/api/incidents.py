@@ -8,7 +8,7 @@ from flask import g, request
 
 from fencepost import operations as ops
 from fencepost import shapes
-from fencepost.dashboard.api.requests import accepts_json_body, takes_query
+from fencepost.dashboard.api.requests import accepts_json_body, accepts_query_parameters
 from fencepost.dashboard.api.responses import ListResponse, decode_pagination, paginated_response
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_role
@@ -20,7 +20,7 @@ from fencepost.shapes import convert
 
 @blueprint.get("/incidents")
 @requires_role("viewer")
-@takes_query(shapes.IncidentQuery)
+@accepts_query_parameters(shapes.IncidentQuery)
 def list_incidents() -> ListResponse[shapes.Incident]:
     """List incidents, newest first."""
     scope, cursor_scope = read_incident_filter(request.args)

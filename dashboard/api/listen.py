@@ -26,7 +26,7 @@ from fencepost.dashboard.api.requests import accepts_json_body
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_role, resolve_acting_tenant
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import connection, transaction
+from fencepost.dashboard.db.database import request_connection, transaction
 from fencepost.dashboard.db.pools import current_node
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.ui.header_parts import read_placeholder_values
@@ -38,25 +38,25 @@ from fencepost.errors import (
     UndecryptableError,
 )
 from fencepost.expressions.sandbox import InputEvent, TransformedBody
-from fencepost.expressions.source import any_reads_event_refs
+from fencepost.expressions.source import any_expression_reads_refs
 from fencepost.models import Subscription
 from fencepost.shapes import convert
 from fencepost.store.configuration.subscriptions import find_subscription
 from fencepost.store.history import listen
 from fencepost.store.history.audit import log_action
-from fencepost.store.history.events import read_payload, read_refs
+from fencepost.store.history.events import read_decrypted_payload, read_decrypted_refs
 from fencepost.store.sending.bodies import ExpressionTrialResult, try_expressions_on_event
 from fencepost.subscriptions import templates
 from fencepost.subscriptions.options import SendingOptions
 from fencepost.subscriptions.request import request_headers
 from fencepost.subscriptions.spec import parse_tenant
 
-AUDIT_LOG_INTERVAL_SECONDS: Final = 3600
-_OWNER_POSITION_KEY: Final = ""
+MIN_SECONDS_BETWEEN_AUDITS: Final = 3600
+_OWNER_NODE_CURSOR_KEY: Final = ""
 # No more events are added to a poll's response once its payloads exceed this many bytes.
 _MAX_RESPONSE_BYTES: Final = 4_000_000
 # No more events are added to a poll's response once filters and transformations took this long.
-_MAX_TRANSFORM_SECONDS: Final = 1.0
+_POLL_TRANSFORM_BUDGET_SECONDS: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,20 +96,20 @@ def poll_events(body: dict[str, Any]) -> shapes.PollResult:
     cursor = _decode_cursor(body["cursor"]) if "cursor" in body else ListenerCursor()
     positions = dict(cursor.others)
     if cursor.position:
-        positions[_OWNER_POSITION_KEY] = cursor.position
+        positions[_OWNER_NODE_CURSOR_KEY] = cursor.position
     sub = None
     if "subscription" in body:
-        sub = find_subscription(connection(), body["subscription"], tenant)
+        sub = find_subscription(request_connection(), body["subscription"], tenant)
         tenant = sub.tenant
 
     def poll_current_node() -> tuple[str, listen.PolledEvents, list[PolledEvent]]:
         node = current_node()
-        source = _OWNER_POSITION_KEY if node is None or node.is_owner else node.id.hex
+        source = _OWNER_NODE_CURSOR_KEY if node is None or node.is_owner else node.id.hex
         with transaction() as conn:
             start = positions.get(source)
             poll = listen.read_new_events(conn, start, sub=sub, tenant=tenant, event_types=types)
-            with_refs = sub is not None and any_reads_event_refs(sub.filter, sub.transform)
-            with_refs |= templates.needs_event_refs(_header_templates(sub))
+            with_refs = sub is not None and any_expression_reads_refs(sub.filter, sub.transform)
+            with_refs |= templates.needs_event_refs(_effective_header_templates(sub))
             return source, poll, _read_payloads(conn, poll, source, with_refs=with_refs)
 
     # Poll all nodes, because a tenant may move to any of them.
@@ -122,28 +122,28 @@ def poll_events(body: dict[str, Any]) -> shapes.PollResult:
     _, first_poll, _ = polls[0]
     now = first_poll.start.polled_at
     if cursor.audited != audit_subject or (
-        polled_events and now - audited_at > AUDIT_LOG_INTERVAL_SECONDS
+        polled_events and now - audited_at > MIN_SECONDS_BETWEEN_AUDITS
     ):
         audited_at = now
         params = {"event_types": types} if types else None
         with transaction() as conn:
             log_action(conn, actor=str(g.actor), action="listen.poll", target=target, params=params)
-    requests = _filter_and_transform_all(polled_events, sub, tenant)
+    requests = _filter_and_transform_events(polled_events, sub, tenant)
     counts = Counter(one.source for one in polled_events[: len(requests)])
     positions |= {source: poll.position_after_events(counts[source]) for source, poll, _ in polls}
     cursor = ListenerCursor(
-        positions.pop(_OWNER_POSITION_KEY, None), audit_subject, audited_at, positions
+        positions.pop(_OWNER_NODE_CURSOR_KEY, None), audit_subject, audited_at, positions
     )
     return {
         "data": requests,
         "cursor": _encode_cursor(cursor),
         "tenant": tenant,
         "subscription": convert.subscription_json(sub) if sub else None,
-        "signature": {} if sub else _default_signature_fields(),
+        "signature": {} if sub else _default_subscription_fields(),
     }
 
 
-def _default_signature_fields() -> dict[str, Any]:
+def _default_subscription_fields() -> dict[str, Any]:
     """Return the signature's fields, header templates and method that a new subscription gets."""
     conventions = runtime().settings.conventions
     fields = conventions.fill_signature_defaults({})
@@ -154,7 +154,7 @@ def _default_signature_fields() -> dict[str, Any]:
     return fields
 
 
-def _header_templates(sub: Subscription | None) -> Sequence[str]:
+def _effective_header_templates(sub: Subscription | None) -> Sequence[str]:
     return (sub or runtime().settings.conventions).header_templates
 
 
@@ -187,8 +187,8 @@ def _read_payloads(
         payload: bytes | str
         refs = {}
         try:
-            payload = read_payload(conn, keyring, event.id)
-            refs = read_refs(conn, keyring, event.id) if with_refs else {}
+            payload = read_decrypted_payload(conn, keyring, event.id)
+            refs = read_decrypted_refs(conn, keyring, event.id) if with_refs else {}
         except NotFoundError:
             payload = "its payload was erased"
         except UndecryptableError:
@@ -205,12 +205,12 @@ def _read_payloads(
     return polled_events
 
 
-def _filter_and_transform_all(
+def _filter_and_transform_events(
     polled_events: Sequence[PolledEvent], sub: Subscription | None, tenant: str | None
 ) -> list[shapes.HeardEvent]:
     """Filter and transform events until the time limit. The rest are left to the next poll."""
     requests: list[shapes.HeardEvent] = []
-    deadline = time.monotonic() + _MAX_TRANSFORM_SECONDS
+    deadline = time.monotonic() + _POLL_TRANSFORM_BUDGET_SECONDS
     for event, payload, _, refs in polled_events:
         event_fields = event.id, event.event_type, event.created_at
         if isinstance(payload, str):
@@ -218,7 +218,7 @@ def _filter_and_transform_all(
             body = None
         else:
             if sub:
-                trial = _filter_and_transform_one(event, payload, refs, sub)
+                trial = _filter_and_transform_event(event, payload, refs, sub)
             else:
                 trial = ExpressionTrialResult(*event_fields, "sent")
             if trial.outcome == "not_tried":
@@ -228,7 +228,7 @@ def _filter_and_transform_all(
             body = trial.body or TransformedBody(event.content_type, payload)
         body = body if trial.outcome == "sent" else None
         requests.append(
-            convert.to_shape(
+            convert.json_from_attributes(
                 shapes.HeardEvent,
                 trial,
                 published_at=event.created_at,
@@ -242,10 +242,10 @@ def _filter_and_transform_all(
     return requests
 
 
-def _filter_and_transform_one(
+def _filter_and_transform_event(
     event: listen.NewEvent, payload: bytes, refs: Mapping[str, str], sub: Subscription
 ) -> ExpressionTrialResult:
-    to_tenant = sub.tenant not in (None, events.EVERY_TENANT)
+    to_tenant = sub.tenant not in (None, events.TENANT_WILDCARD)
     type_ = runtime().settings.conventions.event_type_as_sent(event.event_type, to_tenant=to_tenant)
     input_event = InputEvent(event.id, type_, event.tenant, event.created_at, payload, refs)
     if event.is_for_one:
@@ -257,9 +257,9 @@ def _filter_and_transform_one(
 def _header_template_values(
     event: listen.NewEvent, refs: Mapping[str, str], sub: Subscription | None, tenant: str | None
 ) -> dict[str, str]:
-    to_tenant = tenant not in (None, events.EVERY_TENANT)
+    to_tenant = tenant not in (None, events.TENANT_WILDCARD)
     return read_placeholder_values(
-        _header_templates(sub),
+        _effective_header_templates(sub),
         event_id=event.id,
         sent_type=runtime().settings.conventions.event_type_as_sent(
             event.event_type, to_tenant=to_tenant
@@ -280,12 +280,12 @@ def _webhook_headers(
         content_type=body.content_type,
         event_id=str(event.id),
         event_type=event.event_type,
-        to_tenant=tenant not in (None, events.EVERY_TENANT),
+        to_tenant=tenant not in (None, events.TENANT_WILDCARD),
         delivery_id=uuid4(),
         attempt=1,
         token=1,
         signed=None,
-        tenant=event.tenant if tenant == events.EVERY_TENANT else None,
+        tenant=event.tenant if tenant == events.TENANT_WILDCARD else None,
         traceparent=event.traceparent,
     )
     return dict(headers)

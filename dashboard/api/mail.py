@@ -21,7 +21,7 @@ from fencepost.shapes import convert
 def send_test_mail(body: dict[str, Any]) -> CreatedResponse[shapes.TestMail]:
     """Queue a test message. A worker that has a mail server tries it once, within seconds."""
     message = ops.mail.queue_test_mail(ctx, body["recipient"])
-    document = convert.to_shape(shapes.TestMail, message)
+    document = convert.json_from_attributes(shapes.TestMail, message)
     return document, 201, location_header(f"/api/v1/mail/tests/{message.id}")
 
 
@@ -30,4 +30,4 @@ def send_test_mail(body: dict[str, Any]) -> CreatedResponse[shapes.TestMail]:
 def read_test_mail(mail_id: str) -> shapes.TestMail:
     """Get what has become of a test message."""
     message = ops.mail.read_test_mail_status(ctx, parse_path_id(mail_id, "test message"))
-    return convert.to_shape(shapes.TestMail, message)
+    return convert.json_from_attributes(shapes.TestMail, message)

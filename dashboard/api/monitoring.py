@@ -10,13 +10,13 @@ from psycopg import Connection
 
 from fencepost import operations as ops
 from fencepost import shapes
-from fencepost.dashboard.api.requests import takes_query
+from fencepost.dashboard.api.requests import accepts_query_parameters
 from fencepost.dashboard.api.responses import ListResponse, decode_pagination, paginated_response
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import Role, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import SLOW_QUERY_TIMEOUT, connection, transaction
+from fencepost.dashboard.db.database import SLOW_QUERY_TIMEOUT, request_connection, transaction
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.ui import revealing
 from fencepost.dashboard.ui.periods import choose_chart_step, first_chart_step_start
@@ -27,13 +27,13 @@ from fencepost.stats.figures import TimeSeries
 from fencepost.store.each_node import EachNodeReader, sequential_node_reader
 from fencepost.store.health import alerts
 from fencepost.store.lists import read_database_time
-from fencepost.store.sending.settlements import read_missing_keys
+from fencepost.store.sending.settlements import read_missing_encryption_keys
 from fencepost.store.statistics import figures
 
 
 @blueprint.get("/stats")
 @requires_role("viewer")
-@takes_query(shapes.StatsQuery)
+@accepts_query_parameters(shapes.StatsQuery)
 def read_stats() -> shapes.Stats:
     """Get counts by state, durations and failure rates."""
     query = DeliveryFilter.from_params(request.args.to_dict(flat=False))
@@ -42,14 +42,14 @@ def read_stats() -> shapes.Stats:
     with transaction(timeout=SLOW_QUERY_TIMEOUT, conn=runtime().replica.connection()) as conn:
         window = figures.resolve_time_window(conn, query.since, query.until)
         stats = figures.sum_stats_across_nodes(
-            _node_query_runner(conn, tenant), window, sub, tenant
+            _make_each_node_reader(conn, tenant), window, sub, tenant
         )
     return convert.stats_json(stats, tenant=tenant)
 
 
 @blueprint.get("/stats/steps")
 @requires_role("viewer")
-@takes_query(shapes.StatsQuery)
+@accepts_query_parameters(shapes.StatsQuery)
 def read_steps() -> shapes.TimeSeries:
     """Get statistics as a time series of up to 60 steps, each at least a minute long."""
     query = DeliveryFilter.from_params(request.args.to_dict(flat=False))
@@ -59,7 +59,7 @@ def read_steps() -> shapes.TimeSeries:
         window = figures.resolve_time_window(conn, query.since, query.until)
         step = choose_chart_step(window)
         begins_at = first_chart_step_start(window, step)
-        parts = _node_query_runner(conn, tenant)(
+        parts = _make_each_node_reader(conn, tenant)(
             lambda node: figures.read_time_series(
                 node, window, step, sub, begins_at=begins_at, tenant=tenant
             )
@@ -68,7 +68,7 @@ def read_steps() -> shapes.TimeSeries:
     return convert.time_series_json(series, window, step=step, sub=sub, tenant=tenant)
 
 
-def _node_query_runner(conn: Connection[Any], tenant: str | None) -> EachNodeReader:
+def _make_each_node_reader(conn: Connection[Any], tenant: str | None) -> EachNodeReader:
     """Return a function that runs a query on each node of a fleet, or else just on ``conn``."""
     if fleet.fleet():
         return ops.statistics.make_node_query_runner(ctx, tenant, timeout=SLOW_QUERY_TIMEOUT)
@@ -86,7 +86,7 @@ def _requested_tenant(query: DeliveryFilter) -> str | None:
 @requires_role("viewer")
 def list_workers() -> shapes.Workers:
     """List workers seen in the last few days and the latest fenced writes."""
-    listing = ops.workers.read_workers(ctx, read_database_time(connection()))
+    listing = ops.workers.read_workers(ctx, read_database_time(request_connection()))
     return {
         "data": [
             convert.worker_json(row, health=health, node=node) for row, health, node in listing.rows
@@ -112,7 +112,7 @@ def list_alerts() -> shapes.Alerts:
 
 @blueprint.get("/audit")
 @requires_role("viewer")
-@takes_query(shapes.ActionQuery)
+@accepts_query_parameters(shapes.ActionQuery)
 def list_audit() -> ListResponse[shapes.Action]:
     """List audit log entries, newest first. Admins also see client addresses."""
     extra_params = ("limit", "after", "before")
@@ -131,9 +131,9 @@ def list_audit() -> ListResponse[shapes.Action]:
 @requires_role("viewer")
 def list_keys() -> shapes.Keys:
     """List this server's encryption key ids and the deliveries waiting for a key."""
-    waiting = ops.statistics.run_merged_query(ctx, read_missing_keys)
+    waiting = ops.statistics.run_merged_query(ctx, read_missing_encryption_keys)
     return {
-        "data": revealing.list_encryption_keys(),
+        "data": revealing.list_encryption_key_ids(),
         "unavailable": revealing.list_kms_errors(),
-        "waiting": [convert.to_shape(shapes.Keyless, each) for each in waiting],
+        "waiting": [convert.json_from_attributes(shapes.Keyless, each) for each in waiting],
     }

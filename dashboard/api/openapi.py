@@ -23,24 +23,25 @@ from fencepost.dashboard.api.errors import (
     title_for_status,
 )
 from fencepost.dashboard.api.requests import declared_query_parameters
-from fencepost.dashboard.api.responses import declared_responses
+from fencepost.dashboard.api.responses import responses_from_return_type
 from fencepost.dashboard.api.schemas import (
     JsonObject,
     SchemaRegistry,
     adapt_for_code_generators,
     field_description,
 )
-from fencepost.dashboard.auth import PUBLIC_ROLE, declared_role, public
+from fencepost.dashboard.auth import NO_LOGIN_REQUIRED, declared_role, public
 from fencepost.dashboard.runtime import runtime
 from fencepost.shapes import EventType, Fault, Id, Number, TenantId
 
-View = Callable[..., Any]
+ViewFunction = Callable[..., Any]
 
 _JSON_MEDIA_TYPE: Final = "application/json"
-_AUTHENTICATION_HINT: Final = " Create a token with `fencepost token create`."
+_CREDENTIAL_CREATION_HINT: Final = " Create a token with `fencepost token create`."
 _API_DESCRIPTION: Final = f"""\
 All routes except `/healthz`, `/readyz`, public keys and this document require
-`Authorization: Bearer <token>`.{_AUTHENTICATION_HINT} A token's role determines what it can do.
+`Authorization: Bearer <token>`.{_CREDENTIAL_CREATION_HINT} \
+A token's role determines what it can do.
 
 **Errors** are RFC 9457 problem documents with a stable `code` and a human-readable `detail`.
 After a 429 or 503 nothing was changed, and `Retry-After` has the number of seconds to wait.
@@ -65,7 +66,7 @@ _PATH_PARAMETER_TYPES: Final[Mapping[str, Any]] = {
     "number": Number,
     "tenant": TenantId,
 }
-_PATH_PARAMETER_ALIASES: Final = {"event_id": "event", "event_type": "event"}
+_OPENAPI_NAME_BY_PATH_PARAMETER: Final = {"event_id": "event", "event_type": "event"}
 """OpenAPI treats paths that differ only in parameter names as one, so they must share a name."""
 _OPERATIONS_BY_TAG: Final = {
     "exchanges": {"read_attempt", "reveal_payload", "reveal_transformed_body"},
@@ -129,13 +130,13 @@ def is_documented_route(rule: Rule) -> bool:
     return rule.endpoint.partition(".")[0] in {"api", "health", "openapi"}
 
 
-def _describe_operation(rule: Rule, view: View, schemas: SchemaRegistry) -> JsonObject:
+def _describe_operation(rule: Rule, view: ViewFunction, schemas: SchemaRegistry) -> JsonObject:
     role = declared_role(view)
     summary, _, details = (inspect.getdoc(view) or "").replace("``", "`").partition("\n")
     customer_note = (
         " Customers may use it." if rule.endpoint in customers.PORTAL_ROUTE_BY_API_ROUTE else ""
     )
-    role_note = "" if role == PUBLIC_ROLE else f"\n\nNeeds the role {role}.{customer_note}"
+    role_note = "" if role == NO_LOGIN_REQUIRED else f"\n\nNeeds the role {role}.{customer_note}"
     operation: JsonObject = {
         "operationId": view.__name__,
         "tags": [_operation_tag(rule, view)],
@@ -147,13 +148,13 @@ def _describe_operation(rule: Rule, view: View, schemas: SchemaRegistry) -> Json
             *_header_parameters(rule, view),
         ],
     }
-    if role == PUBLIC_ROLE:
+    if role == NO_LOGIN_REQUIRED:
         operation["security"] = []
     if body := _describe_request_body(view, schemas):
         operation["requestBody"] = body
     successes = {
         each.status: _describe_response(each.status, each.shape, schemas)
-        for each in declared_responses(view)
+        for each in responses_from_return_type(view)
     }
     problems = _error_responses_by_status(rule, view, schemas, has_body=bool(body))
     responses = {**problems, **successes}
@@ -161,7 +162,7 @@ def _describe_operation(rule: Rule, view: View, schemas: SchemaRegistry) -> Json
     return operation
 
 
-def _operation_tag(rule: Rule, view: View) -> str:
+def _operation_tag(rule: Rule, view: ViewFunction) -> str:
     resource = rule.rule.removeprefix("/api/v1").split("/")[1]
     return next(
         (tag for tag, names in _OPERATIONS_BY_TAG.items() if names & {resource, view.__name__}),
@@ -170,7 +171,7 @@ def _operation_tag(rule: Rule, view: View) -> str:
 
 
 def _to_openapi_placeholder(match: re.Match[str]) -> str:
-    return f"{{{_PATH_PARAMETER_ALIASES.get(match[1], match[1])}}}"
+    return f"{{{_OPENAPI_NAME_BY_PATH_PARAMETER.get(match[1], match[1])}}}"
 
 
 def _path_parameters(rule: Rule) -> Iterator[JsonObject]:
@@ -178,7 +179,7 @@ def _path_parameters(rule: Rule) -> Iterator[JsonObject]:
         shape = Id if name.endswith("_id") else _PATH_PARAMETER_TYPES[name]
         schema = msgspec.json.schema(shape)
         yield {
-            "name": _PATH_PARAMETER_ALIASES.get(name, name),
+            "name": _OPENAPI_NAME_BY_PATH_PARAMETER.get(name, name),
             "in": "path",
             "required": True,
             "description": field_description("", name, schema),
@@ -186,7 +187,7 @@ def _path_parameters(rule: Rule) -> Iterator[JsonObject]:
         }
 
 
-def _query_parameters(view: View) -> Iterator[JsonObject]:
+def _query_parameters(view: ViewFunction) -> Iterator[JsonObject]:
     shape = getattr(view, "query_shape", dict).__name__
     for parameter in declared_query_parameters(view).values():
         schema = deepcopy(dict(parameter.schema))
@@ -204,7 +205,7 @@ def _query_parameters(view: View) -> Iterator[JsonObject]:
         }
 
 
-def _header_parameters(rule: Rule, view: View) -> Iterator[JsonObject]:
+def _header_parameters(rule: Rule, view: ViewFunction) -> Iterator[JsonObject]:
     default_headers: dict[str, Any] = {}
     if rule.endpoint in idempotency.ROUTES_ACCEPTING_KEY:
         default_headers[idempotency.KEY_HEADER] = _IdempotencyKeyHeader
@@ -218,7 +219,7 @@ def _header_parameters(rule: Rule, view: View) -> Iterator[JsonObject]:
         }
 
 
-def _describe_request_body(view: View, schemas: SchemaRegistry) -> JsonObject | None:
+def _describe_request_body(view: ViewFunction, schemas: SchemaRegistry) -> JsonObject | None:
     if (content := getattr(view, "body_media", None)) is not None:
         media = {
             name: {"schema": schemas.register_and_get_ref(shape)} for name, shape in content.items()
@@ -263,16 +264,16 @@ def _describe_response_headers(status: int) -> JsonObject:
 
 
 def _error_responses_by_status(
-    rule: Rule, view: View, schemas: SchemaRegistry, *, has_body: bool
+    rule: Rule, view: ViewFunction, schemas: SchemaRegistry, *, has_body: bool
 ) -> Mapping[int, JsonObject]:
     """Describe a route's error responses by status."""
     role = declared_role(view)
     if not rule.endpoint.startswith("api."):
         # /openapi.json is public, but still lists 401 and 503, because clients generated from
         # released versions refer to those responses.
-        refusals = () if role == PUBLIC_ROLE and view is not read_document else (401, 503)
+        refusals = () if role == NO_LOGIN_REQUIRED and view is not read_document else (401, 503)
         return {status: _describe_response(status, None, schemas) for status in refusals}
-    statuses = [400, 422, 503] if role == PUBLIC_ROLE else [400, 401, 403, 422, 429, 503]
+    statuses = [400, 422, 503] if role == NO_LOGIN_REQUIRED else [400, 401, 403, 422, 429, 503]
     fields = getattr(getattr(view, "body_shape", None), "__annotations__", ())
     if rule.arguments or "subscription" in fields:
         statuses += [404]
@@ -295,7 +296,7 @@ def read_document() -> Response:
     # If the installation has its own brand name, omit Fencepost's name and the details for
     # operators, because customers read this document.
     if runtime().settings.conventions.has_custom_header_prefix:
-        without_hint = _API_DESCRIPTION.replace(_AUTHENTICATION_HINT, "")
+        without_hint = _API_DESCRIPTION.replace(_CREDENTIAL_CREATION_HINT, "")
         introduction = without_hint.partition("\n**In a fleet")[0]
         document["info"] = document["info"] | {"title": "Webhooks", "description": introduction}
     return jsonify(document)

@@ -27,23 +27,23 @@ BODY_IDLE_TIMEOUT_SECONDS: Final = 10  # longest pause while a body is being rec
 BODY_TIMEOUT_SECONDS: Final = 120  # the longest that receiving a whole body may take
 MAX_BODY_BYTES: Final = 65_536  # limits JSON request bodies; event payloads have their own limit
 
-View = TypeVar("View", bound=Callable[..., Any])
+ViewFunctionT = TypeVar("ViewFunctionT", bound=Callable[..., Any])
 
-_MAX_BODY_WITH_SCHEMA_BYTES: Final = 2_000_000
+_MAX_JSON_SCHEMA_BODY_BYTES: Final = 2_000_000
 _READ_CHUNK_BYTES: Final = 65_536
 _UNCOMPRESSED_ENCODINGS: Final = frozenset({"", "identity"})
 _MAX_INTEGER_DIGITS: Final = 20  # the length of the longest bigint, including its sign
 _JSON_MEDIA_TYPE: Final = "application/json"
 # Finds the field names in the path of a msgspec validation error, such as `$.filter.state[0]`.
-_FIELD_NAME_PATTERN: Final = re.compile(r"\.(\w+)")
+_ERROR_PATH_FIELD_PATTERN: Final = re.compile(r"\.(\w+)")
 
 
-def declare_raw_body(
+def document_raw_body(
     media: Mapping[str, Any], *, headers: Mapping[str, Any] | None = None
-) -> Callable[[View], View]:
+) -> Callable[[ViewFunctionT], ViewFunctionT]:
     """Document a raw body for OpenAPI. The arguments map media types and headers to shapes."""
 
-    def decorate(view: View) -> View:
+    def decorate(view: ViewFunctionT) -> ViewFunctionT:
         view.body_media = media  # type: ignore[attr-defined]
         view.headers_read = headers or {}  # type: ignore[attr-defined]
         return view
@@ -66,15 +66,15 @@ def read_body(limit: int) -> bytes:
     # The extra byte distinguishes an oversized body from one that fits exactly.
     request.max_content_length = limit + 1
     try:
-        body = _read_stream(request.stream, limit)
+        body = _read_body_with_timeout(request.stream, limit)
     except TimeoutError:
         raise ProblemError(408, "The body did not arrive in time.") from None
     if content_length is not None and len(body) < content_length:
-        raise _broken_body_error()
+        raise _incomplete_body_error()
     return body
 
 
-def _read_stream(stream: IO[bytes], limit: int) -> bytes:
+def _read_body_with_timeout(stream: IO[bytes], limit: int) -> bytes:
     """Read the stream to its end, with a timeout on gunicorn's socket."""
     connection = client_socket()
     started = time.monotonic()
@@ -103,18 +103,18 @@ def _read_chunk(stream: IO[bytes], size: int) -> bytes:
     except ClientDisconnected as error:  # Werkzeug raises this for every OSError, even a timeout
         if isinstance(error.__context__, TimeoutError):
             raise error.__context__ from None
-        raise _broken_body_error() from None
+        raise _incomplete_body_error() from None
     except HTTPException:
         raise
     except Exception:  # noqa: BLE001  # the server could not parse the chunked encoding
-        raise _broken_body_error() from None
+        raise _incomplete_body_error() from None
 
 
 def _body_too_large_error(limit: int) -> ProblemError:
     return ProblemError(413, f"The body is larger than the {limit} bytes that are accepted.")
 
 
-def _broken_body_error() -> ProblemError:
+def _incomplete_body_error() -> ProblemError:
     message = "The body ended early, or its chunks cannot be read."
     return ProblemError(400, message, code="broken_body")
 
@@ -128,14 +128,14 @@ class EmptyRequest(TypedDict):
 
 def accepts_json_body(
     shape: type[Any] = EmptyRequest, *, validate: bool = True
-) -> Callable[[View], View]:
+) -> Callable[[ViewFunctionT], ViewFunctionT]:
     """Parse the JSON body as the ``TypedDict`` ``shape`` and pass it to the view as ``body``.
 
     The body is optional if no field is required. Use ``validate=False`` if the view validates it.
     """
     required = shape.__required_keys__
 
-    def decorate(view: View) -> View:
+    def decorate(view: ViewFunctionT) -> ViewFunctionT:
         @wraps(view)
         def view_with_body(**arguments: object) -> object:
             if validate:
@@ -167,7 +167,7 @@ def read_validated_body(shape: type[Any]) -> dict[str, Any]:
         msgspec.convert(body, shape)
     except msgspec.ValidationError as error:
         message, _, path = str(error).partition(" - at ")
-        name = _FIELD_NAME_PATTERN.findall(path)[-1]
+        name = _ERROR_PATH_FIELD_PATTERN.findall(path)[-1]
         raise InvalidInputError(name, f"{name}: {message[0].lower()}{message[1:]}.") from None
     except UnicodeEncodeError:
         raise _invalid_json_error("Text must not contain an unpaired surrogate.") from None
@@ -176,7 +176,7 @@ def read_validated_body(shape: type[Any]) -> dict[str, Any]:
 
 def read_json_object(*, is_optional: bool = False, has_documents: bool = False) -> dict[str, Any]:
     """Read the body as a JSON object. If ``is_optional``, an empty body means ``{}``."""
-    max_bytes = _MAX_BODY_WITH_SCHEMA_BYTES if has_documents else MAX_BODY_BYTES
+    max_bytes = _MAX_JSON_SCHEMA_BODY_BYTES if has_documents else MAX_BODY_BYTES
     data = read_body(max_bytes)
     if not data and is_optional:
         return {}
@@ -315,10 +315,10 @@ class IdempotencyParameters(TypedDict, total=False):
     ]
 
 
-def takes_query(shape: type[Any]) -> Callable[[View], View]:
+def accepts_query_parameters(shape: type[Any]) -> Callable[[ViewFunctionT], ViewFunctionT]:
     """Declare a route's query parameters as a ``TypedDict``. By default it accepts none."""
 
-    def decorate(view: View) -> View:
+    def decorate(view: ViewFunctionT) -> ViewFunctionT:
         view.query_shape = shape  # type: ignore[attr-defined]  # read by declared_query_parameters
         return view
 
@@ -330,11 +330,11 @@ def declared_query_parameters(view: Callable[..., Any]) -> Mapping[str, QueryPar
     is_creating = f"api.{view.__name__}" in idempotency.ROUTES_ACCEPTING_KEY
     default_shape = IdempotencyParameters if is_creating else NoQueryParameters
     shape: type = getattr(view, "query_shape", default_shape)
-    return _parameters_from_type(shape)
+    return _query_parameters_of_typeddict(shape)
 
 
 @cache
-def _parameters_from_type(shape: type[Any]) -> Mapping[str, QueryParameter]:
+def _query_parameters_of_typeddict(shape: type[Any]) -> Mapping[str, QueryParameter]:
     (_,), components = msgspec.json.schema_components([shape])
     component = components[shape.__name__]
     return {

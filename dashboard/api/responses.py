@@ -15,14 +15,14 @@ from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries.filters import KeysetPosition, Page
 from fencepost.shapes import Listing
 
-Shape = TypeVar("Shape")
-Row = TypeVar("Row")
+JsonBodyT = TypeVar("JsonBodyT")
+RowT = TypeVar("RowT")
 
 Headers: TypeAlias = dict[str, str]
 
-AcceptedResponse: TypeAlias = tuple[Shape, Literal[202]]
-CreatedResponse: TypeAlias = tuple[Shape, Literal[201], Headers]
-ListResponse: TypeAlias = tuple[Listing[Shape], Headers]
+AcceptedResponse: TypeAlias = tuple[JsonBodyT, Literal[202]]
+CreatedResponse: TypeAlias = tuple[JsonBodyT, Literal[201], Headers]
+ListResponse: TypeAlias = tuple[Listing[JsonBodyT], Headers]
 NoContentResponse: TypeAlias = tuple[Literal[""], Literal[204]]
 
 
@@ -32,14 +32,14 @@ def location_header(path: str) -> Headers:
 
 
 @dataclass(frozen=True, slots=True)
-class RouteResponse:
+class DeclaredSuccessResponse:
     """A route's successful response."""
 
     status: int
     shape: Any  # a TypedDict, or None if the body is not JSON
 
 
-def declared_responses(view: Callable[..., Any]) -> Iterator[RouteResponse]:
+def responses_from_return_type(view: Callable[..., Any]) -> Iterator[DeclaredSuccessResponse]:
     """Yield the status and body shape of each response that a view's return annotation allows."""
     annotation = get_type_hints(view, include_extras=True)["return"]
     is_union = get_origin(annotation) in {Union, UnionType}
@@ -51,14 +51,14 @@ def declared_responses(view: Callable[..., Any]) -> Iterator[RouteResponse]:
         statuses = [get_args(other)[0] for other in others if get_origin(other) is Literal]
         is_json = hasattr(get_origin(shape) or shape, "__required_keys__")
         status = statuses[0] if statuses else 200
-        yield RouteResponse(status, shape if is_json else None)
+        yield DeclaredSuccessResponse(status, shape if is_json else None)
 
 
 # Pagination
 
 
 @dataclass(frozen=True, slots=True)
-class DecodedPagination:
+class DecodedPaginationParams:
     """Pagination parameters, with the cursors decoded."""
 
     limit: int
@@ -66,11 +66,11 @@ class DecodedPagination:
     before: KeysetPosition | None
 
 
-def decode_pagination(scope: str) -> DecodedPagination:
+def decode_pagination(scope: str) -> DecodedPaginationParams:
     """Read the pagination parameters, rejecting cursors issued for another ``scope``."""
     window = read_pagination()
     cursors = runtime().cursor_codec()
-    return DecodedPagination(
+    return DecodedPaginationParams(
         window.limit,
         cursors.decode(window.after, scope=scope, field="after"),
         cursors.decode(window.before, scope=scope, field="before"),
@@ -78,8 +78,8 @@ def decode_pagination(scope: str) -> DecodedPagination:
 
 
 def paginated_response(
-    page: Page[Row], to_json: Callable[[Row], Shape], *, scope: str
-) -> ListResponse[Shape]:
+    page: Page[RowT], to_json: Callable[[RowT], JsonBodyT], *, scope: str
+) -> ListResponse[JsonBodyT]:
     """Return ``{"data", "next", "prev"}`` and the matching ``Link`` header."""
     cursors = runtime().cursor_codec()
     next_cursor = cursors.encode(page.next, scope=scope)

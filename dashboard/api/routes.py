@@ -14,7 +14,7 @@ from fencepost.dashboard.api.requests import check_request_query_string
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import runtime
 
-_JSON_EVENT_TYPE_PATTERN: Final = re.compile(r'(?<=[{,]"event_type":")[^"]+')
+_EVENT_TYPE_IN_JSON_PATTERN: Final = re.compile(r'(?<=[{,]"event_type":")[^"]+')
 
 
 class EventTypeConverter(PathConverter):
@@ -44,8 +44,8 @@ def _rename_builtin_event_types(response: Response) -> Response:
         conventions.has_custom_header_prefix and "actor" in g and g.actor.is_customer
     )
     if is_branded_for_customer and response.is_json:
-        text = _JSON_EVENT_TYPE_PATTERN.sub(
-            lambda found: conventions.event_type_for_customer(found[0]),
+        text = _EVENT_TYPE_IN_JSON_PATTERN.sub(
+            lambda found: conventions.white_label_event_type(found[0]),
             response.get_data(as_text=True),
         )
         response.set_data(text)
@@ -56,10 +56,10 @@ def _rename_builtin_event_types(response: Response) -> Response:
 def _replay_response(_error: Exception) -> Response:
     try:
         stored_response = idempotency.load_stored_response()
-    except idempotency.ResponseLostError as error:
+    except idempotency.FirstResponseMissingError as error:
         return error_response(ProblemError(409, str(error), code="answer_lost"))
     except Exception as error:  # noqa: BLE001  # no other Flask handler would catch it
         return error_response(error)
     # Propagate edits again and warn of lagging nodes: a node may still lack the first call's edit.
-    ctx.report_lagging_nodes(ctx.propagate_edits())
+    ctx.warn_of_lagging_nodes(ctx.propagate_edits())
     return stored_response

@@ -15,7 +15,7 @@ from fencepost.shapes.descriptions import describe_field
 JsonObject = dict[str, Any]
 
 _SCHEMA_REF_PREFIX: Final = "#/components/schemas/"
-_INT32_LIMIT: Final = 2**31
+_INT32_EXCLUSIVE_MAX: Final = 2**31
 _PUBLIC_NAME_BY_CLASS: Final = {
     "Answer": "StoredResponse",
     "Action": "AuditEntry",
@@ -34,7 +34,7 @@ _PUBLIC_NAME_BY_CLASS: Final = {
     "Step": "StatsStep",
 }
 """Public names for the shapes whose own names would be unclear in a generated client."""
-_BASE_CLASSES_BY_SHAPE: Final = {
+_BASE_NAMES_BY_CLASS_NAME: Final = {
     "DeliveryFilter": ("DeliveryTraits", "DeadTraits"),
     "DeliveryQuery": ("DeliveryTraits", "DeadTraits"),
     "DeadQuery": ("DeadTraits",),
@@ -87,7 +87,7 @@ def field_description(shape: str, name: str, schema: JsonObject) -> str:
     """Return a field's own description, or else the shared description for that field name."""
     descriptions = (each.get("description") for each in (schema, *schema.get("anyOf", ())))
     description = next((text for text in descriptions if text not in (None, shapes.MOMENT)), None)
-    return description or describe_field([shape, *_BASE_CLASSES_BY_SHAPE.get(shape, ())], name)
+    return description or describe_field([shape, *_BASE_NAMES_BY_CLASS_NAME.get(shape, ())], name)
 
 
 def _mark_fields_omit_if_unset(body: JsonObject) -> None:
@@ -113,7 +113,10 @@ def adapt_for_code_generators(root: JsonObject, *, is_request: bool = False) -> 
             schema["$ref"] = _SCHEMA_REF_PREFIX + _public_schema_name(
                 schema["$ref"].removeprefix(_SCHEMA_REF_PREFIX)
             )
-        if schema.get("type") == "integer" and schema.get("maximum", _INT32_LIMIT) >= _INT32_LIMIT:
+        if (
+            schema.get("type") == "integer"
+            and schema.get("maximum", _INT32_EXCLUSIVE_MAX) >= _INT32_EXCLUSIVE_MAX
+        ):
             schema["format"] = "int64"
         is_untyped = "enum" in schema and "type" not in schema
         if is_request and (is_untyped or schema.get("format") == "time-or-ago"):

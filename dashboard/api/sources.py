@@ -8,7 +8,7 @@ from flask import request
 
 from fencepost import operations as ops
 from fencepost import shapes
-from fencepost.dashboard.api.requests import accepts_json_body, takes_query
+from fencepost.dashboard.api.requests import accepts_json_body, accepts_query_parameters
 from fencepost.dashboard.api.responses import ListResponse, decode_pagination, paginated_response
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_role
@@ -53,7 +53,7 @@ def resume_source(source: str, body: dict[str, Any]) -> shapes.Source:
 
 @blueprint.get("/sources/<source>/refused")
 @requires_role("viewer")
-@takes_query(shapes.RefusedRowQuery)
+@accepts_query_parameters(shapes.RefusedRowQuery)
 def list_refused_rows(source: str) -> ListResponse[shapes.RefusedRow]:
     """List a source's rows that could not become events, newest first, without their content."""
     code = request.args.get("code")
@@ -87,7 +87,7 @@ def _retry_or_discard_rows(
     source: str, verb: Literal["retry", "discard"], body: dict[str, Any]
 ) -> shapes.ChosenRows:
     ids = [parse_path_id(text, "refused row") for text in body.get("ids", ())]
-    choice = ops.sources.select_refused_rows(
+    choice = ops.sources.parse_refused_row_selection(
         ids, body.get("code"), select_all=body.get("all", False)
     )
     return {"count": ops.sources.retry_or_discard_rows(ctx, source, verb, choice)}

@@ -9,7 +9,7 @@ from flask import request
 
 from fencepost import operations as ops
 from fencepost import shapes
-from fencepost.dashboard.api.requests import accepts_json_body, takes_query
+from fencepost.dashboard.api.requests import accepts_json_body, accepts_query_parameters
 from fencepost.dashboard.api.responses import (
     AcceptedResponse,
     CreatedResponse,
@@ -39,7 +39,7 @@ from fencepost.subscriptions.spec import WRITABLE_FIELDS
 
 @blueprint.get("/subscriptions")
 @requires_role("viewer")
-@takes_query(shapes.SubscriptionQuery)
+@accepts_query_parameters(shapes.SubscriptionQuery)
 def list_subscriptions() -> ListResponse[shapes.Subscription]:
     """List subscriptions, newest first."""
     tenant = request.args.get("tenant")
@@ -50,7 +50,7 @@ def list_subscriptions() -> ListResponse[shapes.Subscription]:
             conn, limit=window.limit, after=window.after, before=window.before, tenant=tenant
         )
     urls = unmasked_urls([row.id for row in page.rows])
-    healths = ops.health.read_health_or_empty(ctx, page.rows)
+    healths = ops.health.read_health_ignoring_db_errors(ctx, page.rows)
     return paginated_response(
         page,
         lambda row: convert.subscription_json(
@@ -89,7 +89,10 @@ def try_subscription(body: dict[str, Any]) -> shapes.Trials:
     """
     return {
         "data": list(
-            map(convert.expression_trial_json, ops.subscriptions.try_expressions(ctx, body))
+            map(
+                convert.expression_trial_json,
+                ops.subscriptions.preview_filter_and_transform(ctx, body),
+            )
         )
     }
 
@@ -225,7 +228,7 @@ def test_subscription(
 
 def _subscription_response(sub: Subscription) -> shapes.Subscription:
     url = unmasked_url(sub.id)
-    healths = ops.health.read_health_or_empty(ctx, [sub])
+    healths = ops.health.read_health_ignoring_db_errors(ctx, [sub])
     document = convert.subscription_json(sub, url=url, diagnosis=healths.get(sub.id))
     if sub.state == "paused":
         waiting = ops.pauses.count_waiting_deliveries(

@@ -8,7 +8,7 @@ from flask import g
 
 from fencepost import operations as ops
 from fencepost import shapes
-from fencepost.dashboard.api.requests import accepts_json_body, takes_query
+from fencepost.dashboard.api.requests import accepts_json_body, accepts_query_parameters
 from fencepost.dashboard.api.responses import (
     AcceptedResponse,
     CreatedResponse,
@@ -28,8 +28,8 @@ from fencepost.deliveries.filters import Page
 from fencepost.models import Tenant
 from fencepost.shapes.convert import (
     detailed_tenant_json,
+    json_from_attributes,
     tenant_json,
-    to_shape,
     waiting_deliveries_json,
 )
 from fencepost.store.access import accounts
@@ -39,7 +39,7 @@ from fencepost.text import tenant_path_segment
 
 @blueprint.get("/tenants")
 @requires_role("viewer")
-@takes_query(shapes.Window)
+@accepts_query_parameters(shapes.Window)
 def list_tenants() -> ListResponse[shapes.Tenant]:
     """List tenants by id, without removed ones."""
     window = decode_pagination("tenants")
@@ -54,7 +54,7 @@ def list_tenants() -> ListResponse[shapes.Tenant]:
         nodes = fleet.fleet()
         if nodes and current_node() != nodes.owner:
             # Mark the list as incomplete: only the owner lists the tenants that just have events.
-            fleet.note_missing_nodes(nodes.owner)
+            fleet.note_omitted_nodes(nodes.owner)
     healths = ops.health.read_tenant_health(ctx, page.rows)
     return paginated_response(
         page, lambda row: tenant_json(row, healths.get(row.id)), scope="tenants"
@@ -85,7 +85,7 @@ def create_tenant(body: dict[str, Any]) -> CreatedResponse[shapes.Tenant]:
 def read_tenant(tenant: str) -> shapes.DetailedTenant:
     """Get a tenant with its backlog and failures or, if it was removed, the erasure's progress."""
     record = ops.tenants.read(ctx, tenant)
-    activity = ops.tenants.read_activity(ctx, record)
+    activity = ops.tenants.read_health_and_erasure(ctx, record)
     return detailed_tenant_json(
         record, activity, ops.health.read_tenant_health(ctx, [record]).get(record.id)
     )
@@ -156,7 +156,7 @@ def create_portal_link(tenant: str, body: dict[str, Any]) -> shapes.PortalLink:
             parent=g.actor.token,
             **body,
         )
-    return to_shape(shapes.PortalLink, link)
+    return json_from_attributes(shapes.PortalLink, link)
 
 
 @blueprint.post("/tenants/<tenant:tenant>/end-sessions")

@@ -10,14 +10,14 @@ from typing import Final
 
 from fencepost.dashboard.ui import presentation
 
-Interval = tuple[int, int]
+StartEndMs = tuple[int, int]
 
 # An idle period that is cut from the axis is drawn this wide, however long it lasted.
 _BREAK_WIDTH_PERCENT: Final = 5.0
 _MAX_TOTAL_BREAKS_PERCENT: Final = 45.0
 _TARGET_TICK_COUNT: Final = 5
 _MIN_TICK_GAP_PERCENT: Final = 9.0  # keeps the labels of neighbouring ticks from overlapping
-_TICK_STEPS_MS: Final = tuple(
+_TICK_SPACING_CHOICES_MS: Final = tuple(
     [base * 10**power for power in range(4) for base in (1, 2, 5)]
     + [seconds * 1000 for seconds in (10, 15, 30)]
     + [minutes * 60_000 for minutes in (1, 2, 5, 10, 15, 30)]
@@ -43,13 +43,13 @@ class AxisBreak:
     took: str
 
 
-class Axis:
+class WaterfallTimeAxis:
     """Maps milliseconds to positions from 0 to 100.
 
     ``breaks`` are sorted, disjoint intervals that each get a fixed width instead of being to scale.
     """
 
-    def __init__(self, start: int, end: int, cuts: Sequence[Interval] = ()) -> None:
+    def __init__(self, start: int, end: int, cuts: Sequence[StartEndMs] = ()) -> None:
         self.start = start
         self.end = max(end, start + 1)
         self._cuts = [
@@ -67,15 +67,15 @@ class Axis:
         at = self.start
         place = 0.0
         for a, b in [*self._cuts, (self.end, self.end)]:
-            self._add_scale_point(at, place)
+            self._map_time_to_position(at, place)
             place += (a - at) * self._percent_per_ms
-            self._add_scale_point(a, place)
+            self._map_time_to_position(a, place)
             if b > a:
                 place += width
             at = b
         self._break_width = width
 
-    def _add_scale_point(self, time: int, place: float) -> None:
+    def _map_time_to_position(self, time: int, place: float) -> None:
         self._times.append(time)
         self._positions.append(place)
 
@@ -109,8 +109,12 @@ class Axis:
         """As many ticks at round times as fit, away from the intervals that are not to scale."""
         full_width_ms = 100.0 / self._percent_per_ms if self._percent_per_ms else 0.0
         step = next(
-            (each for each in _TICK_STEPS_MS if each * _TARGET_TICK_COUNT >= full_width_ms),
-            _TICK_STEPS_MS[-1],
+            (
+                each
+                for each in _TICK_SPACING_CHOICES_MS
+                if each * _TARGET_TICK_COUNT >= full_width_ms
+            ),
+            _TICK_SPACING_CHOICES_MS[-1],
         )
         last_x = -_MIN_TICK_GAP_PERCENT
         for time in self._tick_candidates(step):
@@ -136,8 +140,8 @@ class Axis:
 
 
 def subtract_intervals(
-    intervals: Iterable[Interval], busy: Sequence[Interval]
-) -> Iterator[Interval]:
+    intervals: Iterable[StartEndMs], busy: Sequence[StartEndMs]
+) -> Iterator[StartEndMs]:
     """Subtract the ``busy`` intervals from ``intervals``."""
     for start, end in intervals:
         at = start

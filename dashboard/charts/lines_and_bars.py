@@ -14,20 +14,20 @@ _MIN_BAR_HEIGHT_PERCENT: Final = (
     1.2  # percent of the chart's height, so that small values stay visible
 )
 # The parts of the y axis above and below zero each span at least this fraction of the data's range.
-_MIN_AXIS_SIDE_FRACTION: Final = 0.08
-_MAX_TICKS: Final = 6
+_MIN_EXTENT_FROM_ZERO_FRACTION: Final = 0.08
+_MAX_TICKS_PER_AXIS: Final = 6
 _TIME_TICK_INTERVALS: Final = (
     *(timedelta(minutes=minutes) for minutes in (1, 2, 5, 10, 15, 30)),
     *(timedelta(hours=hours) for hours in (1, 2, 3, 6, 12)),
     *(timedelta(days=days) for days in (1, 2, 5, 10, 30, 90, 365)),
 )
-_LABEL_MARGIN_PERCENT: Final = 5.0  # a tick label closer to the chart's edge would be clipped
+_TICK_EDGE_MARGIN_PERCENT: Final = 5.0  # a tick label closer to the chart's edge would be clipped
 
 ValueFormatter = Callable[[float], str]
 
 
 @dataclass(frozen=True, slots=True)
-class BarSection:
+class StackedBarSection:
     """One section of a stacked bar."""
 
     key: str
@@ -43,7 +43,8 @@ class Bar:
     at: datetime
     x: float
     width: float
-    parts: tuple[BarSection, ...]  # from top to bottom, including sections whose value is zero
+    # From top to bottom, including sections whose value is zero.
+    parts: tuple[StackedBarSection, ...]
     title: str
     is_growing: bool  # the bar's time step has not ended yet
 
@@ -104,7 +105,7 @@ class ComparisonSeries:
     write: ValueFormatter
 
     @property
-    def present_values(self) -> Sequence[float]:
+    def non_null_values(self) -> Sequence[float]:
         """The values of the steps that have data."""
         return [value for value in self.values if value is not None]
 
@@ -130,13 +131,13 @@ def lay_out_bar_chart(
     first, *others = keys
     highest = max((numbers[first] for _, numbers in slots), default=0)
     deepest = max((sum(numbers[key] for key in others) for _, numbers in slots), default=0)
-    earlier_values = earlier.present_values if earlier else ()
-    scale = two_sided_scale(max([highest, *earlier_values]), deepest)
+    earlier_values = earlier.non_null_values if earlier else ()
+    scale = diverging_scale(max([highest, *earlier_values]), deepest)
     bars = []
-    for (at, numbers), (x, width) in zip(slots, _step_offsets_and_widths(len(slots)), strict=True):
+    for (at, numbers), (x, width) in zip(slots, _column_x_and_widths(len(slots)), strict=True):
         is_growing = at + step > until
         summary = ", ".join(f"{numbers[key]:,} {name}" for key, name in keys.items())
-        title = f"{format_time_step(at, step, zone)}: {summary}"
+        title = f"{format_step_time_range(at, step, zone)}: {summary}"
         if is_growing:
             title += " so far"
         bars.append(
@@ -173,11 +174,11 @@ def lay_out_line_chart(
             values=values,
             y={key: _y_position(values[key], scale) for key in keys},
             count=count,
-            title=f"{format_time_step(at, step, zone)}: "
-            + _summarize_step_values(keys, values, count, write),
+            title=f"{format_step_time_range(at, step, zone)}: "
+            + _format_labelled_values(keys, values, count, write),
         )
         for (at, values, count), (x, width) in zip(
-            slots, _step_offsets_and_widths(len(slots)), strict=True
+            slots, _column_x_and_widths(len(slots)), strict=True
         )
     )
     return LineChart(
@@ -198,19 +199,19 @@ def format_count(value: float) -> str:
     return f"{value:,.0f}"
 
 
-def _step_offsets_and_widths(count: int) -> Iterator[tuple[float, float]]:
+def _column_x_and_widths(count: int) -> Iterator[tuple[float, float]]:
     for n in range(count):
         yield round(100 * n / count, 3), round(100 / count, 3)
 
 
 def _stack_around_zero(
     numbers: Mapping[str, int], keys: Iterable[str], scale: Scale
-) -> Iterator[BarSection]:
+) -> Iterator[StackedBarSection]:
     """Place the first value above the zero line and the others below, each high enough to see."""
     first, *others = keys
     zero = top = scale.y(0)
     peak = min(scale.y(numbers[first]), zero - _MIN_BAR_HEIGHT_PERCENT) if numbers[first] else zero
-    yield BarSection(first, numbers[first], round(peak, 2), round(zero - peak, 2))
+    yield StackedBarSection(first, numbers[first], round(peak, 2), round(zero - peak, 2))
     depth = 0
     sections_left = sum(numbers[key] > 0 for key in others)
     for key in others:
@@ -225,11 +226,11 @@ def _stack_around_zero(
                 ),
                 2,
             )
-        yield BarSection(key, numbers[key], top, round(bottom - top, 2))
+        yield StackedBarSection(key, numbers[key], top, round(bottom - top, 2))
         top = bottom
 
 
-def _summarize_step_values(
+def _format_labelled_values(
     keys: Mapping[str, str],
     values: Mapping[str, float | None],
     count: int | None,
@@ -242,7 +243,7 @@ def _summarize_step_values(
     return ", ".join([*phrases, f"n {count:,}"]) if count else "no data"
 
 
-def format_time_step(at: datetime, step: timedelta, zone: tzinfo = UTC) -> str:
+def format_step_time_range(at: datetime, step: timedelta, zone: tzinfo = UTC) -> str:
     """Format a time step, omitting the end of a one-minute step."""
     begin = at.astimezone(zone)
     end = (at.astimezone(UTC) + step).astimezone(zone)
@@ -307,10 +308,10 @@ def linear_scale(highest: float, *, write: ValueFormatter) -> Scale:
     return Scale(y=lambda value: round(100 - 100 * value / top, 2), ticks=shown_ticks)
 
 
-def two_sided_scale(highest: float, deepest: float) -> Scale:
+def diverging_scale(highest: float, deepest: float) -> Scale:
     """Return a scale for counts above a zero line, and as negative values below it."""
     unit = _round_up_to_nice_number(max(1, (highest + deepest) / 4))
-    min_side = _MIN_AXIS_SIDE_FRACTION * max(1, highest + deepest)
+    min_side = _MIN_EXTENT_FROM_ZERO_FRACTION * max(1, highest + deepest)
     top = max(highest, min_side, 1)
     depth = max(deepest, min_side) if deepest else 0
 
@@ -343,7 +344,7 @@ def log_scale(values: Iterable[float], *, named: Mapping[float, str]) -> Scale:
         low = marks[max(0, place - 1)]
         high = marks[min(place + 1, len(marks) - 1)]
     marks_in_range = [mark for mark in marks if low <= mark <= high]
-    stride = math.ceil(len(marks_in_range) / _MAX_TICKS)
+    stride = math.ceil(len(marks_in_range) / _MAX_TICKS_PER_AXIS)
 
     def y_percent(value: float) -> float:
         inside = min(max(value, low), high)
@@ -364,7 +365,7 @@ def time_axis_ticks(
     first = step_starts[0].astimezone(UTC)
     total_span = step * len(step_starts)
     gap = next(
-        (each for each in _TIME_TICK_INTERVALS if each * _MAX_TICKS >= total_span),
+        (each for each in _TIME_TICK_INTERVALS if each * _MAX_TICKS_PER_AXIS >= total_span),
         _TIME_TICK_INTERVALS[-1],
     )
     # Step in local wall-clock time, so that ticks stay on round times across a DST change.
@@ -372,9 +373,9 @@ def time_axis_ticks(
     local += gap * ((first.astimezone(zone) - local) // gap)
     while (
         x := 100 * ((local.astimezone(UTC) - first) / total_span)
-    ) <= 100 - _LABEL_MARGIN_PERCENT:
+    ) <= 100 - _TICK_EDGE_MARGIN_PERCENT:
         exists = local.astimezone(UTC).astimezone(zone) == local
-        if x >= _LABEL_MARGIN_PERCENT and exists:
+        if x >= _TICK_EDGE_MARGIN_PERCENT and exists:
             time = f"{local:%H:%M}{_utc_suffix(local)}"
             label = f"{local:%d %b}" if gap >= _DAY else time
             yield Tick(round(x, 3), label)

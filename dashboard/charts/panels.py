@@ -24,8 +24,8 @@ from fencepost.dashboard.charts.lines_and_bars import (
 )
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui import presentation
-from fencepost.dashboard.ui.names import oldest_subscription_time, subscription_names
-from fencepost.dashboard.ui.periods import COMPARISON_LABELS, Period, rollup_size_at
+from fencepost.dashboard.ui.names import first_subscription_added_at, subscription_names
+from fencepost.dashboard.ui.periods import COMPARISON_PERIOD_LABELS, Period, rollup_duration_at
 from fencepost.deliveries.filters import format_time_bound
 from fencepost.deliveries.timeline import SegmentKind
 from fencepost.health import incidents
@@ -33,15 +33,15 @@ from fencepost.health.incidents import Incident
 from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
 from fencepost.stats.figures import (
     DURATION_KINDS_IN_SEGMENT,
-    END_TO_END_KIND,
+    END_TO_END_DURATION_NAME,
+    DeliveryMetrics,
     DurationKind,
-    Figures,
     Percentiles,
     TimeSeries,
     TimeWindow,
     round_up_to_period,
 )
-from fencepost.stats.histograms import MAX_PERCENTILE_ERROR
+from fencepost.stats.histograms import MAX_RELATIVE_ERROR
 from fencepost.stats.trends import (
     MAX_BACKLOG_COUNTED,
     TREND_WINDOW,
@@ -51,7 +51,7 @@ from fencepost.stats.trends import (
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.sending.workers import HEARTBEAT_LATE_AFTER
 from fencepost.store.statistics import backlog
-from fencepost.store.statistics.figures import read_figures, read_time_series
+from fencepost.store.statistics.figures import read_counters_and_histograms, read_time_series
 from fencepost.store.statistics.trends import read_backlog_trend
 
 MIN_PERCENTILE_SAMPLES: Final = 20  # with fewer samples, p95 and p99 are just the maximum
@@ -65,25 +65,25 @@ PERCENTILE_LABELS: Final[Mapping[str, str]] = {"p50": "p50", "p95": "p95", "p99"
 RETRY_SERIES_LABELS: Final[Mapping[str, str]] = {"retries": "retry rate"}
 BACKLOG_SERIES_LABELS: Final[Mapping[str, str]] = {"backlog": "backlog"}
 
-SEGMENT_LABELS: Final[Mapping[str, str]] = {
+TIMELINE_SEGMENT_LABELS: Final[Mapping[str, str]] = {
     kind: presentation.TIMELINE_SEGMENT_STYLES[kind].label.capitalize()
     for kind in SegmentKind
     if kind in DURATION_KINDS_IN_SEGMENT
-} | {END_TO_END_KIND: "End to end"}
+} | {END_TO_END_DURATION_NAME: "End to end"}
 
 _DURATION_TICK_LABELS: Final[Mapping[float, str]] = {
     0.1: "0.1 ms", 1: "1 ms", 10: "10 ms", 100: "100 ms", 1e3: "1 s", 1e4: "10 s", 6e4: "1 min",
     6e5: "10 min", 3.6e6: "1 h", 3.6e7: "10 h", 3.6e8: "4 d", 3.6e9: "42 d", 3.6e10: "1 y",
 }  # fmt: skip
 
-METRIC_DEFINITIONS: Final[Mapping[str, str]] = {
+METRIC_HELP_TEXTS: Final[Mapping[str, str]] = {
     "Health": f"Failing: {incidents.FAILURES_TO_OPEN_INCIDENT} attempts in a row have failed,"
     " or all for "
     f"{incidents.FAILING_TIME_TO_OPEN_INCIDENT.seconds} s, or"
-    f" {incidents.MIN_FAILURE_RATE_IF_FAILING:.0%} of those of the last"
+    f" {incidents.MOSTLY_FAILING_THRESHOLD:.0%} of those of the last"
     f" {incidents.FAILURE_RATE_WINDOW.seconds // 60} minutes; or nothing can be sent. Recovering:"
     f" it answers again, or its incident ended within {incidents.RELAPSE_WINDOW.seconds // 60}"
-    f" minutes. Degraded: over {incidents.MAX_FAILURE_RATE_IF_HEALTHY:.0%} fail, or deliveries are"
+    f" minutes. Degraded: over {incidents.MAX_HEALTHY_FAILURE_RATE:.0%} fail, or deliveries are"
     " late. Test events do not count.",
     "Delivered": "Successful deliveries in this period, replayed ones too. The rate leaves out the "
     "time before the subscription existed. No figure counts test events, alerts or notices.",
@@ -92,7 +92,7 @@ METRIC_DEFINITIONS: Final[Mapping[str, str]] = {
     "that a replay asks for is neither a first attempt nor a retry, and is left out.",
     "Attempts": "Requests in this period per delivery that succeeded or became a dead letter.",
     "Time in state": "Duration of each stage that finished in this period, accurate to "
-    f"{MAX_PERCENTILE_ERROR:.0%}. p95 and p99 need at least {MIN_PERCENTILE_SAMPLES} samples."
+    f"{MAX_RELATIVE_ERROR:.0%}. p95 and p99 need at least {MIN_PERCENTILE_SAMPLES} samples."
     " Parked is the time from a delivery's outcome to its replay or discard.",
     "End to end": "From publishing to the success or the dead letter. A replay does not count "
     "again: its delay is under Parked.",
@@ -106,16 +106,16 @@ METRIC_DEFINITIONS: Final[Mapping[str, str]] = {
     "Outcomes": "Attempts by outcome, at the time they finished; failures hang below the line. "
     "Click a part of a bar for its deliveries. Drag across any chart to zoom in; Esc cancels.",
     "Current failure": "The most recent failure of a delivery that has not arrived since, among "
-    f"the newest {backlog.HEALTH_SCAN_DELIVERIES} and the newest dead letter.",
+    f"the newest {backlog.LAST_RESULT_SCAN_LIMIT} and the newest dead letter.",
     "Fenced": "Writes that were refused because the worker had lost its lease.",
     "Workers": f"Alive: last heartbeat within {HEARTBEAT_LATE_AFTER.seconds} s. Late: within "
     f"{WORKER_HEARTBEAT_TIMEOUT.seconds} s. Silent: within the last hour.",
 }
 CHART_TEMPLATE_CONTEXT: Final[dict[str, Any]] = {
-    "defined": METRIC_DEFINITIONS,
-    "segments": SEGMENT_LABELS,
+    "defined": METRIC_HELP_TEXTS,
+    "segments": TIMELINE_SEGMENT_LABELS,
     "enough": MIN_PERCENTILE_SAMPLES,
-    "comparisons": COMPARISON_LABELS,
+    "comparisons": COMPARISON_PERIOD_LABELS,
     "max_counted": MAX_BACKLOG_COUNTED,
 }
 """Template variables for every page with charts or statistics."""
@@ -130,7 +130,7 @@ class IncidentMarker(NamedTuple):
     is_labelled: bool
 
 
-class Charts:
+class PeriodCharts:
     """The charts for a period, loaded on first use."""
 
     def __init__(self, period: Period) -> None:
@@ -143,15 +143,17 @@ class Charts:
         """Totals for the period, and per-step figures for the selected segment."""
         period = self._period
         read_totals = self._query_batch.add(
-            read_figures, period.window, period.sub, tenant=period.effective_tenant
+            read_counters_and_histograms, period.window, period.sub, tenant=period.effective_tenant
         )
-        series = self._read_time_series(period.window, period.step, period.chart_window.since)
+        series = self._read_time_series(
+            period.window, period.step, period.step_aligned_window.since
+        )
         return replace(series, whole=read_totals())
 
     @cached_property
     def outcome_chart(self) -> BarChart:
         """Stacked bars of attempt outcomes."""
-        share = self._period.step / self.comparison.step_size
+        share = self._period.step / self.comparison.step_duration
         return lines_and_bars.lay_out_bar_chart(
             [
                 (
@@ -169,12 +171,12 @@ class Charts:
             until=self._period.window.until,
             zone=presentation.reader_time_zone(),
             earlier=self._comparison_line(
-                "delivered", lambda each: share * each.delivered, presentation.format_rate
+                "delivered", lambda each: share * each.delivered, presentation.format_throughput
             ),
         )
 
     @property
-    def fenced_write_positions(self) -> Sequence[float]:
+    def fenced_write_x_positions(self) -> Sequence[float]:
         """The x position of each bar whose time step had fenced writes."""
         steps = zip(self.outcome_chart.bars, self.time_series.steps, strict=True)
         return [round(bar.x + bar.width / 2, 3) for bar, (_, each) in steps if each.fenced]
@@ -191,13 +193,13 @@ class Charts:
         """The backlog at the end of each step."""
         sizes = self._backlog_sizes(self.time_series, self._period.window.until)
         step = self._period.step
-        active = (at for at, each in self.time_series.steps if each != Figures())
-        began = min(oldest_subscription_time() or g.now, next(active, g.now))
+        active = (at for at, each in self.time_series.steps if each != DeliveryMetrics())
+        began = min(first_subscription_added_at() or g.now, next(active, g.now))
         earlier = None
-        if (series := self._earlier_series) is not None:
-            earlier_backlog = self._backlog_sizes(series, self.comparison.series_window.until)
+        if (series := self._earlier_period_series) is not None:
+            earlier_backlog = self._backlog_sizes(series, self.comparison.step_aligned_window.until)
             earlier = self._align_earlier_values("backlog", earlier_backlog, format_count)
-        earlier_sizes = earlier.present_values if earlier else ()
+        earlier_sizes = earlier.non_null_values if earlier else ()
         return lines_and_bars.lay_out_line_chart(
             [
                 (at, {"backlog": size if began < at + step and at <= g.now else None}, None)
@@ -218,21 +220,23 @@ class Charts:
         for at, figures in self.time_series.steps:
             percentiles = figures.percentiles_of_segment(self._period.seg)
             sample_size = percentiles.count if percentiles else 0
-            slots.append((at, percentile_values(percentiles), sample_size))
+            slots.append((at, reliable_percentiles_ms(percentiles), sample_size))
         values = [value for _, each, _ in slots for value in each.values() if value is not None]
         earlier = self._comparison_line(
             "p95",
-            lambda each: percentile_values(each.percentiles_of_segment(self._period.seg))["p95"],
-            presentation.format_milliseconds,
+            lambda each: reliable_percentiles_ms(each.percentiles_of_segment(self._period.seg))[
+                "p95"
+            ],
+            presentation.format_precise_duration_ms,
         )
         if earlier:
-            values += earlier.present_values
+            values += earlier.non_null_values
         return lines_and_bars.lay_out_line_chart(
             slots,
             keys=PERCENTILE_LABELS,
             step=self._period.step,
             scale=lines_and_bars.log_scale(values, named=_DURATION_TICK_LABELS),
-            write=presentation.format_milliseconds,
+            write=presentation.format_precise_duration_ms,
             zone=presentation.reader_time_zone(),
             earlier=earlier,
         )
@@ -246,7 +250,7 @@ class Charts:
         )
         rates = [each.retry_rate or 0 for _, each in steps]
         if earlier:
-            rates += earlier.present_values
+            rates += earlier.non_null_values
         return lines_and_bars.lay_out_line_chart(
             [(at, {"retries": each.retry_rate}, each.ended) for at, each in steps],
             keys=RETRY_SERIES_LABELS,
@@ -260,35 +264,36 @@ class Charts:
         )
 
     @cached_property
-    def percentile_scale(self) -> Scale:
+    def percentile_axis_scale(self) -> Scale:
         """The log scale on which the duration percentiles of all states are drawn."""
         value_groups = (
-            percentile_values(each).values() for each in self.period_totals.segment_percentiles()
+            reliable_percentiles_ms(each).values()
+            for each in self.period_totals.percentiles_by_timeline_segment()
         )
         values = [value for each in value_groups for value in each if value is not None]
         return lines_and_bars.log_scale(values, named=_DURATION_TICK_LABELS)
 
     @property
-    def period_totals(self) -> Figures:
+    def period_totals(self) -> DeliveryMetrics:
         """Totals for the period."""
         return self.time_series.whole
 
     @cached_property
-    def earlier_period_totals(self) -> Figures | None:
+    def earlier_period_totals(self) -> DeliveryMetrics | None:
         """Totals for the earlier period, if a comparison was chosen."""
         period = self._period
         if not period.vs:
             return None
         window = self.comparison.window
         return self._query_batch.add(
-            read_figures, window, period.sub, tenant=period.effective_tenant
+            read_counters_and_histograms, window, period.sub, tenant=period.effective_tenant
         )()
 
     @cached_property
     def delivery_urls_by_outcome(self) -> Mapping[str, Sequence[str]]:
         """For each outcome, the URL of each step's deliveries."""
         period = self._period
-        counted = self._period.rollup_window
+        counted = self._period.rollup_aligned_window
         # url_for is slow, so call it once and append each step's parameters by hand.
         url = url_for("deliveries.index", tenant=period.tenant, sub=period.sub)
         separator = "&" if "?" in url else "?"
@@ -350,25 +355,26 @@ class Charts:
         """Return the backlog after each step of a series that ends at ``until``."""
         period = self._period
         size = self.backlog_trend.size
-        if (end := round_up_to_period(until, rollup_size_at(until))) < g.now:
+        if (end := round_up_to_period(until, rollup_duration_at(until))) < g.now:
             size -= self._query_batch.add(
-                read_figures, TimeWindow(end, g.now), period.sub, of=(DurationKind.PARKED,),
+                read_counters_and_histograms, TimeWindow(end, g.now), period.sub,
+                of=(DurationKind.PARKED,),
                 tenant=period.effective_tenant,
             )().backlog_growth  # fmt: skip
         changes = [each.backlog_growth for _, each in series.steps]
         return past_backlog_sizes(size, changes, is_capped=self.backlog_trend.is_size_capped)
 
     @cached_property
-    def _earlier_series(self) -> TimeSeries | None:
+    def _earlier_period_series(self) -> TimeSeries | None:
         if not self._period.vs:
             return None
-        drawn = self.comparison.series_window
-        return self._read_time_series(drawn, self.comparison.step_size, drawn.since)
+        drawn = self.comparison.step_aligned_window
+        return self._read_time_series(drawn, self.comparison.step_duration, drawn.since)
 
     def _comparison_line(
-        self, name: str, value_of: Callable[[Figures], float | None], write: ValueFormatter
+        self, name: str, value_of: Callable[[DeliveryMetrics], float | None], write: ValueFormatter
     ) -> ComparisonSeries | None:
-        if (series := self._earlier_series) is None:
+        if (series := self._earlier_period_series) is None:
             return None
         return self._align_earlier_values(name, [value_of(each) for _, each in series.steps], write)
 
@@ -379,14 +385,16 @@ class Charts:
         comparison = self.comparison
         steps = self.time_series.steps
         name = f"{name}, {comparison.name}"
-        if self.earlier_period_totals == Figures():
+        if self.earlier_period_totals == DeliveryMetrics():
             return ComparisonSeries(f"{name} (no data)", [None] * len(steps), write)
-        if comparison.step_size > self._period.step:
+        if comparison.step_duration > self._period.step:
             name += " (hourly)"
-        return ComparisonSeries(name, [values[comparison.step_index(at)] for at, _ in steps], write)
+        return ComparisonSeries(
+            name, [values[comparison.matching_step_index(at)] for at, _ in steps], write
+        )
 
 
-def percentile_values(percentiles: Percentiles | None) -> Mapping[str, float | None]:
+def reliable_percentiles_ms(percentiles: Percentiles | None) -> Mapping[str, float | None]:
     """Return p50, p95 and p99. The last two are None if there are too few samples."""
     if percentiles is None:
         return dict.fromkeys(PERCENTILE_LABELS)

@@ -14,10 +14,10 @@ from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.models import Subscription, db, equals_any_id
 from fencepost.dashboard.ui.names import select_subscription_ids
 from fencepost.dashboard.ui.periods import Period
-from fencepost.stats.figures import Figures
+from fencepost.stats.figures import DeliveryMetrics
 from fencepost.store.statistics.figures import (
-    COUNTERS_ONLY,
-    read_figures,
+    NO_DURATIONS_OR_DLQ_REASONS,
+    read_counters_and_histograms,
     read_subscription_figures,
 )
 
@@ -27,7 +27,7 @@ _MAX_SUBSCRIPTIONS_EXAMINED: Final = 50
 
 
 @dataclass(frozen=True, slots=True)
-class RetryBreakdown:
+class RetryRatesBySubscription:
     """The subscriptions with the most retries among those examined, and the rate of all others."""
 
     rows: Sequence[tuple[Row[Any], float]]
@@ -35,8 +35,8 @@ class RetryBreakdown:
 
 
 def read_retry_breakdown(
-    period: Period, unhealthy: Sequence[UUID], period_totals: Figures | None
-) -> RetryBreakdown:
+    period: Period, unhealthy: Sequence[UUID], period_totals: DeliveryMetrics | None
+) -> RetryRatesBySubscription:
     """Find the subscriptions that retried most in a period. ``unhealthy`` is sorted worst first.
 
     Pass the period's figures as ``period_totals`` if they are already loaded.
@@ -54,17 +54,23 @@ def read_retry_breakdown(
     tenant = period.effective_tenant
     period_totals = (
         period_totals
-        or batch.add(read_figures, window, period.sub, of=COUNTERS_ONLY, tenant=tenant)()
+        or batch.add(
+            read_counters_and_histograms,
+            window,
+            period.sub,
+            of=NO_DURATIONS_OR_DLQ_REASONS,
+            tenant=tenant,
+        )()
     )
     figures_by_id = batch.add(
-        read_subscription_figures, window, list(subs), of=COUNTERS_ONLY, tenant=tenant
+        read_subscription_figures, window, list(subs), of=NO_DURATIONS_OR_DLQ_REASONS, tenant=tenant
     )()
     retrying = (id_ for id_ in subs if figures_by_id[id_].retries)
     top = sorted(retrying, key=lambda id_: -figures_by_id[id_].retries)[:_MAX_SUBSCRIPTIONS_SHOWN]
-    top_figures = Figures.sum_of(figures_by_id[id_] for id_ in top)
-    rest = Figures(
+    top_figures = DeliveryMetrics.sum_of(figures_by_id[id_] for id_ in top)
+    rest = DeliveryMetrics(
         retries=period_totals.retries - top_figures.retries,
         ended=period_totals.ended - top_figures.ended,
     )
     rows = [(subs[id_], figures_by_id[id_].retry_rate or 0) for id_ in top]
-    return RetryBreakdown(sorted(rows, key=lambda row: -row[1]), rest.retry_rate)
+    return RetryRatesBySubscription(sorted(rows, key=lambda row: -row[1]), rest.retry_rate)

@@ -13,10 +13,10 @@ from fencepost.deliveries.states import FINISHED, HELD, Fact, State
 from fencepost.models import Delivery
 from fencepost.store.history.row_timelines import FENCED_STATE, TimelineMarker
 
-LOG_SCALE_UNIT_SECONDS: Final = 0.25
+LOG_SCALE_KNEE_SECONDS: Final = 0.25
 """A time's position is proportional to ``ln(1 + seconds / this unit)``, as in ``rows.js``."""
 
-TICK_LABELS_BY_SCALE: Final[Mapping[int, Mapping[int, str]]] = {
+TICK_LABELS_BY_AXIS_SECONDS: Final[Mapping[int, Mapping[int, str]]] = {
     600: {0: "0", 1: "1 s", 10: "10 s", 60: "1 min", 600: "10 min"},
     6 * 3600: {0: "0", 1: "1 s", 60: "1 min", 900: "15 min", 6 * 3600: "6 h"},
     4 * 86400: {0: "0", 10: "10 s", 300: "5 min", 3 * 3600: "3 h", 4 * 86400: "4 d"},
@@ -36,7 +36,7 @@ _MARKER_STYLE_BY_STATE: Final[Mapping[str, str]] = {
 class RowTimeScale:
     """Maps the time since a delivery was received to a position in percent."""
 
-    end: int  # the scale's length in seconds; a key of TICK_LABELS_BY_SCALE
+    end: int  # the scale's length in seconds; a key of TICK_LABELS_BY_AXIS_SECONDS
 
     @classmethod
     def smallest_that_fits(cls, rows: Iterable[Delivery], now: datetime) -> RowTimeScale:
@@ -46,7 +46,10 @@ class RowTimeScale:
             default=0,
         )
         return cls(
-            next((end for end in TICK_LABELS_BY_SCALE if end >= longest), max(TICK_LABELS_BY_SCALE))
+            next(
+                (end for end in TICK_LABELS_BY_AXIS_SECONDS if end >= longest),
+                max(TICK_LABELS_BY_AXIS_SECONDS),
+            )
         )
 
     @property
@@ -54,7 +57,7 @@ class RowTimeScale:
         """The position and text of each label."""
         return [
             (self.x_percent(seconds), text)
-            for seconds, text in TICK_LABELS_BY_SCALE[self.end].items()
+            for seconds, text in TICK_LABELS_BY_AXIS_SECONDS[self.end].items()
         ]
 
     def x_percent(self, seconds: float) -> float:
@@ -62,13 +65,13 @@ class RowTimeScale:
         inside = min(max(seconds, 0), self.end)
         return round(
             100
-            * math.log1p(inside / LOG_SCALE_UNIT_SECONDS)
-            / math.log1p(self.end / LOG_SCALE_UNIT_SECONDS),
+            * math.log1p(inside / LOG_SCALE_KNEE_SECONDS)
+            / math.log1p(self.end / LOG_SCALE_KNEE_SECONDS),
             2,
         )
 
 
-class RequestSpan(NamedTuple):
+class AttemptExtent(NamedTuple):
     """Where one HTTP request starts and stops on the timeline."""
 
     start: float
@@ -82,7 +85,7 @@ class RowTimeline:
 
     stop: float  # position of the outcome, or of the current time
     is_open: bool  # the delivery is unfinished, so the line keeps growing
-    requests: Sequence[RequestSpan]
+    requests: Sequence[AttemptExtent]
     sending: float | None  # the position at which the request in flight started, if there is one
     # Each marker's position, and the name of the shape that ``deliveries/_rows.html`` draws for it.
     points: Sequence[tuple[float, str]]
@@ -108,7 +111,7 @@ def lay_out_row_timeline(
         stop=x_percent_at(stop_at),
         is_open=is_open,
         requests=[
-            RequestSpan(
+            AttemptExtent(
                 x_percent_at(sent.at), x_percent_at(end.at), end.state == Fact.LEASE_EXPIRED
             )
             for sent, end in itertools.pairwise(trail)

@@ -8,7 +8,13 @@ from datetime import datetime, timedelta
 from typing import Final
 from uuid import UUID
 
-from fencepost.dashboard.charts.axis import Axis, AxisBreak, Interval, Tick, subtract_intervals
+from fencepost.dashboard.charts.axis import (
+    AxisBreak,
+    StartEndMs,
+    Tick,
+    WaterfallTimeAxis,
+    subtract_intervals,
+)
 from fencepost.dashboard.charts.waterfall import finished_segment_colour
 from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.presentation import StateStyle
@@ -18,7 +24,7 @@ _IDLE_SEGMENT_KINDS: Final = frozenset(
     {SegmentKind.WAITING, SegmentKind.SLEEPING, SegmentKind.HELD}
 )
 # An idle period can be shortened on the axis if it is over this many times as long as all activity.
-_MIN_IDLE_TO_ACTIVE_RATIO: Final = 3
+_IDLE_RATIO_FOR_AXIS_BREAK: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +47,7 @@ class StripSegment:
 
 
 @dataclass(frozen=True, slots=True)
-class DeliveryStrip:
+class DeliveryTimelineStrip:
     """One delivery's line in the chart. ``says`` describes it for screen readers."""
 
     marks: tuple[StripSegment, ...]
@@ -52,7 +58,7 @@ class DeliveryStrip:
 class DeliveryStripChart:
     """The strips by delivery id, and their shared axis."""
 
-    of: Mapping[UUID, DeliveryStrip]
+    of: Mapping[UUID, DeliveryTimelineStrip]
     ticks: tuple[Tick, ...]
     cuts: tuple[AxisBreak, ...]
     can_compress: bool  # there are long idle periods that could be shortened on the axis
@@ -70,7 +76,9 @@ def lay_out_delivery_strips(
     origins = [each.origin for each in timelines.values() if each.origin is not None]
     origin = min(origins, default=None)
     offset_segments = {
-        id_: [(_offset_ms(timeline, origin), segment) for segment in timeline.segments]
+        id_: [
+            (_timeline_start_offset_ms(timeline, origin), segment) for segment in timeline.segments
+        ]
         for id_, timeline in timelines.items()
     }
     spans = [
@@ -82,7 +90,7 @@ def lay_out_delivery_strips(
     end = max((stop for _, stop, _ in spans), default=1)
     parked, idle = _parked_and_idle_periods(spans, end)
     cuts = idle if is_compressed else parked
-    axis = Axis(0, end, cuts)
+    axis = WaterfallTimeAxis(0, end, cuts)
     return DeliveryStripChart(
         of={
             id_: _lay_out_strip(timelines[id_], segments, axis)
@@ -104,26 +112,28 @@ def _parked_and_idle_periods(
         (start, stop) for start, stop, segment in spans if segment.kind not in _IDLE_SEGMENT_KINDS
     ]
     parked = list(subtract_intervals([(0, end)], alive)) if alive else []
-    idle = list(_long_gaps(subtract_intervals([(0, end)], active), end)) if active else []
+    idle = (
+        list(_gaps_worth_axis_break(subtract_intervals([(0, end)], active), end)) if active else []
+    )
     return parked, idle
 
 
-def _offset_ms(timeline: Timeline, origin: datetime | None) -> int:
+def _timeline_start_offset_ms(timeline: Timeline, origin: datetime | None) -> int:
     if timeline.origin is None or origin is None:
         return 0
     return (timeline.origin - origin) // timedelta(milliseconds=1)
 
 
-def _long_gaps(gaps: Iterator[Interval], end: int) -> Iterator[Interval]:
+def _gaps_worth_axis_break(gaps: Iterator[StartEndMs], end: int) -> Iterator[StartEndMs]:
     """Return the gaps that are long enough to dwarf everything else."""
     candidates = list(gaps)
     busy = max(1, end - sum(stop - start for start, stop in candidates))
-    return (gap for gap in candidates if gap[1] - gap[0] > _MIN_IDLE_TO_ACTIVE_RATIO * busy)
+    return (gap for gap in candidates if gap[1] - gap[0] > _IDLE_RATIO_FOR_AXIS_BREAK * busy)
 
 
 def _lay_out_strip(
-    timeline: Timeline, segments: list[tuple[int, Segment]], axis: Axis
-) -> DeliveryStrip:
+    timeline: Timeline, segments: list[tuple[int, Segment]], axis: WaterfallTimeAxis
+) -> DeliveryTimelineStrip:
     marks = []
     for offset, segment in segments:
         if segment.kind is SegmentKind.PARKED:
@@ -141,7 +151,7 @@ def _lay_out_strip(
             start_ms=start,
             duration_ms=segment.duration_ms,
             title=f"{label} {duration_text}{suffix}",
-            end=presentation.outcome_icon(timeline.row_that_ended(segment)),
+            end=presentation.attempt_outcome_style(timeline.row_that_ended_segment(segment)),
         )
         marks.append(mark)
-    return DeliveryStrip(tuple(marks), ", then ".join(mark.title for mark in marks))
+    return DeliveryTimelineStrip(tuple(marks), ", then ".join(mark.title for mark in marks))

@@ -12,13 +12,13 @@ from flask import g
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.stats.figures import HALF_HOUR, Figures, TimeWindow, round_down_to_period
+from fencepost.stats.figures import HALF_HOUR, DeliveryMetrics, TimeWindow, round_down_to_period
 from fencepost.store.statistics.figures import read_subscription_series
 
 BARS_PER_DAY: Final = 48
 
 
-class Bar(NamedTuple):
+class HalfHourAttemptsBar(NamedTuple):
     """The attempts that ended in one half hour."""
 
     place: int
@@ -31,7 +31,7 @@ class Bar(NamedTuple):
 class EndpointSuccessChart:
     """The bars of one endpoint."""
 
-    bars: Sequence[Bar]
+    bars: Sequence[HalfHourAttemptsBar]
 
     @property
     def success_rate(self) -> float | None:
@@ -48,15 +48,15 @@ def read_success_charts(ids: Sequence[UUID]) -> Mapping[UUID, EndpointSuccessCha
         ctx, read_subscription_series, day, HALF_HOUR, ids, tenant=g.actor.tenant
     )
 
-    def build_bar(place: int, figures: Figures) -> Bar:
-        return Bar(
+    def build_bar(place: int, figures: DeliveryMetrics) -> HalfHourAttemptsBar:
+        return HalfHourAttemptsBar(
             place,
             day.since + place * HALF_HOUR,
             figures.delivered,
             figures.delivered + figures.failed,
         )
 
-    bars: dict[UUID, list[Bar]] = {id_: [] for id_ in ids}
+    bars: dict[UUID, list[HalfHourAttemptsBar]] = {id_: [] for id_ in ids}
     for id_, place in sorted(sums):
         if sums[id_, place].delivered or sums[id_, place].failed:
             bars[id_].append(build_bar(place, sums[id_, place]))

@@ -9,7 +9,13 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Final
 
-from fencepost.dashboard.charts.axis import Axis, AxisBreak, Interval, Tick, subtract_intervals
+from fencepost.dashboard.charts.axis import (
+    AxisBreak,
+    StartEndMs,
+    Tick,
+    WaterfallTimeAxis,
+    subtract_intervals,
+)
 from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.presentation import StateStyle
@@ -22,13 +28,13 @@ from fencepost.deliveries.explanation import (
 )
 from fencepost.deliveries.states import Fact, State
 from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline
-from fencepost.models import ErrorClass, FencedWrite, TrailRow, source_name_from_node
+from fencepost.models import ErrorClass, FencedWrite, TrailRow, source_name_from_event_host
 
 _IDLE_SEGMENT_KINDS: Final = frozenset(
     {SegmentKind.WAITING, SegmentKind.SLEEPING, SegmentKind.HELD, SegmentKind.PARKED}
 )
 # An idle period can be shortened on the axis if it is over this many times as long as all activity.
-_MIN_IDLE_TO_ACTIVE_RATIO: Final = 3
+_IDLE_RATIO_FOR_AXIS_BREAK: Final = 3
 _MIN_VISIBLE_WIDTH_PERCENT: Final = (
     0.4  # percent (about three pixels); a narrower bar is hard to see
 )
@@ -36,7 +42,7 @@ _AXIS_HEADROOM_FRACTION: Final = 0.06
 _MIN_AXIS_HEADROOM_MS: Final = 4_000
 _WAITING_SEGMENT_KINDS: Final = frozenset({SegmentKind.WAITING, SegmentKind.HELD})
 _LEASED_SEGMENT_KINDS: Final = frozenset({SegmentKind.PREPARING, SegmentKind.IN_FLIGHT})
-_WORKER_SEGMENT_KINDS: Final = _LEASED_SEGMENT_KINDS | {SegmentKind.FENCED}
+_LEASED_OR_FENCED_KINDS: Final = _LEASED_SEGMENT_KINDS | {SegmentKind.FENCED}
 _LEASED_STATES: Final = frozenset({State.LEASED, State.ATTEMPTED})
 _OPERATOR_ACTION_STATES: Final = frozenset({Fact.REPLAYED, Fact.DISCARDED})
 _MAX_UNCOLLAPSED_STAGES: Final = 40
@@ -45,7 +51,7 @@ _LAST_STAGES_SHOWN = 24
 
 
 @dataclass(frozen=True, slots=True)
-class Bar:
+class SegmentBar:
     """The bar for one segment. Positions are in percent of the axis."""
 
     key: str  # the bar's HTML element id
@@ -79,14 +85,14 @@ class StageRow:
 
     key: str
     stage: Stage
-    bars: tuple[Bar, ...]
+    bars: tuple[SegmentBar, ...]
     x: float | None
     offset: str | None
 
     @property
     def has_title_row(self) -> bool:
         """Whether the title gets its own row."""
-        return len(self.bars) != 1 or self.bars[0].segment.kind in _WORKER_SEGMENT_KINDS
+        return len(self.bars) != 1 or self.bars[0].segment.kind in _LEASED_OR_FENCED_KINDS
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,14 +142,14 @@ def lay_out_waterfall(
         rows=tuple(_lay_out_stage_rows(timeline, row_stages, axis)),
         ticks=tuple(axis.ticks),
         cuts=tuple(axis.breaks),
-        can_compress=is_compressed or _is_worth_compressing(segments, axis),
+        can_compress=is_compressed or _needs_axis_breaks(segments, axis),
         now_x=axis.x_percent(growing[0]) if growing else None,
         room_ms=axis.end - growing[0] if growing else None,
         attempts=tuple(attempts),
     )
 
 
-def _is_worth_compressing(segments: Sequence[Segment], axis: Axis) -> bool:
+def _needs_axis_breaks(segments: Sequence[Segment], axis: WaterfallTimeAxis) -> bool:
     """Return whether an active bar is too narrow to read, and an idle period could be cut."""
     narrowest = _MIN_VISIBLE_WIDTH_PERCENT * (axis.end - axis.start)
     active = (each for each in segments if each.kind not in _IDLE_SEGMENT_KINDS)
@@ -151,41 +157,41 @@ def _is_worth_compressing(segments: Sequence[Segment], axis: Axis) -> bool:
     return has_sliver and bool(_compressed_intervals(segments, is_compressed=True))
 
 
-def _build_time_axis(segments: Sequence[Segment], *, is_compressed: bool) -> Axis:
+def _build_time_axis(segments: Sequence[Segment], *, is_compressed: bool) -> WaterfallTimeAxis:
     if not segments:
-        return Axis(0, 1)
+        return WaterfallTimeAxis(0, 1)
     start = segments[0].start_ms
     end = max(segment.end_ms for segment in segments)
     cuts = _compressed_intervals(segments, is_compressed=is_compressed)
     is_end_cut = bool(cuts) and cuts[-1][1] == end
     if any(
-        each.is_open and not _is_always_compressed(each) and not (is_end_cut and each.duration_ms)
+        each.is_open and not _always_gets_axis_break(each) and not (is_end_cut and each.duration_ms)
         for each in segments
     ):
         # Extend the axis, so that the bar of an unfinished segment can grow until the next redraw.
         scaled_ms = end - start - sum(stop - begin for begin, stop in cuts)
         end += max(_MIN_AXIS_HEADROOM_MS, int(scaled_ms * _AXIS_HEADROOM_FRACTION))
-    return Axis(start, end, cuts)
+    return WaterfallTimeAxis(start, end, cuts)
 
 
-def _is_always_compressed(segment: Segment) -> bool:
+def _always_gets_axis_break(segment: Segment) -> bool:
     """Return whether a segment is always drawn shortened, because it can last indefinitely."""
     return segment.kind is SegmentKind.PARKED
 
 
-def _compressed_intervals(segments: Sequence[Segment], *, is_compressed: bool) -> list[Interval]:
+def _compressed_intervals(segments: Sequence[Segment], *, is_compressed: bool) -> list[StartEndMs]:
     """Return the idle intervals to shorten, in order, except where a fenced worker was running."""
     active = [
         each for each in segments if each.kind not in _IDLE_SEGMENT_KINDS and each.duration_ms
     ]
-    min_idle_ms = _MIN_IDLE_TO_ACTIVE_RATIO * max(1, sum(each.duration_ms for each in active))
+    min_idle_ms = _IDLE_RATIO_FOR_AXIS_BREAK * max(1, sum(each.duration_ms for each in active))
     idle = [
         (each.start_ms, each.end_ms)
         for each in segments
         if each.kind in _IDLE_SEGMENT_KINDS
         and each.duration_ms
         and (
-            _is_always_compressed(each)
+            _always_gets_axis_break(each)
             or (is_compressed and active and each.duration_ms > min_idle_ms)
         )
     ]
@@ -196,7 +202,7 @@ def _compressed_intervals(segments: Sequence[Segment], *, is_compressed: bool) -
 
 
 def _lay_out_stage_rows(
-    timeline: Timeline, stages: Sequence[Stage | CollapsedStages], axis: Axis
+    timeline: Timeline, stages: Sequence[Stage | CollapsedStages], axis: WaterfallTimeAxis
 ) -> Iterator[StageRow | CollapsedStagesRow]:
     for number, stage in enumerate(stages):
         if isinstance(stage, CollapsedStages):
@@ -218,16 +224,18 @@ def _lay_out_stage_rows(
         )
 
 
-def _lay_out_bar(timeline: Timeline, index: int, segment: Segment, axis: Axis) -> Bar:
+def _lay_out_bar(
+    timeline: Timeline, index: int, segment: Segment, axis: WaterfallTimeAxis
+) -> SegmentBar:
     x = axis.x_percent(segment.start_ms)
-    ending = timeline.row_that_ended(segment)
+    ending = timeline.row_that_ended_segment(segment)
     began = timedelta(milliseconds=segment.start_ms)
     end_icon: StateStyle | None
     if segment.kind is SegmentKind.FENCED:
         end_icon = presentation.TRAIL_ROW_STYLES[FENCED_OUT_LABEL]
     else:
-        end_icon = presentation.outcome_icon(ending)
-    return Bar(
+        end_icon = presentation.attempt_outcome_style(ending)
+    return SegmentBar(
         key=f"bar-{index}",
         segment=segment,
         look=presentation.timeline_segment_style(segment.kind),
@@ -275,7 +283,7 @@ class CollapsedStages:
 
 
 @dataclass(frozen=True, slots=True)
-class SegmentTimeShare:
+class TimeSpentInSegmentKind:
     """The share of the total time spent in one kind of segment."""
 
     look: StateStyle
@@ -291,7 +299,7 @@ def split_into_stages(timeline: Timeline) -> list[Stage]:
     result: list[Stage] = []
     fenced_leases = {(each.worker_id, each.fencing_token) for each in timeline.fenced}
     for index, segment in enumerate(timeline.segments):
-        ending = timeline.row_that_ended(segment)
+        ending = timeline.row_that_ended_segment(segment)
         if not result or not _continues_stage(result[-1], segment):
             result.append(_start_stage(timeline, segment))
         stage = result[-1]
@@ -319,7 +327,7 @@ def _operator_or_lost_worker_stage(
     if ending.state in _OPERATOR_ACTION_STATES and not customer_wording.failed_filter_condition(
         ending
     ):
-        return _operator_stage(timeline, ending)
+        return _replay_or_discard_stage(timeline, ending)
     lease = (ending.worker_id or "", ending.fencing_token or 0)
     if ending.state == Fact.LEASE_EXPIRED and ending.worker_id and lease not in fenced_leases:
         return _lost_worker_stage(segment)
@@ -343,7 +351,7 @@ def _start_stage(timeline: Timeline, segment: Segment) -> Stage:
     if is_portal_request():
         return stage
     match segment.kind:
-        case SegmentKind.INGEST if source := source_name_from_node(segment.worker_id):
+        case SegmentKind.INGEST if source := source_name_from_event_host(segment.worker_id):
             stage.title = "In the outbox"
             stage.note = f"of source {source}"
         case SegmentKind.INGEST:
@@ -396,7 +404,7 @@ def _describe_attempt_outcome(
     look = presentation.trail_row_style(ending)
     match ending.state:
         case State.DELIVERED:
-            remark = ", not read to its end" if ending.is_closed_early else ""
+            remark = ", not read to its end" if ending.did_receiver_close_early else ""
             outcome_text = f"delivered {ending.http_status_code or ''}{remark}".strip()
         case Fact.FAILED:
             outcome_text = f"failed: {_failure_label(ending)}"
@@ -430,9 +438,9 @@ def _failure_label(row: TrailRow) -> str:
     return str(row.http_status_code)
 
 
-def _operator_stage(timeline: Timeline, row: TrailRow) -> Stage:
+def _replay_or_discard_stage(timeline: Timeline, row: TrailRow) -> Stage:
     title = "Replayed" if row.state == Fact.REPLAYED else "Discarded"
-    at = timeline.offset_ms(row.created_at)
+    at = timeline.ms_since_first_row(row.created_at)
     if is_portal_request():
         return Stage(
             customer_wording.describe_trail_row(row),
@@ -458,7 +466,7 @@ def _lost_worker_stage(segment: Segment) -> Stage:
 
 
 @dataclass(frozen=True, slots=True)
-class AttemptRow:
+class AttemptsTableRow:
     """A row of the attempts tab. ``ended`` is None while the request is in flight."""
 
     stage: Stage
@@ -467,12 +475,12 @@ class AttemptRow:
     took: str
 
 
-def build_attempt_row(timeline: Timeline, stage: Stage) -> AttemptRow:
+def build_attempt_row(timeline: Timeline, stage: Stage) -> AttemptsTableRow:
     """Return the row of the attempts tab for a stage that sent a request."""
     flight = next(each for _, each in stage.segments if each.kind is SegmentKind.IN_FLIGHT)
     sent = timeline.rows[(flight.seq or 0) - timeline.rows[0].seq]
     took = presentation.format_duration_ms(flight.duration_ms)
-    return AttemptRow(stage, sent, timeline.row_that_ended(flight), took)
+    return AttemptsTableRow(stage, sent, timeline.row_that_ended_segment(flight), took)
 
 
 def stages_of_attempt(all_stages: Sequence[Stage], attempt: int) -> list[Stage]:
@@ -503,7 +511,7 @@ def collapse_middle_stages(all_stages: Sequence[Stage]) -> Iterator[Stage | Coll
     yield from all_stages[-_LAST_STAGES_SHOWN:]
 
 
-def time_per_segment_kind(timeline: Timeline) -> Sequence[SegmentTimeShare]:
+def time_per_segment_kind(timeline: Timeline) -> Sequence[TimeSpentInSegmentKind]:
     """Return the total time per kind of segment, in order of first occurrence."""
     totals: dict[SegmentKind, int] = {}
     for segment in timeline.segments:
@@ -524,7 +532,9 @@ def time_per_segment_kind(timeline: Timeline) -> Sequence[SegmentTimeShare]:
         look = presentation.timeline_segment_style(kind)
         took = presentation.format_duration_ms(spent)
         result.append(
-            SegmentTimeShare(look, kind, took, 100 * spent / total_ms, round(x, 3), round(width, 3))
+            TimeSpentInSegmentKind(
+                look, kind, took, 100 * spent / total_ms, round(x, 3), round(width, 3)
+            )
         )
         x += width
     return result
@@ -534,7 +544,7 @@ def time_per_segment_kind(timeline: Timeline) -> Sequence[SegmentTimeShare]:
 
 
 @dataclass(frozen=True, slots=True)
-class TrailLine:
+class DisplayedTrailRow:
     """A trail row or a refused write, ready for display."""
 
     key: str  # the line's HTML element id
@@ -549,7 +559,7 @@ class TrailLine:
     is_backwards: bool = False  # the row's timestamp is earlier than the previous row's
 
 
-def trail_lines(timeline: Timeline) -> Iterator[TrailLine]:
+def trail_lines(timeline: Timeline) -> Iterator[DisplayedTrailRow]:
     """Yield the trail rows, with refused writes inserted in time order."""
     if timeline.origin is None:
         return
@@ -561,7 +571,7 @@ def trail_lines(timeline: Timeline) -> Iterator[TrailLine]:
             text = customer_wording.describe_trail_row(row)
         else:
             text = describe_trail_row(row, before=before)
-        yield TrailLine(
+        yield DisplayedTrailRow(
             key=f"row-{row.seq}",
             look=presentation.trail_row_style(row),
             offset=format_time_offset(row.created_at - timeline.origin),
@@ -575,8 +585,8 @@ def trail_lines(timeline: Timeline) -> Iterator[TrailLine]:
         )
 
 
-def _fenced_write_line(write: FencedWrite, origin: datetime) -> TrailLine:
-    return TrailLine(
+def _fenced_write_line(write: FencedWrite, origin: datetime) -> DisplayedTrailRow:
+    return DisplayedTrailRow(
         key=f"fenced-{write.worker_id}-{write.fencing_token}",
         look=presentation.TRAIL_ROW_STYLES[FENCED_OUT_LABEL],
         offset=format_time_offset(write.noted_at - origin),

@@ -24,9 +24,9 @@ from fencepost.connections import as_wrong_node_error
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.db.pools import (
     ConnectionFactory,
-    OutageError,
+    DatabaseOutageError,
     Pools,
-    ReservingPool,
+    PoolWithPublishReserve,
     current_fleet,
     current_node,
     refresh_fleet,
@@ -40,9 +40,9 @@ from fencepost.errors import (
 from fencepost.settings import Settings
 from fencepost.store import connections
 from fencepost.store.encodings import unstorable_text_error
-from fencepost.store.fleet import Node, nodes_of_tenant
+from fencepost.store.fleet import Node, tenant_home_and_former_nodes
 from fencepost.store.installation import checks
-from fencepost.store.schema import check_revision
+from fencepost.store.schema import check_schema_compatible
 
 log = logging.getLogger(__name__)
 
@@ -52,18 +52,18 @@ TENANT_NODES_ENVIRON_KEY: Final = "fencepost.tenant_nodes"
 POOL_SIZE: Final = 16  # the maximum per pool; each connection is opened on first use
 # A page's query is cancelled after this long, so that it cannot tie up a connection.
 _DEFAULT_STATEMENT_TIMEOUT: Final = timedelta(seconds=2)
-_UNDEFINED_OBJECT_ERRORS: Final = (
+_MISSING_SCHEMA_OBJECT_ERRORS: Final = (
     psycopg.errors.UndefinedTable,
     psycopg.errors.UndefinedColumn,
     psycopg.errors.UndefinedFunction,
     psycopg.errors.UndefinedObject,
 )
-PAGE_QUERY_TIMEOUT: Final = f"{_DEFAULT_STATEMENT_TIMEOUT.seconds} s"
+DEFAULT_QUERY_TIMEOUT: Final = f"{_DEFAULT_STATEMENT_TIMEOUT.seconds} s"
 SLOW_QUERY_TIMEOUT: Final = "5 s"  # for one-off queries, such as a replay's exact count
-_MAX_REPLICA_WAIT_SECONDS: Final = 0.5
+_CATCH_UP_TIMEOUT_SECONDS: Final = 0.5
 _REPLICA_POLL_SECONDS: Final = 0.01
 # After the read replica was down, lagging or promoted, reads use the primary for this long.
-_REPLICA_COOLDOWN_SECONDS: Final = 30
+_SKIP_BAD_REPLICA_SECONDS: Final = 30
 
 
 class StatementTimeoutError(DatabaseUnavailableError):
@@ -78,7 +78,7 @@ def node_unreachable_error(*names: str) -> NodeUnreachableError:
     return NodeUnreachableError(f"{subject} cannot be reached right now.")
 
 
-class OwnerAwayError(NodeUnreachableError):
+class OwnerUnreachableError(NodeUnreachableError):
     """The fleet's owner node is unreachable, and a configuration edit or a login needs it."""
 
     FOR_CUSTOMERS: Final = "Changes and new logins are not possible right now. Try again shortly."
@@ -106,10 +106,12 @@ def init_app(app: Flask, settings: Settings) -> None:
         raise DatabaseUnavailableError("There is no database yet; `fencepost up` starts one.")
     app.config["SQLALCHEMY_DATABASE_URI"] = "postgresql+psycopg://"
     app.config["SQLALCHEMY_ENGINE_OPTIONS"] = _pool_options(
-        partial(connect, settings.database_url, settings)
+        partial(open_autocommit_connection, settings.database_url, settings)
     )
     if settings.replica_url is not None:
-        replica_pool = _pool_options(partial(connect, settings.replica_url, settings))
+        replica_pool = _pool_options(
+            partial(open_autocommit_connection, settings.replica_url, settings)
+        )
         app.config["SQLALCHEMY_BINDS"] = {
             REPLICA_BIND_NAME: {"url": "postgresql+psycopg://"} | replica_pool
         }
@@ -134,7 +136,7 @@ def init_app(app: Flask, settings: Settings) -> None:
         app.extensions["fencepost_pools"] = Pools(
             db.engine,
             settings.database_url,
-            connect=partial(connect, settings=settings),
+            connect=partial(open_autocommit_connection, settings=settings),
             new_engine=new_engine,
         )
 
@@ -151,12 +153,12 @@ def bind_request_to_tenant(tenant: str) -> None:
 def read_tenant_nodes(tenant: str) -> list[Node]:
     """Return the node where a tenant lives, followed by those where it lived before."""
     try:
-        return nodes_of_tenant(connection(), current_fleet(), tenant)
+        return tenant_home_and_former_nodes(request_connection(), current_fleet(), tenant)
     except NotFoundError:  # the tenant's node just joined, so the cached node list lacks it
-        return nodes_of_tenant(connection(), refresh_fleet(), tenant)
+        return tenant_home_and_former_nodes(request_connection(), refresh_fleet(), tenant)
 
 
-def connect(url: str, settings: Settings) -> Connection[Any]:
+def open_autocommit_connection(url: str, settings: Settings) -> Connection[Any]:
     """Open an autocommit connection with the dashboard's role and limits."""
     return connections.connect(
         url,
@@ -178,7 +180,7 @@ def _pool_options(open_: ConnectionFactory) -> dict[str, Any]:
 
     return {
         "creator": open_connection,
-        "poolclass": ReservingPool,
+        "poolclass": PoolWithPublishReserve,
         "pool_size": POOL_SIZE,
         "max_overflow": 0,
         "pool_timeout": 5,
@@ -187,7 +189,7 @@ def _pool_options(open_: ConnectionFactory) -> dict[str, Any]:
     }
 
 
-def connection() -> Connection[Any]:
+def request_connection() -> Connection[Any]:
     """Return the psycopg connection of this request's session, sharing its transaction.
 
     Never call ``conn.transaction()`` on it, which would commit behind the session's back.
@@ -212,8 +214,8 @@ def transaction(
 
     ``timeout`` overrides ``statement_timeout``. Pass ``Replica.connection()`` to use the standby.
     """
-    conn = conn or connection()
-    with translating_db_errors(timeout or PAGE_QUERY_TIMEOUT):
+    conn = conn or request_connection()
+    with translating_db_errors(timeout or DEFAULT_QUERY_TIMEOUT):
         try:
             if timeout is not None:
                 conn.execute("SELECT set_config('statement_timeout', %s, true)", (timeout,))
@@ -221,7 +223,7 @@ def transaction(
             # A closed connection means that its node failed during a query on all nodes, which
             # suppressed the error.
             if conn.closed:
-                raise OutageError  # noqa: TRY301
+                raise DatabaseOutageError  # noqa: TRY301
             db.session.commit()
         except BaseException:
             db.session.rollback()
@@ -229,7 +231,7 @@ def transaction(
 
 
 @contextmanager
-def translating_db_errors(timeout: str = PAGE_QUERY_TIMEOUT) -> Iterator[None]:
+def translating_db_errors(timeout: str = DEFAULT_QUERY_TIMEOUT) -> Iterator[None]:
     """Re-raise the driver's timeouts and outages as our own errors."""
     try:
         yield
@@ -243,17 +245,17 @@ def translating_db_errors(timeout: str = PAGE_QUERY_TIMEOUT) -> Iterator[None]:
 def explain_missing_migration(error: Exception) -> Exception:
     """Replace an "undefined object" error with a schema error if migrations are missing."""
     cause = error.orig if isinstance(error, DBAPIError) else error
-    if isinstance(cause, _UNDEFINED_OBJECT_ERRORS):
+    if isinstance(cause, _MISSING_SCHEMA_OBJECT_ERRORS):
         db.session.rollback()
         try:
-            check_revision(connection())
+            check_schema_compatible(request_connection())
         except FencepostError as explanation:
             return explanation
     return error
 
 
 def translate_db_error(
-    error: Exception, timeout: str = PAGE_QUERY_TIMEOUT
+    error: Exception, timeout: str = DEFAULT_QUERY_TIMEOUT
 ) -> FencepostError | None:
     """Translate a timeout, an outage or unstorable text. Return None for anything else."""
     if isinstance(error, PoolExhaustedError):
@@ -266,11 +268,11 @@ def translate_db_error(
             f"Took longer than {timeout}. Narrow the time range or pick a subscription."
         )
     if isinstance(cause, psycopg.Error) and connections.is_outage(cause):
-        return OutageError()
+        return DatabaseOutageError()
     # A "wrong node" error here means that an edit reached a node other than the owner. Publishing
     # translates that error itself, to WrongNodeError.
     if wrong_node_error := as_wrong_node_error(error):
-        return OwnerAwayError(wrong_node_error.node)
+        return OwnerUnreachableError(wrong_node_error.node)
     return unstorable_text_error(cause)
 
 
@@ -287,27 +289,27 @@ class Replica:
         A fleet uses no standby.
         """
         if time.monotonic() < self._skip_until or current_node() is not None:
-            return connection()
+            return request_connection()
         try:
             with translating_db_errors():
-                position = checks.read_wal_position(connection())
+                position = checks.read_wal_position(request_connection())
                 engine = db.engines[REPLICA_BIND_NAME]
                 standby = unwrap_psycopg_connection(
                     db.session.connection(bind_arguments={"bind": engine})
                 )
-                if _wait_for_replica(standby, position):
+                if _wait_for_replica_catch_up(standby, position):
                     return standby
             reason = "it is behind or is not a standby"
         except (FencepostError, DBAPIError, psycopg.Error) as error:
             reason = " ".join(str(error).split())
         db.session.rollback()
-        self._skip_until = time.monotonic() + _REPLICA_COOLDOWN_SECONDS
-        log.warning("replica.rests seconds=%d reason=%s", _REPLICA_COOLDOWN_SECONDS, reason)
-        return connection()
+        self._skip_until = time.monotonic() + _SKIP_BAD_REPLICA_SECONDS
+        log.warning("replica.rests seconds=%d reason=%s", _SKIP_BAD_REPLICA_SECONDS, reason)
+        return request_connection()
 
 
-def _wait_for_replica(conn: Connection[Any], position: str) -> bool:
-    until = time.monotonic() + _MAX_REPLICA_WAIT_SECONDS
+def _wait_for_replica_catch_up(conn: Connection[Any], position: str) -> bool:
+    until = time.monotonic() + _CATCH_UP_TIMEOUT_SECONDS
     while not checks.has_standby_replayed_to(conn, position):
         if time.monotonic() > until:
             return False

@@ -20,37 +20,37 @@ from flask import Response, request
 
 from fencepost.dashboard.db.database import (
     TENANT_NODES_ENVIRON_KEY,
-    OwnerAwayError,
-    connection,
+    OwnerUnreachableError,
     explain_missing_migration,
     may_see_node_names,
     node_unreachable_error,
     read_tenant_nodes,
+    request_connection,
     translating_db_errors,
 )
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.db.pools import (
+    CURRENT_NODE_SWITCH,
     NODE_ENVIRON_KEY,
-    OTHER_NODE_SCOPE,
-    OtherNodeScope,
-    OutageError,
+    DatabaseOutageError,
+    TemporaryNodeSwitch,
     current_fleet,
     current_node,
     pools,
 )
 from fencepost.errors import DatabaseUnavailableError, NodeUnreachableError, SchemaError
-from fencepost.events import EVERY_TENANT
+from fencepost.events import TENANT_WILDCARD
 from fencepost.shapes import NODES_AWAY, NOT_IN_FORCE
 from fencepost.store.fleet import Fleet, Node, edits
 from fencepost.subscriptions.conventions import Conventions
 
 T = TypeVar("T")
 
-_MISSING_NODES_KEY: Final = "fencepost.away"
-_NODE_IS_PINNED_KEY: Final = "fencepost.node_is_chosen"
+_OMITTED_NODES_ENVIRON_KEY: Final = "fencepost.away"
+_NODE_IS_PINNED_ENVIRON_KEY: Final = "fencepost.node_is_chosen"
 _EDIT_PENDING_NODES_KEY: Final = "fencepost.not_in_force"
-_NODE_SLOT_KEY: Final = "fencepost.seat"
-_NODE_SLOT_TIMEOUT_SECONDS: Final = 5.0
+_NODE_POOL_SLOT_ENVIRON_KEY: Final = "fencepost.seat"
+_POOL_SLOT_TIMEOUT_SECONDS: Final = 5.0
 
 
 def fleet() -> Fleet:
@@ -62,7 +62,7 @@ def nodes_for_request(tenant: str | None = None) -> Sequence[Node]:
     """Return the nodes that may have rows for this request, with a tenant's own node first."""
     if TENANT_NODES_ENVIRON_KEY in request.environ:
         return cast("Sequence[Node]", request.environ[TENANT_NODES_ENVIRON_KEY])
-    if tenant and tenant != EVERY_TENANT and fleet():
+    if tenant and tenant != TENANT_WILDCARD and fleet():
         return read_tenant_nodes(tenant)
     return fleet().nodes
 
@@ -78,7 +78,7 @@ def run_on_each_node(work: Callable[[], T], among: Sequence[Node] | None = None)
         return [work()]
     results = _run_on_reachable_nodes(work, among)
     absent = [node for node in among if node not in results]
-    note_missing_nodes(*absent)
+    note_omitted_nodes(*absent)
     if not results:
         raise node_unreachable_error(*(node.name for node in absent))
     return [results[node] for node in among if node in results]
@@ -107,11 +107,11 @@ def on_node(node: Node | None) -> Iterator[None]:
     elif pools().is_unreachable(node):
         raise node_unreachable_error(node.name)
     else:
-        with _detecting_node_outage(node), _switch_to_node(node):
+        with _detecting_node_outage(node), _other_node_scope(node):
             yield
 
 
-def use_node(node: Node | None) -> None:
+def pin_request_to_node(node: Node | None) -> None:
     """Send the rest of this request's queries to ``node``."""
     if node is None:
         return
@@ -120,26 +120,26 @@ def use_node(node: Node | None) -> None:
             raise node_unreachable_error(node.name)
         db.session.close()
         if not node.is_owner:
-            _take_node_slot(node)
-    request.environ.update({NODE_ENVIRON_KEY: node, _NODE_IS_PINNED_KEY: True})
+            _take_node_pool_slot(node)
+    request.environ.update({NODE_ENVIRON_KEY: node, _NODE_IS_PINNED_ENVIRON_KEY: True})
 
 
-def _take_node_slot(node: Node) -> None:
+def _take_node_pool_slot(node: Node) -> None:
     """Wait for a slot on a node other than the owner. The slots cover half of the node's pool.
 
     The other half is left to requests that hold a connection to the owner, since this request may
     have to wait for those requests.
     """
-    release_node_slot()
+    release_node_pool_slot()
     slots = pools().pool_for_node(node).seats
-    if not slots.acquire(timeout=_NODE_SLOT_TIMEOUT_SECONDS):
+    if not slots.acquire(timeout=_POOL_SLOT_TIMEOUT_SECONDS):
         raise DatabaseUnavailableError("Timed out waiting for a database connection.")
-    request.environ[_NODE_SLOT_KEY] = slots
+    request.environ[_NODE_POOL_SLOT_ENVIRON_KEY] = slots
 
 
-def release_node_slot(_error: BaseException | None = None) -> None:
-    """Release the slot that this request took on a node through ``use_node``."""
-    if slots := request.environ.pop(_NODE_SLOT_KEY, None):
+def release_node_pool_slot(_error: BaseException | None = None) -> None:
+    """Release the slot that this request took on a node through ``pin_request_to_node``."""
+    if slots := request.environ.pop(_NODE_POOL_SLOT_ENVIRON_KEY, None):
         slots.release()
 
 
@@ -161,26 +161,26 @@ def run_with_failover(work: Callable[[], T], *, may_repeat: bool = True) -> T:
 # Unreachable nodes
 
 
-def missing_node_names() -> set[str]:
+def mutable_omitted_node_names() -> set[str]:
     """Return the mutable set of names of the nodes whose data is missing from the response."""
-    return cast("set[str]", request.environ.setdefault(_MISSING_NODES_KEY, set()))
+    return cast("set[str]", request.environ.setdefault(_OMITTED_NODES_ENVIRON_KEY, set()))
 
 
-def note_missing_nodes(*absent: Node) -> None:
+def note_omitted_nodes(*absent: Node) -> None:
     """Record that these nodes' data is missing from the response."""
-    missing_node_names().update(node.name for node in absent)
+    mutable_omitted_node_names().update(node.name for node in absent)
 
 
-def list_missing_nodes() -> list[str]:
+def sorted_omitted_node_names() -> list[str]:
     """Return the sorted names of the nodes whose data is missing from the response."""
-    return sorted(request.environ.get(_MISSING_NODES_KEY, ()))
+    return sorted(request.environ.get(_OMITTED_NODES_ENVIRON_KEY, ()))
 
 
 def unreachable_node_names() -> list[str]:
     """Return the names of this request's nodes whose data is missing or that are known as down."""
     return sorted(
         {
-            *list_missing_nodes(),
+            *sorted_omitted_node_names(),
             *(node.name for node in nodes_for_request() if pools().is_unreachable(node)),
         }
     )
@@ -197,7 +197,7 @@ def add_node_warning_headers(conventions: Conventions, response: Response) -> Re
 
     if behind := request.environ.get(_EDIT_PENDING_NODES_KEY):
         set_nodes_header(NOT_IN_FORCE, behind)
-    if absent := list_missing_nodes():
+    if absent := sorted_omitted_node_names():
         set_nodes_header(NODES_AWAY, absent)
         if "HX-Request" in request.headers:
             response.headers.setdefault("HX-Trigger", "live:nodes")
@@ -208,11 +208,11 @@ def add_node_warning_headers(conventions: Conventions, response: Response) -> Re
 
 
 def use_owner_node() -> None:
-    """Send the rest of this request's queries to the owner, or raise OwnerAwayError."""
+    """Send the rest of this request's queries to the owner, or raise OwnerUnreachableError."""
     if nodes := fleet():
         if pools().is_unreachable(nodes.owner):
-            raise OwnerAwayError(nodes.owner.name)
-        use_node(nodes.owner)
+            raise OwnerUnreachableError(nodes.owner.name)
+        pin_request_to_node(nodes.owner)
 
 
 def note_edit_pending_on_nodes(names: Sequence[str]) -> None:
@@ -220,15 +220,15 @@ def note_edit_pending_on_nodes(names: Sequence[str]) -> None:
     request.environ[_EDIT_PENDING_NODES_KEY] = names
 
 
-def require_actor_copy_current(id_: UUID, tenant: str | None) -> None:
-    """Raise OwnerAwayError if the node that authenticated the actor lacks an edit of its access."""
+def refuse_if_actor_access_stale(id_: UUID, tenant: str | None) -> None:
+    """Raise OwnerUnreachableError if the authenticating node lacks an edit of the actor."""
     node = current_node()
     if (
         node
         and not node.is_owner
-        and edits.lacks_token_or_session_edit(connection(), str(id_), tenant or "")
+        and edits.lacks_token_or_session_edit(request_connection(), str(id_), tenant or "")
     ):
-        raise OwnerAwayError(fleet().owner.name)
+        raise OwnerUnreachableError(fleet().owner.name)
 
 
 def _start_thread_on_node(node: Node, work: Callable[[], T]) -> Future[T]:
@@ -236,7 +236,7 @@ def _start_thread_on_node(node: Node, work: Callable[[], T]) -> Future[T]:
 
     def run() -> None:
         try:
-            with _switch_to_node(node):
+            with _other_node_scope(node):
                 result = work()
         except BaseException as error:  # noqa: BLE001 - the request's thread re-raises it
             future.set_exception(error)
@@ -248,8 +248,8 @@ def _start_thread_on_node(node: Node, work: Callable[[], T]) -> Future[T]:
 
 
 @contextmanager
-def _switch_to_node(node: Node) -> Iterator[None]:
-    token = OTHER_NODE_SCOPE.set(OtherNodeScope(node))
+def _other_node_scope(node: Node) -> Iterator[None]:
+    token = CURRENT_NODE_SWITCH.set(TemporaryNodeSwitch(node))
     try:
         yield
     except Exception as error:
@@ -260,7 +260,7 @@ def _switch_to_node(node: Node) -> Iterator[None]:
         raise SchemaError(message) from error
     finally:
         db.session.remove()
-        OTHER_NODE_SCOPE.reset(token)
+        CURRENT_NODE_SWITCH.reset(token)
 
 
 @contextmanager
@@ -269,17 +269,17 @@ def _detecting_node_outage(node: Node) -> Iterator[None]:
 
     A slow query or an exhausted pool does not count as an outage.
     """
-    is_own = OTHER_NODE_SCOPE.get() is None and node == current_node()
+    is_own = CURRENT_NODE_SWITCH.get() is None and node == current_node()
     try:
         with translating_db_errors():
             yield
-    except OutageError as error:
-        # If the block switched the request to another node with use_node(), that node failed.
-        if is_own and _NODE_IS_PINNED_KEY in request.environ:
+    except DatabaseOutageError as error:
+        # If the block has pinned the request to another node, it is that node that failed.
+        if is_own and _NODE_IS_PINNED_ENVIRON_KEY in request.environ:
             node = request.environ[NODE_ENVIRON_KEY]
         pools().mark_unreachable(node, error)
         if is_own:
             db.session().invalidate()
-            if _NODE_IS_PINNED_KEY not in request.environ:
+            if _NODE_IS_PINNED_ENVIRON_KEY not in request.environ:
                 request.environ.pop(NODE_ENVIRON_KEY, None)
         raise node_unreachable_error(node.name) from error

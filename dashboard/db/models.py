@@ -27,7 +27,7 @@ from sqlalchemy import (
 from sqlalchemy.dialects.postgresql import ARRAY
 from sqlalchemy.orm import DeclarativeBase, Mapped, column_property, mapped_column, registry
 
-from fencepost.dashboard.db.pools import NodeSession, session_scope_key
+from fencepost.dashboard.db.pools import NodeSession, orm_session_scope_key
 from fencepost.deliveries.states import HELD, WAITING, State
 from fencepost.models import MAX_ROWS_COUNTED
 from fencepost.store.queries import uuid_array
@@ -46,7 +46,7 @@ class Base(DeclarativeBase):
 
 
 db = SQLAlchemy(
-    model_class=Base, session_options={"class_": NodeSession, "scopefunc": session_scope_key}
+    model_class=Base, session_options={"class_": NodeSession, "scopefunc": orm_session_scope_key}
 )
 
 

@@ -31,25 +31,25 @@ from fencepost.store.fleet import Fleet, Node, read_fleet
 
 log = logging.getLogger(__name__)
 # Log only the pool's warnings and errors, as SQLAlchemy does for its own pool classes.
-log.getChild("ReservingPool").setLevel(logging.WARNING)
+log.getChild("PoolWithPublishReserve").setLevel(logging.WARNING)
 
 # The request's node is kept in the WSGI environment, which lasts through a streamed response.
 NODE_ENVIRON_KEY: Final = "fencepost.node"
 FLEET_ENVIRON_KEY: Final = "fencepost.fleet"
-IS_PAGE_ENVIRON_KEY: Final = "fencepost.is_page"
+IS_PAGE_REQUEST_ENVIRON_KEY: Final = "fencepost.is_page"
 DATABASE_ERRORS: Final = (FencepostError, psycopg.Error, SQLAlchemyError)
 HEALTH_CHECK_TIMEOUT_SECONDS: Final = 4.0
 """A node that does not respond to a health check for this long counts as away (unreachable)."""
 _HEALTH_CHECK_INTERVAL_SECONDS: Final = 0.5
 _FLEET_RECHECK_SECONDS: Final = 5.0  # how often to check whether a single database joined a fleet
 # A pool shrinks to one idle connection after this long in which no two were in use at once.
-_CLOSE_SPARES_AFTER_SECONDS: Final = 10.0
+_SHRINK_IDLE_POOL_AFTER_SECONDS: Final = 10.0
 _MAX_CACHED_TENANT_NODES: Final = 100_000
 
 ConnectionFactory = Callable[[], Connection[Any]]
 
 
-class OutageError(DatabaseUnavailableError):
+class DatabaseOutageError(DatabaseUnavailableError):
     """The database failed, as opposed to being slow or busy."""
 
     def __init__(self, message: str = "The database cannot be reached right now.") -> None:
@@ -57,16 +57,18 @@ class OutageError(DatabaseUnavailableError):
 
 
 @dataclass(frozen=True, eq=False, slots=True)
-class OtherNodeScope:
+class TemporaryNodeSwitch:
     """Marks a block that runs on a node other than the request's own, with its own session."""
 
     node: Node
 
 
-OTHER_NODE_SCOPE: Final[ContextVar[OtherNodeScope | None]] = ContextVar("visit", default=None)
+CURRENT_NODE_SWITCH: Final[ContextVar[TemporaryNodeSwitch | None]] = ContextVar(
+    "visit", default=None
+)
 
 
-class ReservingPool(QueuePool):
+class PoolWithPublishReserve(QueuePool):
     """A pool that reserves a quarter of its connections for publishing and health probes."""
 
     def __init__(self, creator: Any, pool_size: int = 5, **options: Any) -> None:  # noqa: ANN401
@@ -79,7 +81,8 @@ class ReservingPool(QueuePool):
         with suppress(Empty):
             while (
                 self.checkedin() > 1
-                and time.monotonic() - self._last_concurrent_use_at > _CLOSE_SPARES_AFTER_SECONDS
+                and time.monotonic() - self._last_concurrent_use_at
+                > _SHRINK_IDLE_POOL_AFTER_SECONDS
             ):
                 self._pool.get(block=False).close()
                 self._dec_overflow()
@@ -88,7 +91,7 @@ class ReservingPool(QueuePool):
         """Return a connection. A page request waits while pages hold three quarters of the pool."""
         if self.checkedout():
             self._last_concurrent_use_at = time.monotonic()
-        if not (has_request_context() and IS_PAGE_ENVIRON_KEY in request.environ):
+        if not (has_request_context() and IS_PAGE_REQUEST_ENVIRON_KEY in request.environ):
             return super().connect()
         if not self._page_slots.acquire(timeout=self.timeout()):
             raise PoolExhaustedError
@@ -97,13 +100,13 @@ class ReservingPool(QueuePool):
         except BaseException:
             self._page_slots.release()
             raise
-        cast("dict[str, object]", conn.record_info)[IS_PAGE_ENVIRON_KEY] = self._page_slots
+        cast("dict[str, object]", conn.record_info)[IS_PAGE_REQUEST_ENVIRON_KEY] = self._page_slots
         return conn
 
 
-@event.listens_for(ReservingPool, "checkin")  # codespell:ignore
+@event.listens_for(PoolWithPublishReserve, "checkin")  # codespell:ignore
 def _release_page_slot(_conn: object, entry: ConnectionPoolEntry) -> None:
-    if page_slots := (entry.record_info or {}).pop(IS_PAGE_ENVIRON_KEY, None):
+    if page_slots := (entry.record_info or {}).pop(IS_PAGE_REQUEST_ENVIRON_KEY, None):
         page_slots.release()
 
 
@@ -126,7 +129,7 @@ class NodePool:
         self._conns: Final[WeakSet[Connection[Any]]] = WeakSet()
         self._wake: Final = threading.Event()
         self._is_closed = False
-        event.listen(self.engine, "checkin", self._close_if_pool_closed)  # codespell:ignore
+        event.listen(self.engine, "checkin", self._close_conn_if_pool_closed)  # codespell:ignore
         threading.Thread(
             target=self._run_health_checks, name=f"node {node.name}", daemon=True
         ).start()
@@ -134,12 +137,12 @@ class NodePool:
     def connect(self) -> Connection[Any]:
         """Open an autocommit connection. Fails immediately while the node is away."""
         if self.is_away:
-            raise OutageError
+            raise DatabaseOutageError
         try:
             with translate_database_errors():
                 return self._open_verified_connection()
         except DatabaseUnavailableError as error:
-            raise OutageError(str(error)) from error
+            raise DatabaseOutageError(str(error)) from error
 
     def mark_unreachable(self, error: object) -> None:
         """Mark the node as away, so that requests skip it until a health check succeeds."""
@@ -154,7 +157,7 @@ class NodePool:
         self._wake.set()
         self.engine.dispose()
 
-    def _close_if_pool_closed(self, _conn: object, entry: ConnectionPoolEntry) -> None:
+    def _close_conn_if_pool_closed(self, _conn: object, entry: ConnectionPoolEntry) -> None:
         if self._is_closed:
             entry.close()
 
@@ -297,9 +300,9 @@ class Pools:
         log.info("fleet.changed nodes=%s", ",".join(node.name for node in nodes) or "-")
 
     def pool_for_node(self, node: Node) -> NodePool:
-        """Return a node's pool, or raise OutageError if the node has just left the fleet."""
+        """Return a node's pool, or raise DatabaseOutageError if it has just left the fleet."""
         if (pool := self._pools.get(node)) is None:
-            raise OutageError
+            raise DatabaseOutageError
         return pool
 
     def engine(self, node: Node | None) -> Engine:
@@ -325,7 +328,7 @@ class Pools:
         fallback = nodes.owner if nodes else None
         return next((node for node in nodes if not self.is_unreachable(node)), fallback)
 
-    def reachable_url(self) -> str:
+    def first_reachable_node_url(self) -> str:
         """Return a connection string for ``first_reachable_node``."""
         self.fleet()
         node = self.first_reachable_node()
@@ -352,7 +355,7 @@ class Pools:
         while not self._is_closed:
             threading.Event().wait(1)
             for engine in (self._entry_engine, *(pool.engine for pool in self._pools.values())):
-                cast("ReservingPool", engine.pool).close_spare_connections()
+                cast("PoolWithPublishReserve", engine.pool).close_spare_connections()
 
     def dispose(self) -> None:
         """Stop checking on the nodes, and close their connections."""
@@ -387,7 +390,7 @@ def refresh_fleet() -> Fleet:
 
 def current_node() -> Node | None:
     """Return the node that ``db.session`` uses, or None on a single database."""
-    if (scope := OTHER_NODE_SCOPE.get()) is not None:
+    if (scope := CURRENT_NODE_SWITCH.get()) is not None:
         return scope.node
     if not has_request_context():
         return None
@@ -397,9 +400,9 @@ def current_node() -> Node | None:
     return cast("Node | None", request.environ[NODE_ENVIRON_KEY])
 
 
-def session_scope_key() -> object:
+def orm_session_scope_key() -> object:
     """Return the key of the current session: one per request, and one per block on another node."""
-    return OTHER_NODE_SCOPE.get() or id(g._get_current_object())  # noqa: SLF001
+    return CURRENT_NODE_SWITCH.get() or id(g._get_current_object())  # noqa: SLF001
 
 
 class NodeSession(Session):

@@ -15,7 +15,7 @@ from werkzeug.exceptions import TooManyRequests
 
 from fencepost.dashboard.access import tabs
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.db.pools import IS_PAGE_ENVIRON_KEY
+from fencepost.dashboard.db.pools import IS_PAGE_REQUEST_ENVIRON_KEY
 from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.server.tenant_quotas import (
     QuotaExceededError,
@@ -28,11 +28,13 @@ PUBLISHING_ROUTES: Final = frozenset({"api.publish_event", "api.publish_batch"})
 HEALTH_PROBE_ROUTES: Final = frozenset({"health.healthz", "health.readyz", "health.metrics"})
 """Every route that is neither a health probe nor publishes counts as a "page", even in the API."""
 
-MAX_PAGE_THREADS: Final = 320
-TENANT_PAGE_LIMITS: Final = TenantRequestLimits(running=3, admitted=16, part=0.25, delayed=200)
+MAX_CONCURRENT_PAGE_REQUESTS: Final = 320
+TENANT_PAGE_REQUEST_LIMITS: Final = TenantRequestLimits(
+    running=3, admitted=16, part=0.25, delayed=200
+)
 TENANT_PUBLISH_LIMITS: Final = TenantRequestLimits(running=8, admitted=64, delayed=40)
-MAX_IN_PROGRESS_PER_TENANT: Final = {
-    False: TENANT_PAGE_LIMITS.admitted + 24,
+MAX_TENANT_THREADS_BY_KIND: Final = {
+    False: TENANT_PAGE_REQUEST_LIMITS.admitted + 24,
     True: TENANT_PUBLISH_LIMITS.admitted + 4,
 }
 """How many requests of one tenant may be past the waiting room, keyed by "is publishing".
@@ -43,14 +45,14 @@ excess requests are refused and the queue keeps moving.
 
 _MAX_CACHED_CREDENTIALS: Final = 10_000
 # Under this key, the WSGI environment holds an ExitStack that releases the request's slots.
-_HELD_SLOTS_KEY: Final = "fencepost.held"
+_SLOT_EXIT_STACK_ENVIRON_KEY: Final = "fencepost.held"
 _HAS_QUOTA_SLOT_KEY: Final = "fencepost.has_turn"
 _AUTHORIZATION_PATTERN: Final = re.compile(rb"\r\n(?i:authorization):([^\r]*)")
 _PORTAL_COOKIE_PATTERN: Final = re.compile(rb"_portal_session=([^;\r]*)")
-_PUBLISH_LINE_PATTERN: Final = re.compile(rb"POST [^ ?]*/api/v1/events[/? ]")
+_PUBLISH_REQUEST_LINE_PATTERN: Final = re.compile(rb"POST [^ ?]*/api/v1/events[/? ]")
 
 
-class TenantRequestClass(NamedTuple):
+class TenantQuotaKey(NamedTuple):
     """A class of requests with its own limit: one tenant's publishing, or its other requests."""
 
     tenant: str
@@ -58,21 +60,21 @@ class TenantRequestClass(NamedTuple):
 
 
 @dataclass(slots=True)
-class AdmissionState:
+class ProcessAdmissionState:
     """The admission state of one process: tenants' quotas, and the threads left for pages.
 
     ``known`` has the tenant of each recent credential, and whether it may publish, so that a
     request can wait or be refused before it costs a query.
     """
 
-    pages: TenantQuotas = field(default_factory=lambda: TenantQuotas(TENANT_PAGE_LIMITS))
+    pages: TenantQuotas = field(default_factory=lambda: TenantQuotas(TENANT_PAGE_REQUEST_LIMITS))
     publishing: TenantQuotas = field(default_factory=lambda: TenantQuotas(TENANT_PUBLISH_LIMITS))
     page_threads: threading.Semaphore = field(
-        default_factory=lambda: threading.Semaphore(MAX_PAGE_THREADS)
+        default_factory=lambda: threading.Semaphore(MAX_CONCURRENT_PAGE_REQUESTS)
     )
     known: dict[bytes, tuple[str, bool]] = field(default_factory=dict)
 
-    def classify_raw_request(self, data: bytes) -> TenantRequestClass | None:
+    def classify_raw_request(self, data: bytes) -> TenantQuotaKey | None:
         """Identify a raw request's tenant from its first bytes, if its credential is cached."""
         if not self.known:
             return None
@@ -84,8 +86,10 @@ class AdmissionState:
                 )
                 if cached := self.known.get(key):
                     tenant, may_publish = cached
-                    is_publishing = may_publish and _PUBLISH_LINE_PATTERN.match(head) is not None
-                    return TenantRequestClass(tenant, is_publishing)
+                    is_publishing = (
+                        may_publish and _PUBLISH_REQUEST_LINE_PATTERN.match(head) is not None
+                    )
+                    return TenantQuotaKey(tenant, is_publishing)
         return None
 
 
@@ -102,32 +106,32 @@ def quota_exceeded_error() -> TooManyRequests:
 
 def init_app(app: Flask) -> None:
     """Run admission control on every request before it is authenticated."""
-    app.extensions["fencepost_admission"] = AdmissionState()
+    app.extensions["fencepost_admission"] = ProcessAdmissionState()
     app.before_request(_admit_request)
     app.after_request(_hold_slot_for_download)
     app.teardown_request(_release_slots)
 
 
-def cache_tenant_and_take_slot(tenant: str | None, *, may_publish: bool = False) -> None:
+def cache_tenant_and_take_quota(tenant: str | None, *, may_publish: bool = False) -> None:
     """Cache the authenticated credential's tenant, and wait for a quota slot if none is held."""
     credential_cache = _admission_state().known
     if tenant is None:
         # Forget the credential, so that a revoked token or session cannot use its tenant's quota.
-        credential_cache.pop(_request_credential_key(), None)
+        credential_cache.pop(_current_credential_cache_key(), None)
         return
     if len(credential_cache) >= _MAX_CACHED_CREDENTIALS:
         credential_cache.clear()
-    credential_cache[_request_credential_key()] = tenant, may_publish
+    credential_cache[_current_credential_cache_key()] = tenant, may_publish
     if _HAS_QUOTA_SLOT_KEY not in request.environ:
         db.session.close()
         _take_quota_slot(tenant, may_publish=may_publish)
 
 
-def _admission_state() -> AdmissionState:
-    return cast("AdmissionState", current_app.extensions["fencepost_admission"])
+def _admission_state() -> ProcessAdmissionState:
+    return cast("ProcessAdmissionState", current_app.extensions["fencepost_admission"])
 
 
-def _request_credential_key() -> bytes:
+def _current_credential_cache_key() -> bytes:
     text = (
         tabs.current_session_cookie()
         if is_portal_request()
@@ -136,20 +140,20 @@ def _request_credential_key() -> bytes:
     return credential_cache_key(text, in_portal=is_portal_request())
 
 
-def _request_slot_stack() -> ExitStack:
-    return cast("ExitStack", request.environ.setdefault(_HELD_SLOTS_KEY, ExitStack()))
+def _held_slots_exit_stack() -> ExitStack:
+    return cast("ExitStack", request.environ.setdefault(_SLOT_EXIT_STACK_ENVIRON_KEY, ExitStack()))
 
 
 def _admit_request() -> None:
     if request.blueprint == "assets":
         return
     if request.endpoint not in PUBLISHING_ROUTES and request.endpoint not in HEALTH_PROBE_ROUTES:
-        request.environ[IS_PAGE_ENVIRON_KEY] = True
+        request.environ[IS_PAGE_REQUEST_ENVIRON_KEY] = True
         threads = _admission_state().page_threads
         if not threads.acquire(blocking=False):
             raise OverloadedError("Too many requests right now; try again in a few seconds.")
-        _request_slot_stack().callback(threads.release)
-    if cached := _admission_state().known.get(_request_credential_key()):
+        _held_slots_exit_stack().callback(threads.release)
+    if cached := _admission_state().known.get(_current_credential_cache_key()):
         tenant, may_publish = cached
         _take_quota_slot(tenant, may_publish=may_publish)
 
@@ -158,7 +162,7 @@ def _take_quota_slot(tenant: str, *, may_publish: bool) -> None:
     is_publishing = may_publish and request.endpoint in PUBLISHING_ROUTES
     quotas = _admission_state().publishing if is_publishing else _admission_state().pages
     try:
-        _request_slot_stack().enter_context(quotas.hold_slot(tenant))
+        _held_slots_exit_stack().enter_context(quotas.hold_slot(tenant))
     except QuotaExceededError:
         raise quota_exceeded_error() from None
     request.environ[_HAS_QUOTA_SLOT_KEY] = True
@@ -167,7 +171,7 @@ def _take_quota_slot(tenant: str, *, may_publish: bool) -> None:
 def _hold_slot_for_download(response: Response) -> Response:
     """Hold the quota slot until a CSV export is fully sent. Live streams have their own limit."""
     if response.mimetype == "text/csv" and response.is_streamed:
-        slots = _request_slot_stack().pop_all()
+        slots = _held_slots_exit_stack().pop_all()
         response.response = _stream_then_release(response.response, slots)
         response.call_on_close(slots.close)  # also release the slot if the body is never read
     return response
@@ -179,4 +183,4 @@ def _stream_then_release(parts: Iterable[str | bytes], slots: ExitStack) -> Iter
 
 
 def _release_slots(_error: BaseException | None) -> None:
-    _request_slot_stack().close()
+    _held_slots_exit_stack().close()

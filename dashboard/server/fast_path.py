@@ -41,8 +41,8 @@ from fencepost import events
 from fencepost.dashboard.api import errors
 from fencepost.dashboard.api.events import (
     check_event_type_in_path,
+    corrected_content_type,
     envelope_from_query,
-    payload_content_type,
     publish_event,
 )
 from fencepost.dashboard.api.requests import check_query_parameters
@@ -85,9 +85,9 @@ _MAX_CACHED_CALLERS: Final = 10_000
 # After this long, a caller's next request goes through Flask, which records the token's last use.
 _CALLER_CACHE_SECONDS: Final = 60
 # While a commit takes longer than this, new requests skip the fast path and go to the Flask view.
-_COMMIT_STALL_SECONDS: Final = 1
+_COMMIT_STALLED_AFTER_SECONDS: Final = 1
 # A request that takes longer to arrive goes to a thread, where the Flask view's timeouts apply.
-_SLOW_CLIENT_SECONDS: Final = 0.5
+_SLOW_CLIENT_HANDOFF_SECONDS: Final = 0.5
 
 
 class RequestHead(NamedTuple):
@@ -135,21 +135,21 @@ def parse_request_head(data: bytes) -> RequestHead | None:
     )
 
 
-def parse_publish_call(
+def parse_publish_request(
     app: Flask, head: RequestHead, body: bytes, actor: Actor
 ) -> PublishRequest | None:
     """Build a publish call, checking the path and query as the view does. None if a check fails."""
     tenant = actor.tenant
     refs: Mapping[str, str] | None = None
     try:
-        _check_routes_to_publish(app, head.event_type)
+        _require_publish_view_match(app, head.event_type)
         if head.query:
             args = MultiDict(parse_qsl(head.query, keep_blank_values=True))
             check_query_parameters(publish_event, args)
             tenant, refs, subscription = envelope_from_query(head.query.encode(), args, actor)
             if subscription is not None:
                 return None
-        content_type = payload_content_type(
+        content_type = corrected_content_type(
             head.headers.get("content-type", events.JSON_CONTENT_TYPE), body
         )
         key = head.headers.get("idempotency-key")
@@ -162,14 +162,14 @@ def parse_publish_call(
 
 
 @lru_cache(maxsize=4096)
-def _check_routes_to_publish(app: Flask, event_type: str) -> None:
+def _require_publish_view_match(app: Flask, event_type: str) -> None:
     check_event_type_in_path(event_type)
     endpoint, _ = app.url_map.bind("").match(_PUBLISH_PATH_PREFIX + event_type, "POST")
     if endpoint != _PUBLISH_VIEW_NAME:
         raise LookupError(event_type)
 
 
-class _AcceptedCaller(NamedTuple):
+class _CachedAuthorizedCaller(NamedTuple):
     """A caller whose request the view accepted, and the headers of the view's response."""
 
     actor: Actor
@@ -178,13 +178,13 @@ class _AcceptedCaller(NamedTuple):
 
 
 @dataclass(slots=True)
-class _QueuedRequest:
+class _RequestAwaitingCommit:
     """A complete request that waits for its commit."""
 
     conn: TConn
     data: bytes
     head: RequestHead
-    accepted: _AcceptedCaller
+    accepted: _CachedAuthorizedCaller
     call: PublishRequest
 
 
@@ -192,11 +192,11 @@ class _QueuedRequest:
 class _CommitQueue:
     """The requests waiting to be committed to one database. A queued None stops its thread."""
 
-    waiting: SimpleQueue[_QueuedRequest | None] = field(default_factory=SimpleQueue)
+    waiting: SimpleQueue[_RequestAwaitingCommit | None] = field(default_factory=SimpleQueue)
     stalled_at: float = math.inf
 
 
-class FastPath:
+class PublishFastPath:
     """Looks at each request before gunicorn gives it a thread."""
 
     def __init__(self, worker: ThreadWorker, *, waiting_places: int) -> None:
@@ -204,7 +204,7 @@ class FastPath:
         self._app: Final[Flask] = worker.wsgi
         conventions = self._app.extensions["fencepost"].settings.conventions
         self._delivery_header: Final[str] = conventions.header_names.delivery.lower()
-        self._accepted_callers: Final[dict[bytes, _AcceptedCaller]] = {}
+        self._accepted_callers: Final[dict[bytes, _CachedAuthorizedCaller]] = {}
         # Requests that the Flask view is handling. If it accepts a request, the caller is cached
         # and may use the fast path.
         self._requests_in_view: Final[dict[socket.socket | None, RequestHead]] = {}
@@ -215,11 +215,11 @@ class FastPath:
         self._queues: Final[dict[Node | None, _CommitQueue]] = {}
         self._keep_alive_future: Final[Future[bool]] = Future()
         self._keep_alive_future.set_result(True)
-        self._admission: Final[admission.AdmissionState] = self._app.extensions[
+        self._admission: Final[admission.ProcessAdmissionState] = self._app.extensions[
             "fencepost_admission"
         ]
         self.room: Final = WaitingRoom(
-            admission.MAX_IN_PROGRESS_PER_TENANT,
+            admission.MAX_TENANT_THREADS_BY_KIND,
             places=waiting_places,
             turn_away=self._refuse_and_close,
         )
@@ -239,9 +239,9 @@ class FastPath:
         if pipelined:
             self._enter_waiting_room(conn, pipelined, partial(self._pass_to_view, conn, b""))
         else:
-            self._read_request_bytes(conn, b"", time.monotonic() + _SLOW_CLIENT_SECONDS)
+            self._read_request_bytes(conn, b"", time.monotonic() + _SLOW_CLIENT_HANDOFF_SECONDS)
 
-    def end_request(self, conn: TConn) -> None:
+    def clean_up_after_request(self, conn: TConn) -> None:
         """Clean up after a connection's request, whether or not it reached the view."""
         self._requests_in_view.pop(conn.sock, None)
         self.room.finish_and_admit_next(conn)
@@ -260,7 +260,7 @@ class FastPath:
             if data:
                 self._pass_to_view(conn, data)
             else:
-                self._release_connections([(conn, self._may_keep_alive())])
+                self._keep_alive_or_close_clients([(conn, self._may_keep_alive())])
 
     def _read_request_bytes(self, conn: TConn, data: bytes, until: float) -> None:
         try:
@@ -292,7 +292,7 @@ class FastPath:
         self._close_connection(conn)
 
     def _handle_admitted_request(self, conn: TConn, data: bytes) -> None:
-        self._handle_or_pass_to_view(conn, data, time.monotonic() + _SLOW_CLIENT_SECONDS)
+        self._handle_or_pass_to_view(conn, data, time.monotonic() + _SLOW_CLIENT_HANDOFF_SECONDS)
 
     def _handle_or_pass_to_view(self, conn: TConn, data: bytes, until: float) -> None:
         try:
@@ -318,11 +318,11 @@ class FastPath:
         if len(data) < head.body_end:
             self._wait_for_more_bytes(conn, data, until)
             return True
-        call = parse_publish_call(self._app, head, data[head.body_start :], accepted.actor)
+        call = parse_publish_request(self._app, head, data[head.body_start :], accepted.actor)
         queue = None if call is None else self._commit_queue_for(call)
         if call is None or queue is None or now > queue.stalled_at:
             return False
-        queue.waiting.put(_QueuedRequest(conn, data, head, accepted, call))
+        queue.waiting.put(_RequestAwaitingCommit(conn, data, head, accepted, call))
         return True
 
     def _commit_queue_for(self, call: PublishRequest) -> _CommitQueue | None:
@@ -372,7 +372,7 @@ class FastPath:
         worker = self._worker
         return bool(worker.alive and len(worker.keepalived_conns) < worker.max_keepalived)
 
-    def _release_connections(self, connections: list[tuple[TConn, bool]]) -> None:
+    def _keep_alive_or_close_clients(self, connections: list[tuple[TConn, bool]]) -> None:
         for conn, keeps_alive in connections:
             if keeps_alive:
                 conn.init()
@@ -395,20 +395,20 @@ class FastPath:
                     continue
                 while len(batch) < _MAX_REQUESTS_PER_COMMIT and not queue.waiting.empty():
                     batch.append(queue.waiting.get())
-                queue.stalled_at = time.monotonic() + _COMMIT_STALL_SECONDS
+                queue.stalled_at = time.monotonic() + _COMMIT_STALLED_AFTER_SECONDS
                 if requests := [each for each in batch if each]:
                     self._commit_batch(committer, requests)
                 queue.stalled_at = math.inf
                 if batch[-1] is None:
                     return
 
-    def _commit_batch(self, committer: GroupCommitter, batch: list[_QueuedRequest]) -> None:
+    def _commit_batch(self, committer: GroupCommitter, batch: list[_RequestAwaitingCommit]) -> None:
         defer_to_event_loop = self._worker.method_queue.defer
         try:
             ids = committer.publish([queued.call for queued in batch])
         except Exception as error:  # noqa: BLE001  # the error becomes each request's response
             defer_to_event_loop(
-                self._release_connections,
+                self._keep_alive_or_close_clients,
                 [(queued.conn, self._send_error(queued, error)) for queued in batch],
             )
             return
@@ -424,9 +424,9 @@ class FastPath:
                         self._send_response(queued, "202 ACCEPTED", _JSON_CONTENT_TYPE_LINE, body),
                     )
                 )
-        defer_to_event_loop(self._release_connections, answered)
+        defer_to_event_loop(self._keep_alive_or_close_clients, answered)
 
-    def _send_error(self, queued: _QueuedRequest, error: Exception) -> bool:
+    def _send_error(self, queued: _RequestAwaitingCommit, error: Exception) -> bool:
         try:
             with self._app.app_context():
                 response = errors.error_response(error)
@@ -438,7 +438,9 @@ class FastPath:
             queued, response.status, headers, response.get_data(as_text=True)
         )
 
-    def _send_response(self, queued: _QueuedRequest, status: str, headers: str, body: str) -> bool:
+    def _send_response(
+        self, queued: _RequestAwaitingCommit, status: str, headers: str, body: str
+    ) -> bool:
         """Respond without blocking, and return whether to keep the connection."""
         keeps_alive = queued.head.keeps_alive and self._may_keep_alive()
         connection = "keep-alive" if keeps_alive else "close"
@@ -462,7 +464,9 @@ class FastPath:
             self._accepted_callers.clear()
         headers = _format_headers(response, without={"Content-Length", "Content-Type"})
         until = time.monotonic() + _CALLER_CACHE_SECONDS
-        self._accepted_callers[head.precedent_key] = _AcceptedCaller(g.actor, headers, until)
+        self._accepted_callers[head.precedent_key] = _CachedAuthorizedCaller(
+            g.actor, headers, until
+        )
 
 
 def _format_headers(response: Response, *, without: set[str]) -> str:

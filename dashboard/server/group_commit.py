@@ -15,7 +15,7 @@ from psycopg import Connection
 from fencepost import connections
 from fencepost.dashboard.db import database
 from fencepost.dashboard.db.pools import ConnectionFactory
-from fencepost.dashboard.runtime import Runtime
+from fencepost.dashboard.runtime import ProcessServices
 from fencepost.publish import validate_and_seal_events
 from fencepost.store.connections import is_outage
 from fencepost.store.publishing.publish import PublishRequest, publish_http_batch
@@ -26,10 +26,12 @@ log = logging.getLogger(__name__)
 class GroupCommitter:
     """Publishes batches of events over its own connection, opened on first use. Not thread-safe."""
 
-    def __init__(self, runtime: Runtime, connect: ConnectionFactory | None = None) -> None:
+    def __init__(self, runtime: ProcessServices, connect: ConnectionFactory | None = None) -> None:
         settings = runtime.settings
         self._runtime: Final = runtime
-        self._connect = connect or partial(database.connect, str(settings.database_url), settings)
+        self._connect = connect or partial(
+            database.open_autocommit_connection, str(settings.database_url), settings
+        )
         self._conn: Connection[Any] | None = None
         self._producer = runtime.producer()
         # Identifies the version of the keys and schemas that the producer has cached.

@@ -13,9 +13,9 @@ from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.server import admission
 from fencepost.encryption.kms import KeyPurpose
 from fencepost.store.lists import fetch_column
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
-_SQL: Final = load_sql_file("configuration/keys.sql")
+_SQL: Final = load_named_statements("configuration/keys.sql")
 
 
 def prefetch_kms_keys() -> None:

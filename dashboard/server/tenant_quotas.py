@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 # A tenant that was idle is spared this much throttling delay, so that a short burst is not slowed.
-_BURST_ALLOWANCE_SECONDS: Final = 2.0
-_MAX_THROTTLE_SECONDS: Final = 2.0
+_IDLE_THROTTLE_CREDIT_SECONDS: Final = 2.0
+_MAX_THROTTLE_DELAY_SECONDS: Final = 2.0
 _MAX_429S_PER_SECOND: Final = 25
 
 
@@ -50,7 +50,7 @@ class _TenantState:
     rests_until: float = -math.inf
 
     @property
-    def request_count(self) -> int:
+    def running_and_waiting_count(self) -> int:
         return self.running + len(self.waiting)
 
 
@@ -77,12 +77,12 @@ class TenantQuotas:
             with self._lock:
                 self._extend_throttle_delay(share, began)
                 share.running -= 1
-                self._wake_waiters_drop_if_idle(tenant, share)
+                self._notify_and_forget_idle_tenant(tenant, share)
 
-    def count_requests(self, tenant: str) -> int:
+    def count_running_and_waiting(self, tenant: str) -> int:
         """Return how many requests of a tenant run or wait."""
         share = self._states_by_tenant.get(tenant)
-        return share.request_count if share else 0
+        return share.running_and_waiting_count if share else 0
 
     def _wait_for_slot(self, tenant: str) -> _TenantState | None:
         ticket = object()
@@ -90,7 +90,7 @@ class TenantQuotas:
             share = self._states_by_tenant.setdefault(
                 tenant, _TenantState(threading.Condition(self._lock))
             )
-            if share.request_count >= self.limits.admitted:
+            if share.running_and_waiting_count >= self.limits.admitted:
                 return None
             share.waiting.append(ticket)
             try:
@@ -98,7 +98,7 @@ class TenantQuotas:
                 share.running += 1
             finally:
                 share.waiting.remove(ticket)
-                self._wake_waiters_drop_if_idle(tenant, share)
+                self._notify_and_forget_idle_tenant(tenant, share)
         return share
 
     def _wait_until_next_in_line(self, share: _TenantState, ticket: object) -> None:
@@ -123,13 +123,13 @@ class TenantQuotas:
 
     def _extend_throttle_delay(self, share: _TenantState, began: float) -> None:
         """Delay the tenant's next requests in proportion to how long the finished request took."""
-        if share.request_count > 1 and self.limits.part < 1:
+        if share.running_and_waiting_count > 1 and self.limits.part < 1:
             now = time.monotonic()
             cost = (now - began) / share.running / self.limits.part
-            since = max(share.rests_until, began - _BURST_ALLOWANCE_SECONDS)
-            share.rests_until = min(since + cost, now + _MAX_THROTTLE_SECONDS)
+            since = max(share.rests_until, began - _IDLE_THROTTLE_CREDIT_SECONDS)
+            share.rests_until = min(since + cost, now + _MAX_THROTTLE_DELAY_SECONDS)
 
-    def _wake_waiters_drop_if_idle(self, tenant: str, share: _TenantState) -> None:
+    def _notify_and_forget_idle_tenant(self, tenant: str, share: _TenantState) -> None:
         share.changed.notify_all()
-        if not share.request_count:
+        if not share.running_and_waiting_count:
             del self._states_by_tenant[tenant]

@@ -12,10 +12,10 @@ from typing import Final, NamedTuple
 
 from gunicorn.workers.gthread import TConn
 
-from fencepost.dashboard.server.admission import TenantRequestClass
+from fencepost.dashboard.server.admission import TenantQuotaKey
 
 # A waiting request takes another place in the queue per this many bytes, which bounds memory use.
-_BYTES_PER_QUEUE_SLOT: Final = 4096
+_REQUEST_BYTES_PER_EXTRA_SLOT: Final = 4096
 
 
 class _WaitingRequest(NamedTuple):
@@ -37,12 +37,12 @@ class WaitingRoom:
         self._max_in_progress: Final = maximum
         self._free_places = places
         self._reject: Final = turn_away
-        self._in_progress: Final[dict[TConn, TenantRequestClass]] = {}
-        self._in_progress_counts: Final[Counter[TenantRequestClass]] = Counter()
-        self._queues: Final[dict[TenantRequestClass, deque[_WaitingRequest]]] = {}
+        self._in_progress: Final[dict[TConn, TenantQuotaKey]] = {}
+        self._in_progress_counts: Final[Counter[TenantQuotaKey]] = Counter()
+        self._queues: Final[dict[TenantQuotaKey, deque[_WaitingRequest]]] = {}
 
     def admit_or_queue(
-        self, conn: TConn, party: TenantRequestClass | None, size: int, proceed: Callable[[], None]
+        self, conn: TConn, party: TenantQuotaKey | None, size: int, proceed: Callable[[], None]
     ) -> None:
         """Call ``proceed`` once the party has a free slot. ``size`` is the bytes read so far."""
         if party is None:
@@ -52,7 +52,7 @@ class WaitingRoom:
             self._in_progress[conn] = party
             proceed()
         else:
-            waiting = _WaitingRequest(conn, 1 + size // _BYTES_PER_QUEUE_SLOT, proceed)
+            waiting = _WaitingRequest(conn, 1 + size // _REQUEST_BYTES_PER_EXTRA_SLOT, proceed)
             self._queues.setdefault(party, deque()).append(waiting)
             self._free_places -= waiting.places
             while self._free_places < 0:
@@ -77,7 +77,7 @@ class WaitingRoom:
         while self._queues:
             self._reject(self._pop_next_request(next(iter(self._queues))).conn)
 
-    def _pop_next_request(self, party: TenantRequestClass) -> _WaitingRequest:
+    def _pop_next_request(self, party: TenantQuotaKey) -> _WaitingRequest:
         waiting = self._queues[party].popleft()
         self._free_places += waiting.places
         if not self._queues[party]:

@@ -42,7 +42,7 @@ DELIVERY_ACTIONS: Final[Mapping[Cause, ActionButton]] = {
     ),
 }  # fmt: skip
 
-SENDING_ACTION_CAUSES: Final = frozenset({Cause.SEND_NOW, Cause.REPLAY})
+SEND_NOW_AND_REPLAY_CAUSES: Final = frozenset({Cause.SEND_NOW, Cause.REPLAY})
 
 SUBSCRIPTION_ACTIONS: Final = (
     ActionButton(
@@ -83,7 +83,7 @@ SUBSCRIPTION_ACTIONS: Final = (
     ),
 )  # fmt: skip
 
-_ED25519_ACTIONS: Final = (
+_ED25519_BUTTON_OVERRIDES: Final = (
     ActionButton(
         "reveal-secret", "Show public key", "It only verifies requests, so anyone may have it.",
         Role.ADMIN, "lock",
@@ -101,7 +101,7 @@ _ED25519_ACTIONS: Final = (
 )  # fmt: skip
 """The actions that replace those of the same name if a subscription signs with ``ed25519``."""
 
-_SINGLE_SIGNATURE_ROTATION_TEXT: Final = (
+_ROTATE_HELP_IF_ONE_SIGNATURE: Final = (
     "A new signing secret is created. The header holds one signature, so the old secret signs "
     "until it stops, and the new one from then on. Let the receiver accept both meanwhile."
 )
@@ -134,7 +134,7 @@ def actions_for_delivery(
         return []
     possible = causes_from(state)
     if not is_sendable:
-        possible -= SENDING_ACTION_CAUSES
+        possible -= SEND_NOW_AND_REPLAY_CAUSES
     return [action for cause, action in DELIVERY_ACTIONS.items() if cause in possible]
 
 
@@ -166,7 +166,7 @@ def reword_action_for_subscription(
     if subscription.off_at and action.name == "resume":
         return replace(action, label="Turn on")
     if subscription.signs_with_one_secret and action.name == "rotate-secret":
-        return replace(action, effect=_SINGLE_SIGNATURE_ROTATION_TEXT)
+        return replace(action, effect=_ROTATE_HELP_IF_ONE_SIGNATURE)
     if subscription.signature_scheme != "ed25519":
         return action
-    return next((each for each in _ED25519_ACTIONS if each.name == action.name), action)
+    return next((each for each in _ED25519_BUTTON_OVERRIDES if each.name == action.name), action)

@@ -23,7 +23,7 @@ def branded_static_files(settings: Settings) -> dict[str, bytes]:
     files = {}
     if settings.portal_accent:
         files["accent.css"] = _brand_stylesheet(settings.portal_accent).encode()
-    if settings.portal_logo and not logo_origin(settings):
+    if settings.portal_logo and not external_logo_url_origin(settings):
         files[logo_file_name(settings)] = Path(settings.portal_logo).read_bytes()
     return files
 
@@ -33,7 +33,7 @@ def logo_file_name(settings: Settings) -> str:
     return "logo" + Path(settings.portal_logo).suffix.lower()
 
 
-def logo_origin(settings: Settings) -> str | None:
+def external_logo_url_origin(settings: Settings) -> str | None:
     """Return the origin of a logo that is served elsewhere."""
     logo = settings.portal_logo
     return f"https://{urlsplit(logo).netloc}" if "://" in logo else None

@@ -11,15 +11,15 @@ from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import SLOW_QUERY_TIMEOUT, connection
-from fencepost.dashboard.runtime import is_portal_request, noun_for_audience
+from fencepost.dashboard.db.database import SLOW_QUERY_TIMEOUT, request_connection
+from fencepost.dashboard.runtime import is_portal_request, portal_or_dashboard_noun
 from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.filters import (
     MIN_COUNT_FOR_TYPED_CONFIRM,
-    check_confirmation_count,
     describe_filter,
-    parse_confirmation_count,
+    parse_typed_delivery_count,
     read_bulk_action_scope,
+    require_typed_count_if_large,
 )
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
 from fencepost.dashboard.ui.names import parse_path_id, subscription_names
@@ -37,10 +37,10 @@ def find_bulk_action(kind: type[BulkActionT], id_: str) -> BulkActionT:
     return ops.bulk.find_action(ctx, kind, parse_path_id(id_, kind.thing))
 
 
-def describe_scope(action: BulkAction) -> str:
+def describe_covered_deliveries(action: BulkAction) -> str:
     """Describe which deliveries a bulk action covers."""
-    missed = bulk.time_from_filter(action.filter, bulk.MISSED_SINCE_KEY)
-    since = missed or bulk.time_from_filter(action.filter, bulk.FAILED_SINCE_KEY)
+    missed = bulk.read_time_in_stored_filter(action.filter, bulk.MISSED_SINCE_FILTER_KEY)
+    since = missed or bulk.read_time_in_stored_filter(action.filter, bulk.FAILED_SINCE_FILTER_KEY)
     if since or is_portal_request():
         recipients = ", ".join(
             subscription_names(
@@ -51,9 +51,9 @@ def describe_scope(action: BulkAction) -> str:
             return f"Selected deliveries to {recipients}" if recipients else "Selected deliveries"
         if not recipients and not is_portal_request():
             recipients = ", ".join(f"tenant {each}" for each in action.filter.get("tenant", ()))
-        recipients = recipients or f"all {noun_for_audience('subscriptions')}"
+        recipients = recipients or f"all {portal_or_dashboard_noun('subscriptions')}"
         period = f"since {presentation.format_time_to_minute(since)}"
-        if until := bulk.time_from_filter(action.filter, "to"):
+        if until := bulk.read_time_in_stored_filter(action.filter, "to"):
             first, last = map(presentation.format_time_to_minute, (since, until))
             period = f"from {first} to {last}"
         outcome = "Missed" if missed else "Failed"
@@ -86,13 +86,13 @@ def render_confirmation_form(
         status=status,
         bulk=action,
         url=_bulk_action_url(action),
-        is_backfill=bulk.MISSED_SINCE_KEY in action.filter,
+        is_backfill=bulk.MISSED_SINCE_FILTER_KEY in action.filter,
         is_redraft=bulk.is_redraft(action),
         back=_back_link_url(action),
-        scope_in_words=describe_scope(action),
+        scope_in_words=describe_covered_deliveries(action),
         is_expired=action.expires_at <= g.now,
         faults=faults,
-        given=request.form or _draft_form_values(action),
+        given=request.form or _initial_form_values(action),
         confirm_from=MIN_COUNT_FOR_TYPED_CONFIRM,
         **extra_context,
     )
@@ -108,13 +108,13 @@ def start_draft_from_form(
 
     The scope always comes from the draft, never from the form.
     """
-    typed_count = parse_confirmation_count(request.form.get("confirm", ""))
+    typed_count = parse_typed_delivery_count(request.form.get("confirm", ""))
     action = find_bulk_action(kind, id_)
     reason = request.form.get("reason")
     if is_portal_request():
         reason = "requested in the portal"
     try:
-        check_confirmation_count(action.eligible, typed_count)
+        require_typed_count_if_large(action.eligible, typed_count)
         start_action = partial(start_action, action, reason=reason, confirm=typed_count)
         ops.bulk.start_action(
             ctx,
@@ -133,7 +133,7 @@ def start_draft_from_form(
     except ConflictError:
         action = find_bulk_action(kind, id_)
         if action.state != "DRAFT" or (
-            action.eligible and action.expires_at > read_database_time(connection())
+            action.eligible and action.expires_at > read_database_time(request_connection())
         ):
             raise
         return render_form(action, status=409)  # the draft has expired, or no delivery is eligible
@@ -147,7 +147,7 @@ def render_cancel_confirmation(kind: type[BulkAction], id_: str) -> Response:
 
 
 def pause_resume_or_cancel(
-    kind: type[BulkAction], id_: str, verb: bulk.ActionCommand
+    kind: type[BulkAction], id_: str, verb: bulk.PauseResumeOrCancel
 ) -> BaseResponse:
     """Pause, resume or cancel a bulk action."""
     action = ops.bulk.change_action_state(ctx, kind, parse_path_id(id_, kind.thing), verb)
@@ -157,7 +157,7 @@ def pause_resume_or_cancel(
     return redirect_after_post(_bulk_action_url(action))
 
 
-def _draft_form_values(action: BulkAction) -> Mapping[str, object]:
+def _initial_form_values(action: BulkAction) -> Mapping[str, object]:
     """Return the values that a draft's form starts with."""
     rate = action.kind_specific_options.get("rate_per_second")
     return {
@@ -168,7 +168,7 @@ def _draft_form_values(action: BulkAction) -> Mapping[str, object]:
 
 
 def _back_link_url(action: BulkAction) -> str:
-    if bulk.MISSED_SINCE_KEY in action.filter:
+    if bulk.MISSED_SINCE_FILTER_KEY in action.filter:
         return url_for("subscriptions.show", subscription_id=action.filter["sub"][0])
     endpoint = "replays.index" if is_portal_request() else "dlq.index"
     return url_for(endpoint)

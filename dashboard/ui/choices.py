@@ -10,9 +10,9 @@ from flask import Blueprint, g, get_template_attribute, request
 from sqlalchemy import func
 
 from fencepost.dashboard.auth import also_in_portal, requires_role
-from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.database import request_connection
 from fencepost.dashboard.db.models import Subscription, db
-from fencepost.dashboard.runtime import noun_for_audience
+from fencepost.dashboard.runtime import portal_or_dashboard_noun
 from fencepost.dashboard.ui.names import select_subscription_ids, subscription_names
 from fencepost.deliveries import filters
 from fencepost.health.diagnosis import name_with_tenant
@@ -24,7 +24,7 @@ MAX_MATCHES_SHOWN: Final = 12
 
 
 @dataclass(frozen=True, slots=True)
-class FilterPicker:
+class FilterDropdownState:
     """A picker's state: the chosen value of the parameter ``name``, and the search matches."""
 
     name: str
@@ -52,7 +52,7 @@ def find(name: str) -> str:
     )
 
 
-def build_filter_picker(name: str, *, is_open: bool = False) -> FilterPicker:
+def build_filter_picker(name: str, *, is_open: bool = False) -> FilterDropdownState:
     """Return the picker for ``tenant`` or ``sub``. It searches only while it is open."""
     search_text = _read_query_parameter(f"find_{name}")
     chosen = _read_query_parameter(name)
@@ -63,8 +63,8 @@ def build_filter_picker(name: str, *, is_open: bool = False) -> FilterPicker:
     if chosen:
         choices[chosen] = chosen if name == "tenant" else _subscription_name(chosen)
     choices |= dict(list(matches.items())[:MAX_MATCHES_SHOWN])
-    label = "Tenant" if name == "tenant" else noun_for_audience("Subscription")
-    return FilterPicker(name, label, chosen, choices, search_text, list(matches), is_open)
+    label = "Tenant" if name == "tenant" else portal_or_dashboard_noun("Subscription")
+    return FilterDropdownState(name, label, chosen, choices, search_text, list(matches), is_open)
 
 
 def _read_query_parameter(name: str) -> str:
@@ -73,7 +73,9 @@ def _read_query_parameter(name: str) -> str:
 
 def _search_tenants(part: str) -> dict[str, str]:
     """Return the tenants whose id contains ``part``, with an exact match first."""
-    tenants = search_tenants_by_id(connection(), part, first=[part], limit=MAX_MATCHES_SHOWN + 1)
+    tenants = search_tenants_by_id(
+        request_connection(), part, first=[part], limit=MAX_MATCHES_SHOWN + 1
+    )
     return {each.id: each.id for each in tenants}
 
 

@@ -45,11 +45,11 @@ class CauseSection:
 
     @property
     def section_and_group_hashes(self) -> str:
-        """The hashes of the section and its groups, as ``read_displayed_hashes`` parses them."""
+        """The hashes of the section and its groups, for ``read_displayed_group_hashes``."""
         return self.mark + "".join(row.mark for row in self.groups)
 
 
-def read_displayed_hashes() -> list[str]:
+def read_displayed_group_hashes() -> list[str]:
     """Return the hashes of the sections and groups that the browser shows, in display order."""
     hashes = request.args.get("shown", "")
     return [
@@ -80,7 +80,7 @@ def arrange_groups_by_cause(
 
 
 def _build_group_row(group: DeadGroup, list_filter: DeliveryFilter) -> DeadLetterGroupRow:
-    scope = group.narrow_filter(list_filter)
+    scope = group.narrow_filter_to_group(list_filter)
     mark = _hash_group_key(group.subscription_id, group.error, group.status)
     params = None if scope is None else scope.to_params()
     return DeadLetterGroupRow(group, mark, params)
@@ -105,7 +105,7 @@ class ReplayableCountsByHealth:
         names = {}
         for group in grouped.rows:
             diagnosis = healths.get(group.subscription_id)
-            if diagnosis and not group.obstacle:
+            if diagnosis and not group.why_not_replayable:
                 counts[diagnosis.health] += group.count
                 if diagnosis.health is Health.FAILING:
                     names[group.subscription_id] = diagnosis.subscription_full_name

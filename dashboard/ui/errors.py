@@ -18,7 +18,7 @@ from werkzeug.exceptions import HTTPException, SecurityError
 from fencepost.dashboard import auth
 from fencepost.dashboard.access import disclosure
 from fencepost.dashboard.db.database import (
-    OwnerAwayError,
+    OwnerUnreachableError,
     StatementTimeoutError,
     explain_missing_migration,
     translate_db_error,
@@ -65,7 +65,7 @@ _PORTAL_MESSAGES_BY_STATUS: Final = {
     503: "Try again in a moment. If you were searching, pick an endpoint or a shorter time.",
 }
 """Generic messages for the portal, because an error's own message may reveal internal details."""
-_NODE_AWAY_MESSAGE: Final = "Some data cannot be reached right now. Try again shortly."
+_NODE_UNREACHABLE_MESSAGE: Final = "Some data cannot be reached right now. Try again shortly."
 _STATUS_BY_ERROR: Final[tuple[tuple[type[FencepostError], int], ...]] = (
     (ForbiddenError, 403),
     (NotFoundError, 404),
@@ -139,7 +139,7 @@ def _error_page_navigation(status: int) -> dict[str, bool]:
         with suppress(FencepostError, psycopg.Error, SQLAlchemyError):
             if actor := g.get("actor") or auth.actor_from_session():
                 g.actor = actor
-                has_tenants = layout.Navigation().has_tenants
+                has_tenants = layout.NavigationBarData().has_tenants
     return {"has_tenants": has_tenants}
 
 
@@ -196,10 +196,12 @@ def _handle_fencepost_error(error: FencepostError) -> Response:
     status = http_status_for_error(error)
     if status == 500:  # noqa: PLR2004
         return _handle_unexpected_error(error)
-    message = disclosure.message_for_caller(error)
+    message = disclosure.disclosable_error_message(error)
     if isinstance(error, NodeUnreachableError):
-        is_owner_away = isinstance(error, OwnerAwayError)
-        customer_message = OwnerAwayError.FOR_CUSTOMERS if is_owner_away else _NODE_AWAY_MESSAGE
+        is_owner_away = isinstance(error, OwnerUnreachableError)
+        customer_message = (
+            OwnerUnreachableError.FOR_CUSTOMERS if is_owner_away else _NODE_UNREACHABLE_MESSAGE
+        )
         return error_page(status, message, for_customers=customer_message)
     if isinstance(error, DatabaseUnavailableError) and not isinstance(error, StatementTimeoutError):
         db.session().invalidate()  # discard the connection: SQLAlchemy may not know it is dead

@@ -14,7 +14,7 @@ from werkzeug.datastructures import MultiDict
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.database import request_connection
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.layout import rows_per_page
@@ -24,8 +24,12 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import InvalidInputError
 from fencepost.models import Event, EventRoutingStatus
 from fencepost.publish import uuid7_timestamp
-from fencepost.store.history.event_log import MAX_LISTED_PER_EVENT, EventFilter, LoggedEvent
-from fencepost.store.history.events import ProducerIdentifiers
+from fencepost.store.history.event_log import (
+    MAX_DELIVERIES_SHOWN_PER_EVENT,
+    EventFilter,
+    LoggedEvent,
+)
+from fencepost.store.history.events import RefsAndIdempotencyKey
 from fencepost.store.lists import resolve_relative_times
 
 _FILTER_PARAMETERS: Final = ("tenant", "type", "q", "from", "to")
@@ -53,7 +57,7 @@ def read_event_filter(args: MultiDict[str, str]) -> tuple[EventFilter, str]:
         if len(values) > 1:
             raise InvalidInputError(name, f"{name} is given more than once")
     parsed = DeliveryFilter.from_params(params)
-    times = resolve_relative_times(connection(), parsed)
+    times = resolve_relative_times(request_connection(), parsed)
     scope = EventFilter(
         tenant=next(iter(parsed.tenant), None),
         q=parsed.q,
@@ -93,7 +97,7 @@ def load_list_template_context() -> dict[str, Any]:
 def _build_event_row(logged: LoggedEvent, names: Mapping[UUID, str]) -> EventRow:
     event = logged.event
     routing = logged.routing
-    label = ProducerIdentifiers.of(logged.refs, event.idempotency_key).text
+    label = RefsAndIdempotencyKey.of(logged.refs, event.idempotency_key).refs_or_key_text
     styles = [presentation.delivery_status_style(delivery) for delivery in logged.deliveries]
     if not styles:
         is_pending = routing is EventRoutingStatus.PENDING
@@ -102,8 +106,8 @@ def _build_event_row(logged: LoggedEvent, names: Mapping[UUID, str]) -> EventRow
     if len(styles) > 1:
         counts = Counter(look.label.lower() for look in styles)
         outcome = ", ".join(f"{count} {status}" for status, count in counts.items())
-        if len(styles) == MAX_LISTED_PER_EVENT:
-            outcome += f" among its first {MAX_LISTED_PER_EVENT}"
+        if len(styles) == MAX_DELIVERIES_SHOWN_PER_EVENT:
+            outcome += f" among its first {MAX_DELIVERIES_SHOWN_PER_EVENT}"
     else:
         outcome = names.get(logged.deliveries[0].subscription_id, "a removed subscription")
     worst = min(

@@ -15,7 +15,7 @@ from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.filters import narrow_to_dead_letters
-from fencepost.dashboard.ui.names import read_query_choice, subscription_names
+from fencepost.dashboard.ui.names import read_enum_query_param, subscription_names
 from fencepost.dashboard.ui.presentation import StateStyle
 from fencepost.dashboard.ui.rows import DeliveryListRows
 from fencepost.deliveries import filters
@@ -23,7 +23,7 @@ from fencepost.deliveries.filters import DeliveryFilter, KeysetPosition, Page
 from fencepost.deliveries.states import HELD, State
 from fencepost.models import Delivery, EventRoutingStatus
 from fencepost.store.history.event_log import EventFilter, LoggedEvent
-from fencepost.store.history.events import ProducerIdentifiers
+from fencepost.store.history.events import RefsAndIdempotencyKey
 
 STATUS_TAB_LABELS: Final = {"all": "All", "retrying": "Retrying", "failed": "Failed"}
 ROWS_PER_PAGE: Final = 25
@@ -35,7 +35,7 @@ _DELIVERY_FILTERS_BY_TAB: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class LogLine:
+class EventLogRow:
     """A line of the log: an event and one endpoint, or an event that went to no endpoint."""
 
     event_id: UUID
@@ -55,7 +55,7 @@ def load_log_template_context(
 
     A refresh lists only what existed when the page was loaded, so that no line moves.
     """
-    tab = read_query_choice("show", tuple(STATUS_TAB_LABELS))
+    tab = read_enum_query_param("show", tuple(STATUS_TAB_LABELS))
     q = filters.parse_search_text("q", request.args.get("q", "").strip() or None)
     cursors = runtime().cursor_codec()
     scope = f"log {tab} {q}"
@@ -63,7 +63,7 @@ def load_log_template_context(
     after = cursors.decode(cursor, scope=scope, field="after")
     until = _page_loaded_at()
     lines, next_position = _read_page_of_lines(tab, q, limit, after, until)
-    has_news = until is not None and not after and _has_lines_since(until, tab, q)
+    has_news = until is not None and not after and _has_log_rows_since(until, tab, q)
     params: dict[str, Any] = {"show": None if tab == "all" else tab, "q": q}
     loaded_at = presentation.format_rfc3339(until or g.now) if lines else None
     next_cursor = cursors.encode(next_position, scope=scope)
@@ -96,39 +96,39 @@ def _page_loaded_at() -> datetime | None:
     return loaded if isinstance(loaded, datetime) else None
 
 
-def _has_lines_since(since: datetime, tab: str, q: str | None) -> bool:
+def _has_log_rows_since(since: datetime, tab: str, q: str | None) -> bool:
     newest, _ = _read_page_of_lines(tab, q, 1, None, None)
     return any(line.at >= since for line in newest)
 
 
 def _read_page_of_lines(
     tab: str, q: str | None, limit: int, after: KeysetPosition | None, until: datetime | None
-) -> tuple[list[LogLine], KeysetPosition | None]:
+) -> tuple[list[EventLogRow], KeysetPosition | None]:
     page: Page[Any]
     if tab == "all":
         page = ops.event_log.list_page(ctx, EventFilter(q=q, until=until), limit=limit, after=after)
         return log_lines_for_events(page.rows), page.next
-    scope = ops.deliveries.list_filter_for_caller(
+    scope = ops.deliveries.complete_list_filter(
         ctx, replace(_DELIVERY_FILTERS_BY_TAB[tab], q=q, until=until)
     )
     page = ops.deliveries.list_page(ctx, scope, limit=limit, after=after)
     return list(_lines_of_deliveries(page.rows, is_by_entry=tab == "failed").values()), page.next
 
 
-def log_lines_for_events(events: Sequence[LoggedEvent]) -> list[LogLine]:
+def log_lines_for_events(events: Sequence[LoggedEvent]) -> list[EventLogRow]:
     """Return the log lines of the events, in the events' order."""
     delivery_lines = _lines_of_deliveries([each for logged in events for each in logged.deliveries])
     return [line for logged in events for line in _lines_of_one_event(logged, delivery_lines)]
 
 
 def _lines_of_one_event(
-    logged: LoggedEvent, delivery_lines: Mapping[UUID, LogLine]
-) -> Iterator[LogLine]:
+    logged: LoggedEvent, delivery_lines: Mapping[UUID, EventLogRow]
+) -> Iterator[EventLogRow]:
     event = logged.event
-    label = ProducerIdentifiers.of(logged.refs, event.idempotency_key).text
+    label = RefsAndIdempotencyKey.of(logged.refs, event.idempotency_key).refs_or_key_text
     is_pending = logged.routing is EventRoutingStatus.PENDING
     look = presentation.PENDING_STYLE if is_pending else presentation.NOT_SENT_STYLE
-    line = LogLine(
+    line = EventLogRow(
         event.id,
         event.event_type,
         label,
@@ -146,9 +146,9 @@ def _lines_of_one_event(
 
 def _lines_of_deliveries(
     deliveries: Sequence[Delivery], *, is_by_entry: bool = False
-) -> dict[UUID, LogLine]:
+) -> dict[UUID, EventLogRow]:
     rows = (
-        DeliveryListRows.on_fitting_time_scale(deliveries, ctx.nodes(g.actor.tenant))
+        DeliveryListRows.with_auto_fit_time_axis(deliveries, ctx.nodes_to_query(g.actor.tenant))
         if deliveries
         else ()
     )
@@ -156,11 +156,11 @@ def _lines_of_deliveries(
     for delivery, label, _, outcome, _ in rows:
         at = cast("datetime", delivery.dead_at) if is_by_entry else delivery.created_at
         has_response = delivery.last_status and delivery.current_state not in HELD
-        text = outcome if has_response else presentation.describe_last_outcome(delivery)
-        lines[delivery.id] = LogLine(
+        text = outcome if has_response else presentation.describe_last_attempt_outcome(delivery)
+        lines[delivery.id] = EventLogRow(
             delivery.event_id,
             delivery.event_type,
-            label.text,
+            label.refs_or_key_text,
             at,
             presentation.delivery_status_style(delivery),
             text,

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
-from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.database import request_connection
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.ui.header_parts import render_masked_headers
 from fencepost.deliveries.states import Fact, State
@@ -46,10 +46,10 @@ _BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
-_HEADER_CHARSET_PATTERN: Final = re.compile(
+_CONTENT_TYPE_CHARSET_PATTERN: Final = re.compile(
     r"charset\s*=\s*[\"']?([\w.:-]+)", re.ASCII | re.IGNORECASE
 )
-_BODY_CHARSET_PATTERN: Final = re.compile(
+_CHARSET_IN_BODY_PATTERN: Final = re.compile(
     rb"(?:charset|encoding)\s*=\s*[\"']?([\w.:-]+)", re.ASCII | re.IGNORECASE
 )
 _CHARSET_SEARCH_BYTES: Final = 1024
@@ -61,7 +61,7 @@ _CHARSET_SUPERSETS: Final = {
     "gbk": "gb18030", "euc_kr": "cp949",
 }  # fmt: skip
 """The superset that browsers decode with when a charset is declared (encoding.spec.whatwg.org)."""
-_CODECS_BROWSERS_LACK: Final = frozenset(
+_NON_BROWSER_CHARSETS: Final = frozenset(
     {"idna", "punycode", "raw-unicode-escape", "unicode-escape", "utf-7"}
 )
 _MAX_BYTES_PER_CHARACTER: Final = 4
@@ -82,7 +82,7 @@ _MAX_JSON_INDENT_DEPTH: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
-class RequestPhase:
+class RequestPhaseTiming:
     """The duration of one phase of a request."""
 
     name: str
@@ -98,7 +98,7 @@ class HttpExchange:
     sent: TrailRow  # the trail row ATTEMPTED, written just before the request was sent
     outcome: TrailRow | None  # None while the request is in flight
     after: TrailRow | None  # the row that followed the outcome
-    steps: tuple[RequestPhase, ...]
+    steps: tuple[RequestPhaseTiming, ...]
     ip: str | None
     headers: tuple[tuple[str, str], ...]  # the request's headers, with secrets masked
     response: StoredResponse | None  # None if it was not kept or the user may not see it
@@ -134,7 +134,7 @@ def read_exchange(
     headers = tuple(_rebuild_request_headers(sent, number, delivery, event, subscription))
     body = None
     if response:
-        body = prepare_body_for_display(response.body, response_body_encoding(response))
+        body = prepare_body_for_display(response.body, response_decoding_hints(response))
     return HttpExchange(
         number=number,
         sent=sent,
@@ -148,22 +148,22 @@ def read_exchange(
     )
 
 
-def response_body_encoding(response: StoredResponse) -> BodyEncoding:
+def response_decoding_hints(response: StoredResponse) -> BodyDecodingHints:
     """Return the body encoding that a response's headers declare."""
 
     def header_value(name: str) -> str:
         return ", ".join(value for key, value in response.headers if key.lower() == name)
 
-    return BodyEncoding(
+    return BodyDecodingHints(
         header_value("content-type"), header_value("content-encoding"), response.is_truncated
     )
 
 
-def _request_phases(detail: Mapping[str, object]) -> Iterator[RequestPhase]:
+def _request_phases(detail: Mapping[str, object]) -> Iterator[RequestPhaseTiming]:
     for name, label in _REQUEST_PHASE_LABELS.items():
         ms = detail.get(name)
         if isinstance(ms, int | float):
-            yield RequestPhase(name, label, ms)
+            yield RequestPhaseTiming(name, label, ms)
 
 
 def _rebuild_request_headers(
@@ -171,7 +171,7 @@ def _rebuild_request_headers(
 ) -> Iterator[tuple[str, str]]:
     """Rebuild a request's headers from the subscription as it is now, with secrets masked."""
     at = int(sent.created_at.timestamp())
-    signature = subscription.signature
+    signature = subscription.signature_format
     dummy_signature = signature.sign(["-"], message_id=str(event.id), timestamp=at, body=b"")
     secret_header_names = {signature.header, "webhook-signature"}
     signature_headers = [
@@ -200,7 +200,7 @@ def _rebuild_request_headers(
         ],
     )
     with suppress(KeyUnavailableError, UndecryptableError):
-        transformed = read_transformed_body(connection(), runtime().keyring, delivery.id)
+        transformed = read_transformed_body(request_connection(), runtime().keyring, delivery.id)
         yield "Content-Type", (transformed or event).content_type
         size = len(transformed.data) if transformed else event.payload_bytes
         yield "Content-Length", str(size)
@@ -246,7 +246,7 @@ def headers_for_manual_resend(
 
 
 @dataclass(frozen=True, slots=True)
-class BodyEncoding:
+class BodyDecodingHints:
     """How a body is encoded."""
 
     content_type: str = ""  # the Content-Type header, which may name a charset
@@ -265,7 +265,7 @@ class DecodedBody:
     charset: str | None
 
 
-def decode_body(data: bytes, encoding: BodyEncoding) -> DecodedBody:
+def decode_body(data: bytes, encoding: BodyDecodingHints) -> DecodedBody:
     """Decompress a body and read it as text, as far as either is possible."""
     plain, is_cut = _decompress_body(data, encoding.coding.strip().lower())
     text, charset = _decode_as_text(plain, encoding.content_type, is_cut=encoding.is_cut or is_cut)
@@ -304,18 +304,18 @@ def _decode_as_text(
 def _candidate_charsets(data: bytes, content_type: str) -> Iterator[str]:
     """Yield the charsets to try, most likely first."""
     yield from (charset for mark, charset in _BYTE_ORDER_MARKS if data.startswith(mark))
-    if header := _HEADER_CHARSET_PATTERN.search(content_type):
+    if header := _CONTENT_TYPE_CHARSET_PATTERN.search(content_type):
         yield header[1]
     yield "utf-8"
     # HTML and XML can declare their charset near the start of the body.
-    if declared := _BODY_CHARSET_PATTERN.search(data[:_CHARSET_SEARCH_BYTES]):
+    if declared := _CHARSET_IN_BODY_PATTERN.search(data[:_CHARSET_SEARCH_BYTES]):
         yield declared[1].decode("ascii", "replace")
 
 
 def _try_decode_charset(data: bytes, charset: str, *, is_cut: bool) -> str | None:
     try:
         name = codecs.lookup(charset).name
-        if name in _CODECS_BROWSERS_LACK:
+        if name in _NON_BROWSER_CHARSETS:
             return None
         return data.decode(_CHARSET_SUPERSETS.get(name, name))
     except UnicodeDecodeError as error:
@@ -328,7 +328,7 @@ def _try_decode_charset(data: bytes, charset: str, *, is_cut: bool) -> str | Non
 
 # Display: text where possible, otherwise hex
 
-_UNKNOWN_ENCODING: Final = BodyEncoding()
+_NO_DECODING_HINTS: Final = BodyDecodingHints()
 
 
 @dataclass(frozen=True, slots=True)
@@ -353,7 +353,7 @@ class DisplayedBody:
 
 
 def prepare_body_for_display(
-    data: bytes, encoding: BodyEncoding = _UNKNOWN_ENCODING
+    data: bytes, encoding: BodyDecodingHints = _NO_DECODING_HINTS
 ) -> DisplayedBody:
     """Prepare a body for display."""
     decoded = decode_body(data, encoding)
@@ -375,7 +375,7 @@ def prepare_body_for_display(
     )
 
 
-def body_excerpt(data: bytes, encoding: BodyEncoding = _UNKNOWN_ENCODING) -> str | None:
+def body_excerpt(data: bytes, encoding: BodyDecodingHints = _NO_DECODING_HINTS) -> str | None:
     """Return a one-line excerpt of a body (the title, for HTML), or None if it is binary."""
     text = decode_body(data, encoding).text
     if text is None:

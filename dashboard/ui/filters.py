@@ -15,7 +15,7 @@ from werkzeug.datastructures import MultiDict
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.runtime import is_portal_request, noun_for_audience
+from fencepost.dashboard.runtime import is_portal_request, portal_or_dashboard_noun
 from fencepost.dashboard.ui import names, presentation
 from fencepost.dashboard.ui.names import subscription_names
 from fencepost.dashboard.ui.window import PRESET_RANGE_LABELS
@@ -40,7 +40,9 @@ _STATES_BY_PORTAL_STATUS: Final[Mapping[str, set[str]]] = {
     "failed": {"dlq"},
 }
 """The portal's ``status`` parameter, and the states that it stands for."""
-_PORTAL_PARAMS: Final = [name for name, each in FILTER_PARAMETERS.items() if each.is_in_portal]
+_FILTERS_ALLOWED_IN_PORTAL: Final = [
+    name for name, each in FILTER_PARAMETERS.items() if each.is_in_portal
+]
 # To start a bulk action on this many deliveries or more, the user must type their count.
 MIN_COUNT_FOR_TYPED_CONFIRM: Final = 100
 
@@ -120,7 +122,9 @@ def active_filter_chips(
             value_label = _format_filter_value(name, value, names)
             url = url_for(endpoint, **rest)
             result.append(
-                FilterChip(noun_for_audience(_PARAMETER_LABELS[name]), value_label, url, is_in_bar)
+                FilterChip(
+                    portal_or_dashboard_noun(_PARAMETER_LABELS[name]), value_label, url, is_in_bar
+                )
             )
     return result
 
@@ -164,10 +168,10 @@ def read_delivery_filter(source: MultiDict[str, str] | None = None) -> DeliveryF
         source = request.args
     params = source.to_dict(flat=False)
     if is_portal_request():
-        params = {name: params[name] for name in _PORTAL_PARAMS if name in params}
-        if status := names.read_query_choice("status", ("", *_STATES_BY_PORTAL_STATUS)):
+        params = {name: params[name] for name in _FILTERS_ALLOWED_IN_PORTAL if name in params}
+        if status := names.read_enum_query_param("status", ("", *_STATES_BY_PORTAL_STATUS)):
             params |= {"state": list(_STATES_BY_PORTAL_STATUS[status]), "discarded": ["0"]}
-    return ops.deliveries.list_filter_for_caller(
+    return ops.deliveries.complete_list_filter(
         ctx, DeliveryFilter.from_params(params, known_only=True)
     )
 
@@ -252,13 +256,13 @@ def describe_filter(scope: DeliveryFilter) -> str:
     return subject if scope.id else f"all {subject}"
 
 
-def parse_confirmation_count(text: str) -> int | None:
+def parse_typed_delivery_count(text: str) -> int | None:
     """Parse the typed confirmation count. Return None if it is not a number."""
     digits = text.replace(",", "").strip()
     return int(digits) if digits.isascii() and digits.isdecimal() else None
 
 
-def check_confirmation_count(eligible: int, typed_count: int | None) -> None:
+def require_typed_count_if_large(eligible: int, typed_count: int | None) -> None:
     """Raise InvalidInputError if a large bulk action was not confirmed with its count."""
     if eligible >= MIN_COUNT_FOR_TYPED_CONFIRM and typed_count != eligible:
         raise InvalidInputError("confirm", f"Type {eligible} to confirm.")

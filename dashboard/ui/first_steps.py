@@ -9,9 +9,9 @@ from uuid import UUID
 
 from flask import g, request, url_for
 
-from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.database import request_connection
 from fencepost.dashboard.runtime import is_portal_request, runtime
-from fencepost.events import EVERY_TENANT
+from fencepost.events import TENANT_WILDCARD
 from fencepost.local import practice
 from fencepost.models import Subscription
 from fencepost.store.configuration.event_types import list_event_types
@@ -20,31 +20,34 @@ from fencepost.store.configuration.subscriptions import get_subscription
 _EXAMPLE_EVENT_TYPE: Final = "invoice.paid"
 
 
-class FirstPublishUrls(NamedTuple):
+class ExamplePublishUrls(NamedTuple):
     """The API URL and form URL for publishing an event that a subscription will receive."""
 
     api_url: str
     form_url: str
 
 
-def first_publish_urls(subscription_id: UUID | None) -> FirstPublishUrls:
+def example_publish_urls(subscription_id: UUID | None) -> ExamplePublishUrls:
     """Return publishing URLs with an event type and tenant that match the subscription, if any."""
     event_type = _EXAMPLE_EVENT_TYPE
     tenant = None
     if subscription_id:
-        subscription = get_subscription(connection(), subscription_id)
-        event_type = _matching_event_type(subscription)
-        tenant = None if subscription.tenant == EVERY_TENANT else subscription.tenant
+        subscription = get_subscription(request_connection(), subscription_id)
+        event_type = _example_event_type_for(subscription)
+        tenant = None if subscription.tenant == TENANT_WILDCARD else subscription.tenant
     query = f"?{urlencode({'tenant': tenant})}" if tenant else ""
-    return FirstPublishUrls(
+    return ExamplePublishUrls(
         f"{request.url_root}api/v1/events/{quote(event_type)}{query}",
         url_for("events.new", event_type=event_type, tenant=tenant),
     )
 
 
-def _matching_event_type(subscription: Subscription) -> str:
+def _example_event_type_for(subscription: Subscription) -> str:
     patterns = subscription.event_types
-    for name in (_EXAMPLE_EVENT_TYPE, *(each.name for each in list_event_types(connection()))):
+    for name in (
+        _EXAMPLE_EVENT_TYPE,
+        *(each.name for each in list_event_types(request_connection())),
+    ):
         if any(fnmatchcase(name, pattern) for pattern in patterns):
             return name
     return patterns[0].replace("*", "example")
@@ -63,6 +66,6 @@ def uses_practice_receiver(subscription: Subscription) -> bool:
     return subscription.endpoint_masked == practice.receiver_url(port)
 
 
-def practice_receiver_status() -> int | None:
+def practice_receiver_http_status() -> int | None:
     """Return the HTTP status that the practice receiver returns, or None if it is not running."""
-    return practice.read_response_status(runtime().settings.practice_port)
+    return practice.fetch_configured_status(runtime().settings.practice_port)

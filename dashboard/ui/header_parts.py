@@ -6,12 +6,12 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from uuid import UUID
 
-from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.database import request_connection
 from fencepost.dashboard.runtime import runtime
 from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.models import Delivery, Subscription
-from fencepost.store.configuration.event_types import read_type_labels
-from fencepost.store.history.events import read_refs
+from fencepost.store.configuration.event_types import read_display_labels
+from fencepost.store.history.events import read_decrypted_refs
 from fencepost.subscriptions import templates
 from fencepost.subscriptions.headers import Header
 
@@ -28,7 +28,7 @@ def read_placeholder_values(
     """Return the values of the templates' placeholders, using the event type's current label."""
     label = None
     if templates.needs_event_type_label(lines):
-        label = read_type_labels(connection(), [sent_type]).get(sent_type)
+        label = read_display_labels(request_connection(), [sent_type]).get(sent_type)
     return templates.placeholder_values(
         lines,
         event_id=event_id,
@@ -48,7 +48,7 @@ def render_masked_headers(
     refs = {}
     if templates.needs_event_refs(lines):
         with suppress(KeyUnavailableError, UndecryptableError):
-            refs = read_refs(connection(), runtime().keyring, delivery.event_id)
+            refs = read_decrypted_refs(request_connection(), runtime().keyring, delivery.event_id)
     conventions = runtime().settings.conventions
     values = read_placeholder_values(
         lines,

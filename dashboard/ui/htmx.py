@@ -21,7 +21,7 @@ from flask import (
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.database import request_connection
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.ui import layout, zones
@@ -63,7 +63,7 @@ def render_page_or_fragment(template: str, *, status: int = 200, **context: Any)
     return response
 
 
-def render_list(template: str, *, url: str, **context: Any) -> Response:  # noqa: ANN401
+def render_list_and_push_url(template: str, *, url: str, **context: Any) -> Response:  # noqa: ANN401
     """Render a list and push its canonical ``url`` to the address bar."""
     response = render_page_or_fragment(template, **context)
     if (
@@ -89,7 +89,7 @@ def render_block_or_304(
         g.actor.tenant,
         str(zones.request_time_zone()),
         zones.wants_relative_times(),
-        fleet.list_missing_nodes(),
+        fleet.sorted_omitted_node_names(),
         version,
     )
     tag = hashlib.sha256(repr(etag_inputs).encode()).hexdigest()[:24]
@@ -112,7 +112,7 @@ def coalesce_identical_requests(view: Callable[..., Response]) -> Callable[..., 
     @wraps(view)
     def wrapper(**values: str) -> Response:
         def render_once() -> Response:
-            g.now = read_database_time(connection())
+            g.now = read_database_time(request_connection())
             g.is_shared = True
             response = fleet.add_node_warning_headers(
                 runtime().settings.conventions, view(**values)

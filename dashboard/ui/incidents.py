@@ -10,8 +10,8 @@ from typing import Any, Final, NamedTuple, cast
 from flask import g, url_for
 from werkzeug.datastructures import MultiDict
 
-from fencepost.dashboard.db.database import connection
-from fencepost.dashboard.runtime import is_portal_request, noun_for_audience
+from fencepost.dashboard.db.database import request_connection
+from fencepost.dashboard.runtime import is_portal_request, portal_or_dashboard_noun
 from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.filters import filter_to_query_params
 from fencepost.dashboard.ui.presentation import StateStyle
@@ -21,11 +21,11 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.reasons import reason_for_code
 from fencepost.errors import InvalidInputError
 from fencepost.health.incidents import (
-    FAILURE_FREE_TIME_TO_RECOVER,
+    RECOVERED_AFTER_NO_FAILURE_FOR,
     Health,
     HistoryStepKind,
     Incident,
-    Stage,
+    IncidentStage,
 )
 from fencepost.health.story import (
     MAX_DELIVERIES_COUNTED,
@@ -34,19 +34,19 @@ from fencepost.health.story import (
     TimelineEntryKind,
     affected_delivery_filters,
     build_incident_timeline,
-    format_missing_count,
+    format_missing_event_count,
 )
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.lists import resolve_relative_times
 
-_BADGES_BY_STAGE: Final[Mapping[Stage, StateStyle]] = {
-    Stage.FAILING: StateStyle("Open", "bad", "failing"),
-    Stage.TOLD: StateStyle("Open, reported", "bad", "failing"),
-    Stage.PAUSED: StateStyle("Paused", "warn", "paused"),
-    Stage.RECOVERED: StateStyle("Recovered", "warn", "recovering"),
-    Stage.SETTLED: StateStyle("Settled", "ok", "healthy"),
+_BADGES_BY_STAGE: Final[Mapping[IncidentStage, StateStyle]] = {
+    IncidentStage.FAILING: StateStyle("Open", "bad", "failing"),
+    IncidentStage.TOLD: StateStyle("Open, reported", "bad", "failing"),
+    IncidentStage.PAUSED: StateStyle("Paused", "warn", "paused"),
+    IncidentStage.RECOVERED: StateStyle("Recovered", "warn", "recovering"),
+    IncidentStage.SETTLED: StateStyle("Settled", "ok", "healthy"),
 }
-_TONE_AND_ICON_BY_KIND: Final[Mapping[str, tuple[str, str]]] = {
+_TIMELINE_COLOURS_AND_ICONS: Final[Mapping[str, tuple[str, str]]] = {
     TimelineEntryKind.EDITED: ("quiet", "pen"),
     TimelineEntryKind.FIRST_FAILURE: ("bad", "cross"),
     TimelineEntryKind.LAST_FAILURE: ("bad", "cross"),
@@ -74,9 +74,11 @@ def read_incident_filter(args: MultiDict[str, str]) -> tuple[IncidentFilter, str
     for name, values in params.items():
         if len(values) > 1:
             raise InvalidInputError(name, f"{name} is given more than once")
-    is_unsettled = filters.parse_flag("unsettled", next(iter(params.pop("unsettled")), None))
+    is_unsettled = filters.parse_0_or_1_as_bool(
+        "unsettled", next(iter(params.pop("unsettled")), None)
+    )
     parsed = DeliveryFilter.from_params(params)
-    times = resolve_relative_times(connection(), parsed)
+    times = resolve_relative_times(request_connection(), parsed)
     scope = IncidentFilter(
         sub=next(iter(parsed.sub), None),
         tenant=next(iter(parsed.tenant), None),
@@ -87,12 +89,12 @@ def read_incident_filter(args: MultiDict[str, str]) -> tuple[IncidentFilter, str
     return scope, f"incidents {parsed.fingerprint()} {scope.only}"
 
 
-def stage_badge(incident: Incident) -> StateStyle:
+def incident_status_badge(incident: Incident) -> StateStyle:
     """Return the badge of an incident."""
     if incident.is_open and incident.health is Health.RECOVERING:
-        return presentation.HEALTH_STYLES[Health.RECOVERING]
-    if is_portal_request() and incident.stage is Stage.TOLD:
-        return _BADGES_BY_STAGE[Stage.FAILING]
+        return presentation.SUBSCRIPTION_HEALTH_STYLES[Health.RECOVERING]
+    if is_portal_request() and incident.stage is IncidentStage.TOLD:
+        return _BADGES_BY_STAGE[IncidentStage.FAILING]
     return _BADGES_BY_STAGE[incident.stage]
 
 
@@ -110,7 +112,7 @@ def format_failure_duration(incident: Incident) -> str:
     return presentation.format_duration_seconds(max(0, (end - incident.began_at).total_seconds()))
 
 
-class OutcomeCount(NamedTuple):
+class DeliveryOutcomeCount(NamedTuple):
     """A count of an incident's deliveries with one outcome, and the URL that lists them."""
 
     name: str
@@ -119,22 +121,22 @@ class OutcomeCount(NamedTuple):
     url: str | None
 
 
-def delivery_counts_by_outcome(report: IncidentReport) -> list[OutcomeCount]:
+def delivery_counts_by_outcome(report: IncidentReport) -> list[DeliveryOutcomeCount]:
     """Return the counts of the deliveries that an incident affected, in total and by outcome."""
     account = report.account
     id_ = report.incident.id
     labels = {
         "arrived": "Arrived since",
         "waiting": "Waiting",
-        "dead": noun_for_audience("Dead letters"),
+        "dead": portal_or_dashboard_noun("Dead letters"),
     }
     if account.discarded:
         labels["discarded"] = "Cancelled" if is_portal_request() else "Discarded"
-    touched = f"{account.touched:,}"
+    touched = f"{account.total_affected:,}"
     if account.is_capped:
         touched += "+"
     counts = [
-        OutcomeCount(
+        DeliveryOutcomeCount(
             "touched", "Events affected", touched, _delivery_list_url(DeliveryFilter(incident=id_))
         )
     ]
@@ -142,7 +144,7 @@ def delivery_counts_by_outcome(report: IncidentReport) -> list[OutcomeCount]:
         has_list = not (is_portal_request() and name == "discarded")
         url = _delivery_list_url(affected_delivery_filters(id_)[name]) if has_list else None
         text = presentation.format_capped_count(getattr(account, name), MAX_DELIVERIES_COUNTED)
-        counts.append(OutcomeCount(name, label, text, url))
+        counts.append(DeliveryOutcomeCount(name, label, text, url))
     return counts
 
 
@@ -168,12 +170,14 @@ def suggest_next_step(report: IncidentReport) -> NextStep | None:
         return None
     if report.is_tenant_paused:
         return NextStep(
-            f"Nothing is sent while the {noun_for_audience('tenant')} is paused.", "warn"
+            f"Nothing is sent while the {portal_or_dashboard_noun('tenant')} is paused.", "warn"
         )
-    send_label = f"Send {format_missing_count(account)} now" if account.waiting_or_dead else None
+    send_label = (
+        f"Send {format_missing_event_count(account)} now" if account.waiting_or_dead else None
+    )
     if report.is_paused:
         resume = (
-            f"Resume and send {format_missing_count(account)}"
+            f"Resume and send {format_missing_event_count(account)}"
             if account.waiting_or_dead
             else "Resume"
         )
@@ -195,7 +199,7 @@ def _next_step_after_recovery(report: IncidentReport, send_label: str | None) ->
         button = None if report.is_replaying else send_label
         return NextStep("The rest is on its way.", "busy", button)
     return NextStep(
-        f"The incident ends after {FAILURE_FREE_TIME_TO_RECOVER.seconds} s without a failure.",
+        f"The incident ends after {RECOVERED_AFTER_NO_FAILURE_FOR.seconds} s without a failure.",
         "busy",
     )
 
@@ -208,7 +212,7 @@ def _repair_advice(report: IncidentReport) -> str:
             incident.status, incident.cause, failure and failure.message
         )
     reason = reason_for_code(incident.cause)
-    return f"{reason.detail[0].upper()}{reason.detail[1:]}: {reason.operators_advice}."
+    return f"{reason.detail[0].upper()}{reason.detail[1:]}: {reason.advice_for_operator}."
 
 
 @dataclass(frozen=True, slots=True)
@@ -232,7 +236,7 @@ def timeline_lines(report: IncidentReport) -> Sequence[TimelineLine]:
 
 
 def _build_timeline_line(entry: TimelineEntry) -> TimelineLine:
-    tone, glyph = _TONE_AND_ICON_BY_KIND[entry.kind]
+    tone, glyph = _TIMELINE_COLOURS_AND_ICONS[entry.kind]
     if entry.is_bad:
         tone = "bad"
     if entry.replay_id:

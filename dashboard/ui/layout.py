@@ -46,9 +46,9 @@ from fencepost.dashboard.runtime import (
     event_type_display_name,
     is_in_iframe,
     is_portal_request,
-    noun_for_audience,
+    portal_or_dashboard_noun,
+    portal_or_dashboard_path,
     runtime,
-    site_root,
 )
 from fencepost.dashboard.ui import (
     branding,
@@ -74,10 +74,10 @@ from fencepost.text import escape_keeping_lines
 
 YEAR_SECONDS: Final = 365 * 86400
 # CSS refers to font files by name, so their names contain a version instead of a content hash.
-_FONT_SUFFIX: Final = ".woff2"
-_STATIC_FILE_SUFFIXES: Final = frozenset({".css", ".js", ".svg", _FONT_SUFFIX})
+_FONT_FILE_EXTENSION: Final = ".woff2"
+_STATIC_FILE_SUFFIXES: Final = frozenset({".css", ".js", ".svg", _FONT_FILE_EXTENSION})
 # List the media types explicitly: not every Python's mimetypes module knows WebP and WOFF2.
-_MEDIA_TYPES_BY_SUFFIX: Final = {**IMAGE_MIME_TYPES, _FONT_SUFFIX: "font/woff2"}
+_MEDIA_TYPES_BY_SUFFIX: Final = {**IMAGE_MIME_TYPES, _FONT_FILE_EXTENSION: "font/woff2"}
 _JINJA_MACRO_FILES: Final = {
     "ui": "_ui.html",
     "fig": "_figures.html",
@@ -91,20 +91,20 @@ _NAV_SECTION_BY_BLUEPRINT: Final = {"discards": "dlq", "docs": "event_types"}
 _PORTAL_NAV_BY_BLUEPRINT: Final = {"deliveries": "events"}
 
 
-class Navigation:
+class NavigationBarData:
     """Navigation data, loaded lazily so that fragments do not query it."""
 
     @cached_property
     def dead_letter_count(self) -> int:
         """The number of dead letters, counted up to a limit."""
         with suppress(NodeUnreachableError):
-            return ops.dead_letters.count_matching(
+            return ops.dead_letters.count_matching_deliveries(
                 ctx, filters.narrow_to_dead_letters(DeliveryFilter())
             )
         return 0
 
     @cached_property
-    def mismatched_environment(self) -> AcceptedEnvironments | None:
+    def database_environment_mismatch(self) -> AcceptedEnvironments | None:
         """The environments that the database accepts, if a mismatch with ours stops the workers."""
         name = runtime().settings.environment
         with suppress(NodeUnreachableError):
@@ -129,12 +129,15 @@ class Navigation:
 
 def init_app(app: Flask) -> None:
     """Register the template globals and context."""
-    app.jinja_env.finalize = _escape_unsafe_characters
+    app.jinja_env.finalize = _escape_bidi_and_surrogates
     app.jinja_env.filters.update(markdown=markdown.as_html, plain=markdown.as_plain_text)
     app.jinja_env.globals["present"] = presentation
     app.jinja_env.globals["version"] = __version__
     app.jinja_env.globals.update(
-        portal=is_portal_request, site_root=site_root, word=noun_for_audience, logo=_logo_url
+        portal=is_portal_request,
+        site_root=portal_or_dashboard_path,
+        word=portal_or_dashboard_noun,
+        logo=_logo_url,
     )
     app.jinja_env.globals.update(
         all_nodes=fleet.fleet, nodes_unreachable=fleet.unreachable_node_names
@@ -146,15 +149,15 @@ def init_app(app: Flask) -> None:
     )
     app.jinja_env.globals.update(framed=is_in_iframe, way_back=portal_return_url)
     app.jinja_env.globals.update(
-        stage_look=incidents.stage_badge,
+        stage_look=incidents.incident_status_badge,
         cause_of=incidents.describe_last_failure,
         lasted=incidents.format_failure_duration,
     )
     app.jinja_env.globals.update(
-        first_event=first_steps.first_publish_urls,
+        first_event=first_steps.example_publish_urls,
         has_practice=first_steps.offers_practice_receiver,
         is_practice=first_steps.uses_practice_receiver,
-        practice_status=first_steps.practice_receiver_status,
+        practice_status=first_steps.practice_receiver_http_status,
         practice_statuses=practice.OUTCOME_BY_HTTP_STATUS,
     )
     app.jinja_env.filters["type_name"] = event_type_display_name
@@ -169,7 +172,7 @@ def init_app(app: Flask) -> None:
     app.context_processor(_template_context)
 
 
-def _escape_unsafe_characters(value: object) -> object:
+def _escape_bidi_and_surrogates(value: object) -> object:
     """Escape bidirectional controls and characters that UTF-8 cannot encode."""
     # Test the exact type, because text that is already escaped is a subclass of str.
     return escape_keeping_lines(value) if type(value) is str else value
@@ -181,7 +184,7 @@ def _asset_url(name: str) -> str:
 
 def _logo_url() -> str:
     settings = runtime().settings
-    if not settings.portal_logo or branding.logo_origin(settings):
+    if not settings.portal_logo or branding.external_logo_url_origin(settings):
         return settings.portal_logo
     return _asset_url(branding.logo_file_name(settings))
 
@@ -209,9 +212,9 @@ def _template_context() -> dict[str, Any]:
         "accent": runtime().settings.portal_accent,
         "cookie_prefix": cookie_prefix(),
         "is_partitioned": cookie_options()["partitioned"],
-        "nav": Navigation(),
+        "nav": NavigationBarData(),
         # The nodes that the view could not reach, noted before the navigation runs its own queries.
-        "nodes_missed": fleet.list_missing_nodes(),
+        "nodes_missed": fleet.sorted_omitted_node_names(),
         "now": g.get("now"),
         "section": f"{nav_sections.get(name, name)}.index",  # the navigation link to highlight
         "prefs": current_preferences(),
@@ -310,7 +313,7 @@ def preference_cookie_name(name: str) -> str:
 blueprint = Blueprint("assets", __name__)
 
 
-class Assets:
+class HashedStaticFiles:
     """The static folder's files, plus the ``added`` files. ``build`` is a hash of them all."""
 
     def __init__(self, folder: Path, added: Mapping[str, bytes] | None = None) -> None:
@@ -321,23 +324,23 @@ class Assets:
         for name, content in {**folder_files, **(added or {})}.items():
             stem, _, suffix = name.rpartition(".")
             hashed = f"{stem}.{hashlib.sha256(content).hexdigest()[:12]}.{suffix}"
-            self.names[name] = name if name.endswith(_FONT_SUFFIX) else hashed
+            self.names[name] = name if name.endswith(_FONT_FILE_EXTENSION) else hashed
             self._files[self.names[name]] = content
         self.build = hashlib.sha256(" ".join(self._files).encode()).hexdigest()[:12]
 
     def url(self, name: str) -> str:
         """Return a file's URL, without a login's prefix. Raises KeyError for an unknown file."""
         url = url_for("assets.file", name=self.names[name])
-        return site_root() + url.removeprefix(request.script_root)
+        return portal_or_dashboard_path() + url.removeprefix(request.script_root)
 
     def content_by_hashed_name(self, hashed: str) -> bytes | None:
         """Return the file with a hashed name. Only files indexed at startup are served."""
         return self._files.get(hashed)
 
 
-def register_asset_routes(app: Flask, added: Mapping[str, bytes]) -> Assets:
+def register_asset_routes(app: Flask, added: Mapping[str, bytes]) -> HashedStaticFiles:
     """Register the static routes."""
-    assets = Assets(resource_path("static"), added)
+    assets = HashedStaticFiles(resource_path("static"), added)
     app.extensions["fencepost_assets"] = assets
     app.register_blueprint(blueprint)
     return assets
@@ -385,5 +388,5 @@ def robots() -> Response:
     return Response(f"User-agent: *\n{allow}Disallow: /\n", mimetype="text/plain")
 
 
-def _assets() -> Assets:
-    return cast("Assets", current_app.extensions["fencepost_assets"])
+def _assets() -> HashedStaticFiles:
+    return cast("HashedStaticFiles", current_app.extensions["fencepost_assets"])

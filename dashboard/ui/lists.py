@@ -18,7 +18,7 @@ from psycopg import Connection
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import StatementTimeoutError, connection, transaction
+from fencepost.dashboard.db.database import StatementTimeoutError, request_connection, transaction
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.ui import presentation
@@ -41,7 +41,10 @@ from fencepost.stats.figures import TimeWindow
 from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import count_within_scan_limit, merge_capped_counts
 from fencepost.store.lists import resolve_relative_times
-from fencepost.store.statistics.figures import COUNTERS_ONLY, read_figures
+from fencepost.store.statistics.figures import (
+    NO_DURATIONS_OR_DLQ_REASONS,
+    read_counters_and_histograms,
+)
 from fencepost.text import escape_keeping_lines, format_timestamp
 
 PAGE_SIZES: Final = sorted(map(int, PREFERENCES["rows"].values))
@@ -53,7 +56,7 @@ MAX_EXPORT_ROWS: Final = 100_000  # per CSV file; spreadsheets struggle with mor
 EXPORT_BATCH_ROWS: Final = 1_000  # rows per export query, about 10 ms
 # If counting an export's rows takes longer than this, the CSV file's name omits the total.
 _EXPORT_COUNT_TIMEOUT: Final = "500 ms"
-_NO_COUNT_LIMIT: Final = 2**62
+_UNLIMITED_ROW_COUNT: Final = 2**62
 # Characters that can start a spreadsheet formula. Excel also accepts their full-width forms.
 _SPREADSHEET_FORMULA_PREFIXES: Final = tuple("=+-@\t\r\n＝＋－＠")  # noqa: RUF001
 _BYTE_ORDER_MARK: Final = "\ufeff"  # makes Excel read the CSV as UTF-8, not the locale's encoding
@@ -71,7 +74,7 @@ class DeliveryListPage:
     params: Mapping[str, list[str]]  # only the user's filter, for forms and links
     chips: Sequence[FilterChip]
     rows: Sequence[Delivery]
-    matched: MatchCount
+    matched: FilterMatchCount
     looked_to: datetime | None  # how far back the scan got, if it stopped before filling the page
     url: str
     clear_url: str
@@ -95,9 +98,9 @@ class DeliveryListPage:
         return self.prev_url is None and (bool(self.rows) or self.newest_url is None)
 
     @property
-    def initial_new_rows(self) -> NewRowCount:
+    def zero_new_row_count(self) -> RowsAddedSinceLoad:
         """The initial, zero count of new rows."""
-        return NewRowCount(0, self.top)
+        return RowsAddedSinceLoad(0, self.top)
 
 
 def read_delivery_list_page(
@@ -129,7 +132,7 @@ def read_delivery_list_page(
         since=default_window
     )
     filter_params: Mapping[str, Any] = (
-        {} if is_default_window else _params_bypassing_default(params, default_window)
+        {} if is_default_window else _params_without_default_window(params, default_window)
     )
     query = {**filter_params, **preserved_params}
     if limit != rows_per_page():
@@ -143,7 +146,7 @@ def read_delivery_list_page(
 
     names = subscription_names({*scope.sub, *(row.subscription_id for row in page.rows)})
     is_first_page = not (after or before)
-    stopped_at = _oldest_scanned_time(page, limit)
+    stopped_at = _partial_scan_cutoff_time(page, limit)
     # If the first page's scan stopped early, skip counting, which would scan the same rows again.
     is_counted = stopped_at and is_first_page
     return DeliveryListPage(
@@ -153,7 +156,7 @@ def read_delivery_list_page(
         if is_default_window
         else active_filter_chips(endpoint, params, names, preserved_params),
         rows=page.rows,
-        matched=MatchCount(len(page.rows), False)
+        matched=FilterMatchCount(len(page.rows), False)
         if is_counted
         else count_matching_deliveries(scope),
         looked_to=stopped_at,
@@ -204,14 +207,14 @@ def _read_page(
     )
 
 
-def _params_bypassing_default(
+def _params_without_default_window(
     params: Mapping[str, list[str]], default_window: timedelta | None
 ) -> Mapping[str, Any]:
     """Return a filter's parameters, or ``from=`` if it has none, to bypass the default window."""
     return {"from": [""]} if default_window and not params else params
 
 
-def _oldest_scanned_time(page: Page[Delivery], limit: int) -> datetime | None:
+def _partial_scan_cutoff_time(page: Page[Delivery], limit: int) -> datetime | None:
     """Return how far back the scan went, if it stopped before the page was full."""
     if page.next is None or len(page.rows) >= limit:
         return None
@@ -219,7 +222,7 @@ def _oldest_scanned_time(page: Page[Delivery], limit: int) -> datetime | None:
 
 
 @dataclass(frozen=True, slots=True)
-class NewRowCount:
+class RowsAddedSinceLoad:
     """The number of rows added to a list since it was loaded."""
 
     count: int  # capped at MAX_NEW_ROWS_COUNTED
@@ -232,12 +235,12 @@ class NewRowCount:
         return f"{self.count}{plus} new, show"
 
 
-def count_new_rows(scope: DeliveryFilter) -> NewRowCount:
+def count_new_rows(scope: DeliveryFilter) -> RowsAddedSinceLoad:
     """Count the rows newer than the ``top`` cursor, which must belong to this list."""
     top = request.args.get("top") or None
     before = runtime().cursor_codec().decode(top, scope=scope.fingerprint(), field="top")
     page = ops.deliveries.list_page(ctx, scope, limit=MAX_NEW_ROWS_COUNTED, before=before)
-    return NewRowCount(len(page.rows), top)
+    return RowsAddedSinceLoad(len(page.rows), top)
 
 
 def _read_page_size() -> int:
@@ -251,7 +254,7 @@ def _read_page_size() -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class MatchCount:
+class FilterMatchCount:
     """The number of rows that match a filter."""
 
     count: int  # MAX_ROWS_COUNTED + 1 means "more than MAX_ROWS_COUNTED"
@@ -278,17 +281,17 @@ class MatchCount:
         return text if self.is_whole else f"{text}+"
 
 
-def count_matching_deliveries(scope: DeliveryFilter) -> MatchCount:
+def count_matching_deliveries(scope: DeliveryFilter) -> FilterMatchCount:
     """Count the deliveries of all nodes that match a filter."""
     counts = fleet.run_on_each_node(
-        lambda: count_within_scan_limit(connection(), scope, MAX_ROWS_COUNTED),
+        lambda: count_within_scan_limit(request_connection(), scope, MAX_ROWS_COUNTED),
         ops.deliveries.nodes_for_list_filter(ctx, scope),
     )
     matches = merge_capped_counts(counts, MAX_ROWS_COUNTED)
-    if fleet.list_missing_nodes():
-        return MatchCount(matches.count, matches.count > MAX_ROWS_COUNTED)
+    if fleet.sorted_omitted_node_names():
+        return FilterMatchCount(matches.count, matches.count > MAX_ROWS_COUNTED)
     estimate = _estimate_count(scope) if matches.count > MAX_ROWS_COUNTED else None
-    return MatchCount(matches.count, matches.is_whole, estimate)
+    return FilterMatchCount(matches.count, matches.is_whole, estimate)
 
 
 def _estimate_count(scope: DeliveryFilter) -> int | None:
@@ -306,9 +309,11 @@ def _estimate_count(scope: DeliveryFilter) -> int | None:
     subs: Sequence[UUID | None] = scope.sub or (None,)
 
     def count_received_on_node() -> int:
-        conn = connection()
+        conn = request_connection()
         return sum(
-            read_figures(conn, window, sub, of=COUNTERS_ONLY, tenant=tenant).received
+            read_counters_and_histograms(
+                conn, window, sub, of=NO_DURATIONS_OR_DLQ_REASONS, tenant=tenant
+            ).received
             for sub in subs
         )
 
@@ -327,7 +332,7 @@ def _estimate_count(scope: DeliveryFilter) -> int | None:
 
 def export_deliveries_as_csv(scope: DeliveryFilter, *, name: str) -> Response:
     """Stream the matching deliveries as CSV. The file name says if the export is incomplete."""
-    scope = resolve_relative_times(connection(), scope)
+    scope = resolve_relative_times(request_connection(), scope)
     total = _count_exactly(scope)
     if total is None or total > MAX_EXPORT_ROWS:
         name += f"-first-{MAX_EXPORT_ROWS}"
@@ -335,7 +340,7 @@ def export_deliveries_as_csv(scope: DeliveryFilter, *, name: str) -> Response:
             name += f"-of-{total}"
     # Read the first batch before streaming starts, so that a failure still gets an error page.
     first_batch = _read_export_batch(scope, None)
-    if away := fleet.list_missing_nodes():
+    if away := fleet.sorted_omitted_node_names():
         if g.actor.tenant:
             name += "-incomplete"
         else:
@@ -377,7 +382,7 @@ def _count_exactly(scope: DeliveryFilter) -> int | None:
         with transaction(
             timeout=_EXPORT_COUNT_TIMEOUT, conn=runtime().replica.connection()
         ) as conn:
-            return deliveries.count_capped(conn, scope, _NO_COUNT_LIMIT)
+            return deliveries.count_capped(conn, scope, _UNLIMITED_ROW_COUNT)
 
     try:
         return sum(
@@ -399,13 +404,13 @@ def _stream_csv_chunks(scope: DeliveryFilter, page: Page[Delivery]) -> Iterator[
     db.session.remove()
     yield format_csv_lines([(*_CSV_COLUMNS[columns], "references")])
     rows_left = MAX_EXPORT_ROWS
-    away = fleet.list_missing_nodes()
+    away = fleet.sorted_omitted_node_names()
     while True:
         names = subscription_names({row.subscription_id for row in page.rows})
         references = ops.deliveries.read_event_references(ctx, scope, page.rows)
         # Abort if a node went down during the export: the file name does not say rows are missing.
-        if fleet.list_missing_nodes() != away:
-            raise ctx.node_unreachable_error(*fleet.list_missing_nodes())
+        if fleet.sorted_omitted_node_names() != away:
+            raise ctx.node_unreachable_error(*fleet.sorted_omitted_node_names())
         db.session.remove()  # release the connection while the client downloads
         yield format_csv_lines(
             [

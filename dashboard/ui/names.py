@@ -44,7 +44,7 @@ def has_tenants() -> bool:
     return db.session.scalar(select(Tenant.id).limit(1)) is not None
 
 
-def oldest_subscription_time() -> datetime | None:
+def first_subscription_added_at() -> datetime | None:
     """Return when the first subscription was added. No delivery is older than that."""
     return db.session.scalar(select(Subscription.created_at).order_by(Subscription.id).limit(1))
 
@@ -91,7 +91,7 @@ def read_attempt_number(text: str) -> int:
     return int(text)
 
 
-def read_query_choice(name: str, values: Sequence[str]) -> str:
+def read_enum_query_param(name: str, values: Sequence[str]) -> str:
     """Return a query parameter that must be one of ``values``. The first is the default."""
     value = request.args.get(name) or values[0]
     if value not in values:
@@ -121,12 +121,12 @@ def decode_ids_from_url(text: str) -> list[UUID]:
         raise InvalidInputError("ids", "invalid list of ids") from error
 
 
-def locate_delivery(text: str) -> UUID:
+def parse_delivery_and_switch_node(text: str) -> UUID:
     """Parse a delivery's id, and switch the request to its node. Raises NodeUnreachableError."""
     return ops.deliveries.switch_to_delivery_node(ctx, parse_path_id(text, "delivery"))
 
 
-def locate_event(text: str) -> UUID:
+def parse_event_and_switch_node(text: str) -> UUID:
     """Parse an event's id, and switch the request to its node. Raises NodeUnreachableError."""
     return ops.deliveries.switch_to_event_node(ctx, parse_path_id(text, "event"))
 

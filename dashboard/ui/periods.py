@@ -13,33 +13,33 @@ from sqlalchemy import select
 
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.models import Delivery, db
-from fencepost.dashboard.ui.names import read_query_choice
+from fencepost.dashboard.ui.names import read_enum_query_param
 from fencepost.dashboard.ui.presentation import format_time_to_minute
 from fencepost.dashboard.ui.window import PRESET_RANGE_LABELS, check_start_before_end
 from fencepost.deliveries import filters as read
-from fencepost.events import EVERY_TENANT, check_tenant
+from fencepost.events import TENANT_WILDCARD, check_tenant
 from fencepost.publish import uuid7_timestamp
 from fencepost.stats.figures import (
     DURATION_KINDS_IN_SEGMENT,
-    END_TO_END_KIND,
+    END_TO_END_DURATION_NAME,
     HOUR,
     MINUTE,
     TimeWindow,
     round_down_to_period,
     round_up_to_period,
 )
-from fencepost.stats.histograms import MAX_PERCENTILE_ERROR
+from fencepost.stats.histograms import MAX_RELATIVE_ERROR
 from fencepost.store.statistics.rollups import MINUTE_ROLLUP_RETENTION
 
 DEFAULT_PERIOD: Final = timedelta(hours=1)
-COMPARISON_LABELS: Final = {
+COMPARISON_PERIOD_LABELS: Final = {
     "": "nothing",
     "previous": "previous period",
     "day": "yesterday",
     "week": "last week",
 }
 _SHORTEST_DEFAULT_PERIOD: Final = timedelta(minutes=15)
-_LONGER_DEFAULT_PERIODS: Final = (
+_WIDENED_DEFAULT_PERIODS: Final = (
     timedelta(hours=6),
     *(timedelta(days=days) for days in (1, 7, 30)),
 )
@@ -62,7 +62,7 @@ class Period:
     sub: UUID | None  # None means all subscriptions
     seg: str  # the kind of timeline segment whose percentiles are charted
     tenant: str | None = None  # the tenant in the URL, even if the user is bound to a tenant
-    vs: str = ""  # the period to compare with: a key of COMPARISON_LABELS
+    vs: str = ""  # the period to compare with: a key of COMPARISON_PERIOD_LABELS
     is_default: bool = False  # the period is DEFAULT_PERIOD, so URLs need no ``from``
 
     @property
@@ -76,7 +76,7 @@ class Period:
         return self.window.until - self.window.since
 
     @property
-    def chart_window(self) -> TimeWindow:
+    def step_aligned_window(self) -> TimeWindow:
         """The chart window, aligned to a step so that bars do not shift between refreshes."""
         return TimeWindow(first_chart_step_start(self.window, self.step), self.window.until)
 
@@ -87,15 +87,15 @@ class Period:
         return max(1.0, (self.window.until - since) / timedelta(minutes=1))
 
     @property
-    def from_param(self) -> str:
+    def start_as_url_param(self) -> str:
         """The period's start, formatted as the URL parameter ``from``."""
         return read.format_time_bound(self.since)[0]
 
     @property
     def in_words(self) -> str:
         """The period's label."""
-        if self.until is None and self.from_param in PRESET_RANGE_LABELS:
-            return PRESET_RANGE_LABELS[self.from_param]
+        if self.until is None and self.start_as_url_param in PRESET_RANGE_LABELS:
+            return PRESET_RANGE_LABELS[self.start_as_url_param]
         since, until = map(format_time_to_minute, (self.window.since, self.window.until))
         return f"{since} to {until}"
 
@@ -104,7 +104,7 @@ class Period:
         params: dict[str, str | None] = {
             "tenant": self.tenant,
             "sub": None if self.sub is None else str(self.sub),
-            "from": None if self.is_default else self.from_param,
+            "from": None if self.is_default else self.start_as_url_param,
             "to": next(iter(read.format_time_bound(self.until)), None),
             "seg": self.seg,
             "vs": self.vs,
@@ -113,36 +113,36 @@ class Period:
         return {
             name: value
             for name, value in params.items()
-            if value and (name, value) != ("seg", END_TO_END_KIND)
+            if value and (name, value) != ("seg", END_TO_END_DURATION_NAME)
         }
 
     @property
-    def rollup_window(self) -> TimeWindow:
+    def rollup_aligned_window(self) -> TimeWindow:
         """The period widened to whole rollups, which is the time that its statistics cover."""
         since, until = self.window.since, self.window.until
         return TimeWindow(
-            round_down_to_period(since, rollup_size_at(since)),
-            round_up_to_period(until, rollup_size_at(until)),
+            round_down_to_period(since, rollup_duration_at(since)),
+            round_up_to_period(until, rollup_duration_at(until)),
         )
 
     def delivery_list_url(
         self, metric: str, *, from_ms: float | None = None, sub: UUID | None = None
     ) -> str:
         """Return the URL of the deliveries that a metric counts, from ``from_ms`` up if given."""
-        window = self.rollup_window
+        window = self.rollup_aligned_window
         params: dict[str, Any] = {
-            "tenant": None if self.tenant == EVERY_TENANT else self.tenant,
+            "tenant": None if self.tenant == TENANT_WILDCARD else self.tenant,
             "sub": sub or self.sub,
             "from": read.format_time_bound(window.since),
             "to": None if self.until is None else read.format_time_bound(window.until),
-            "min_ms": None if from_ms is None else int(from_ms / (1 + MAX_PERCENTILE_ERROR)),
+            "min_ms": None if from_ms is None else int(from_ms / (1 + MAX_RELATIVE_ERROR)),
             "counted": metric,
         }
         return url_for("deliveries.index", **params)
 
     def delivery_list_params(self) -> dict[str, str]:
         """Return the parameters that filter a delivery list to this period."""
-        params = {"from": self.from_param}
+        params = {"from": self.start_as_url_param}
         if self.tenant:
             params["tenant"] = self.tenant
         if self.until is not None:
@@ -150,7 +150,7 @@ class Period:
         return params
 
 
-def rollup_size_at(at: datetime) -> timedelta:
+def rollup_duration_at(at: datetime) -> timedelta:
     """Return the size of the rollups that cover a time: a minute, or an hour for older data."""
     return HOUR if at < round_down_to_period(g.now - MINUTE_ROLLUP_RETENTION, HOUR) else MINUTE
 
@@ -165,9 +165,12 @@ def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> Period
         (sub,) = read.parse_ids("sub", [sub_param])
     requested_since = read.parse_time_bound("from", request.args.get("from") or None)
     until = read.parse_time_bound("to", request.args.get("to") or None)
-    seg = read_query_choice(
+    seg = read_enum_query_param(
         "seg",
-        (END_TO_END_KIND, *(kind for kind in DURATION_KINDS_IN_SEGMENT if kind != END_TO_END_KIND)),
+        (
+            END_TO_END_DURATION_NAME,
+            *(kind for kind in DURATION_KINDS_IN_SEGMENT if kind != END_TO_END_DURATION_NAME),
+        ),
     )
     now = cast("datetime", g.now)
     # Only full pages fit the default period to the data. They pass it to their fragments (/_f/).
@@ -175,19 +178,19 @@ def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> Period
     if not request.path.startswith("/_f/") and requested_since in {None, DEFAULT_PERIOD}:
         default = _choose_default_period(sub, tenant, now) if until is None else DEFAULT_PERIOD
     since = requested_since or default or DEFAULT_PERIOD
-    start = _to_absolute_time(since, now)
-    end = now if until is None else _to_absolute_time(until, now)
+    start = _time_bound_to_datetime(since, now)
+    end = now if until is None else _time_bound_to_datetime(until, now)
     window = TimeWindow(start, end)
     check_start_before_end(window.since, window.until)
-    step = max(choose_chart_step(window), rollup_size_at(window.since))
-    vs = read_query_choice("vs", tuple(COMPARISON_LABELS))
+    step = max(choose_chart_step(window), rollup_duration_at(window.since))
+    vs = read_enum_query_param("vs", tuple(COMPARISON_PERIOD_LABELS))
     is_default = since == default == DEFAULT_PERIOD
     return Period(since, until, window, step, sub, seg, tenant, vs, is_default)
 
 
 def _read_tenant(*, allow_every: bool) -> str | None:
     tenant = request.args.get("tenant") or None
-    if tenant is not None and not (allow_every and tenant == EVERY_TENANT):
+    if tenant is not None and not (allow_every and tenant == TENANT_WILDCARD):
         check_tenant(tenant)
     return tenant
 
@@ -208,7 +211,7 @@ def _choose_default_period(sub: UUID | None, tenant: str | None, now: datetime) 
         return _SHORTEST_DEFAULT_PERIOD
     age = now - max(times)
     return next(
-        (length for length in (DEFAULT_PERIOD, *_LONGER_DEFAULT_PERIODS) if age < length),
+        (length for length in (DEFAULT_PERIOD, *_WIDENED_DEFAULT_PERIODS) if age < length),
         DEFAULT_PERIOD,
     )
 
@@ -225,7 +228,7 @@ def _first_and_last_delivery_ids(sub: UUID | None, tenant: str | None) -> list[U
     return [id_ for id_ in db.session.execute(select(*subqueries)).one() if id_]
 
 
-def _to_absolute_time(bound: datetime | timedelta, now: datetime) -> datetime:
+def _time_bound_to_datetime(bound: datetime | timedelta, now: datetime) -> datetime:
     return now - bound if isinstance(bound, timedelta) else bound
 
 

@@ -11,12 +11,12 @@ from flask import g, request
 
 from fencepost.catalogue.entries import EventType
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.database import request_connection
 from fencepost.errors import InvalidInputError
 from fencepost.store.configuration.event_types import list_event_types
 from fencepost.store.configuration.typos import unknown_type_warnings
 
-_MAX_TYPES_EXPANDED: Final = 30
+_MAX_TYPES_TO_EXPAND_ALL: Final = 30
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,12 +36,12 @@ class EventTypeGroup:
 def event_type_groups() -> list[EventTypeGroup]:
     """Group the catalogue's event types. A type without a group goes under its name's prefix."""
     types = visible_catalogue_types()
-    count_by_wildcard = Counter(_prefix_wildcard(event_type) for event_type in types)
+    count_by_wildcard = Counter(_wildcard_pattern_for(event_type) for event_type in types)
     types_by_group = defaultdict(list)
     for event_type in types:
         if event_type.group:
             name = event_type.group
-        elif _prefix_wildcard(event_type):
+        elif _wildcard_pattern_for(event_type):
             name = event_type.name.split(".")[0]
         else:
             name = "Other"
@@ -49,7 +49,7 @@ def event_type_groups() -> list[EventTypeGroup]:
     groups = []
     for name in sorted(types_by_group, key=str.casefold):
         wildcard, *other_wildcards = {
-            _prefix_wildcard(event_type) for event_type in types_by_group[name]
+            _wildcard_pattern_for(event_type) for event_type in types_by_group[name]
         }
         is_exact_match = (
             not other_wildcards and count_by_wildcard[wildcard] == len(types_by_group[name]) > 1
@@ -61,10 +61,14 @@ def event_type_groups() -> list[EventTypeGroup]:
 
 def visible_catalogue_types() -> list[EventType]:
     """Load the described event types that the caller may see. Private types need a login."""
-    return [each for each in list_event_types(connection()) if "actor" in g or not each.is_private]
+    return [
+        each
+        for each in list_event_types(request_connection())
+        if "actor" in g or not each.is_hidden_from_some_tenants
+    ]
 
 
-def _prefix_wildcard(event_type: EventType) -> str | None:
+def _wildcard_pattern_for(event_type: EventType) -> str | None:
     first, dot, _ = event_type.name.partition(".")
     return f"{first}.*" if dot else None
 
@@ -95,7 +99,7 @@ def build_picker_state(saved: str) -> PickerState:
         set(chosen),
         typed=[each for each in chosen if each not in checkbox_values],
         warned=g.get("warned", request.form.get("warned", "")),
-        is_short=sum(len(group.types) for group in groups) <= _MAX_TYPES_EXPANDED,
+        is_short=sum(len(group.types) for group in groups) <= _MAX_TYPES_TO_EXPAND_ALL,
     )
 
 
@@ -118,10 +122,12 @@ def read_submitted_patterns(saved: str = "") -> str:
 
 def unknown_pattern_warnings(patterns: Sequence[str]) -> dict[str, str]:
     """Return a warning for each pattern that matches no type that any node knows."""
-    warnings = unknown_type_warnings(connection(), patterns)
+    warnings = unknown_type_warnings(request_connection(), patterns)
     # A tenant sees only the catalogue's types, so only an operator's check asks every node.
     if warnings and g.actor.tenant is None and fleet.nodes_for_request():
-        node_results = fleet.run_on_each_node(lambda: unknown_type_warnings(connection(), warnings))
+        node_results = fleet.run_on_each_node(
+            lambda: unknown_type_warnings(request_connection(), warnings)
+        )
         return {
             pattern: text
             for pattern, text in warnings.items()
@@ -130,7 +136,7 @@ def unknown_pattern_warnings(patterns: Sequence[str]) -> dict[str, str]:
     return warnings
 
 
-def confirm_unknown_patterns(patterns: Sequence[str], saved: Collection[str] = ()) -> None:
+def reject_unknown_patterns_once(patterns: Sequence[str], saved: Collection[str] = ()) -> None:
     """Raise InvalidInputError the first time that a new, valid pattern matches no known type."""
     warnings = unknown_pattern_warnings([each for each in patterns if each not in saved])
     if warnings.keys() - request.form.get("warned", "").split():

@@ -13,13 +13,13 @@ from fencepost.dashboard.ui import zones
 from fencepost.deliveries import customer_wording
 from fencepost.deliveries.explanation import (
     FENCED_OUT_LABEL,
-    WAIT_REASONS,
+    WAIT_REASON_PHRASES,
     describe_wait_reason,
     format_duration,
 )
 from fencepost.deliveries.states import HELD, Fact, State
 from fencepost.deliveries.timeline import Segment, SegmentKind
-from fencepost.events import type_of_test_event
+from fencepost.events import type_test_event_is_sent_as
 from fencepost.health.incidents import Health
 from fencepost.models import (
     CERTIFICATE_WARNING_PERIOD,
@@ -42,10 +42,10 @@ _ATTEMPT_OUTCOME_STATES: Final = frozenset(
 format_duration_ms: Final = format_duration
 reader_time_zone: Final = zones.request_time_zone
 describe_attempt_outcome: Final = customer_wording.describe_attempt_outcome
-describe_row_with_message: Final = customer_wording.describe_row_with_error
-fixable_wait_texts: Final = customer_wording.FIXABLE_RELEASE_TEXTS
-expression_error_classes: Final = customer_wording.FILTER_OR_TRANSFORM_ERRORS
-type_of_test: Final = type_of_test_event
+describe_trail_row_with_error: Final = customer_wording.describe_trail_row_with_error
+fixable_wait_reason_texts: Final = customer_wording.TEXT_AND_FIX_BY_RELEASE_REASON
+filter_or_transform_errors: Final = customer_wording.FILTER_OR_TRANSFORM_ERRORS
+type_simulated_by_test_event: Final = type_test_event_is_sent_as
 
 
 def format_duration_seconds(seconds: float) -> str:
@@ -54,7 +54,7 @@ def format_duration_seconds(seconds: float) -> str:
     return sign + format_duration(abs(seconds) * 1000)
 
 
-def format_milliseconds(ms: float) -> str:
+def format_precise_duration_ms(ms: float) -> str:
     """Format a duration, with a decimal if it is below a millisecond: ``0.4 ms``."""
     return f"{ms:.1f} ms" if 0 < ms < 1 else format_duration(ms)
 
@@ -76,7 +76,7 @@ def format_time_to_second(moment: datetime) -> str:
     return _to_reader_zone(moment).isoformat(" ", "seconds").replace("+00:00", "Z")
 
 
-def format_exact_time(moment: datetime) -> str:
+def format_time_to_millisecond(moment: datetime) -> str:
     """Format a timestamp to the millisecond, with the offset of the reader's zone."""
     return _to_reader_zone(moment).isoformat(" ", "milliseconds").replace("+00:00", "Z")
 
@@ -86,7 +86,7 @@ def localize_timestamps(sentence: str) -> str:
 
     def localize_match(match: re.Match[str]) -> str:
         try:
-            return format_exact_time(datetime.fromisoformat(match[0]))
+            return format_time_to_millisecond(datetime.fromisoformat(match[0]))
         except ValueError:  # the text only looks like a date; a user may have typed it
             return match[0]
 
@@ -100,7 +100,7 @@ def _to_reader_zone(moment: datetime) -> datetime:
         return moment.astimezone(UTC)
 
 
-def format_chart_step(length: timedelta) -> str:
+def format_chart_step_length(length: timedelta) -> str:
     """Format a chart's step size: ``minute``, ``30 minutes``, ``2 days``."""
     for name, unit in (("day", timedelta(days=1)), ("hour", timedelta(hours=1))):
         if length >= unit:
@@ -124,7 +124,7 @@ def format_relative_time(moment: datetime, now: datetime) -> str:
     return f"{text} ago" if seconds > 0 else f"in {text}"
 
 
-def format_preferred_time(moment: datetime, now: datetime) -> str:
+def format_time_as_user_prefers(moment: datetime, now: datetime) -> str:
     """Format a time as the reader prefers: relative, or to the second."""
     return (
         format_relative_time(moment, now)
@@ -138,7 +138,7 @@ def format_count(number: int) -> str:
     return f"{number:,}"
 
 
-def format_time_estimate(seconds: float) -> str:
+def format_estimated_duration(seconds: float) -> str:
     """Format an estimated duration: ``about 40 s``."""
     return f"about {_format_in_largest_unit(max(1.0, seconds))}"
 
@@ -178,7 +178,7 @@ def format_time_axis_label(ms: int) -> str:
     return ""
 
 
-def format_interval(length: timedelta) -> str:
+def format_timedelta(length: timedelta) -> str:
     """Format a configured interval: ``15 s``, ``7 min 30 s``, ``2 h``."""
     return format_time_axis_label(length // timedelta(milliseconds=1))
 
@@ -193,7 +193,7 @@ def format_percent(share: float) -> str:
     return f"{percentage:.1f} %"
 
 
-def format_rate(number: float) -> str:
+def format_throughput(number: float) -> str:
     """Format a rate, with decimals only below ten."""
     return f"{number:,.0f}" if not number or number >= 10 else f"{number:.2g}"  # noqa: PLR2004
 
@@ -247,7 +247,7 @@ TRAIL_ROW_STYLES: Final[Mapping[str, StateStyle]] = {
 }
 """How each kind of trail row is displayed."""
 
-FILTERED_STYLE: Final = StateStyle("filtered out", "quiet", "square")
+FILTERED_OUT_STYLE: Final = StateStyle("filtered out", "quiet", "square")
 NOT_SENT_STYLE: Final = StateStyle("Not sent", "quiet", "square")
 PENDING_STYLE: Final = StateStyle("Pending", "quiet", "clock")
 _DISCARDED_STYLE: Final = replace(TRAIL_ROW_STYLES[Fact.DISCARDED], label="Discarded")
@@ -327,7 +327,7 @@ _PORTAL_STATUS_STYLES: Final[Mapping[str, StateStyle]] = {
     Fact.FAILED: StateStyle("Retrying", "warn", "loop"),
     Fact.DISCARDED: StateStyle("Cancelled", "quiet", "square"),
 }
-_PORTAL_SEGMENT_LABELS: Final = {
+_PORTAL_TIMELINE_LABELS: Final = {
     SegmentKind.INGEST: "event created",
     SegmentKind.WAITING: "in our queue",
     SegmentKind.SLEEPING: "retry scheduled",
@@ -364,7 +364,7 @@ TENANT_STATE_STYLES: Final[Mapping[str, StateStyle]] = {
     "removing": StateStyle("Removing", "warn", "bin"),
 }
 
-HEALTH_STYLES: Final[Mapping[str, StateStyle]] = {
+SUBSCRIPTION_HEALTH_STYLES: Final[Mapping[str, StateStyle]] = {
     Health.HEALTHY: StateStyle("Healthy", "ok", "healthy"),
     Health.DEGRADED: StateStyle("Degraded", "warn", "degraded"),
     Health.RECOVERING: StateStyle("Recovering", "busy", "recovering"),
@@ -406,7 +406,7 @@ def delivery_status_style(delivery: Delivery) -> StateStyle:
     """Return the badge for a delivery's current state."""
     state = delivery.current_state
     if delivery.dead_reason == "filtered":
-        return replace(FILTERED_STYLE, label="Filtered out")
+        return replace(FILTERED_OUT_STYLE, label="Filtered out")
     if not is_portal_request():
         return _DISCARDED_STYLE if delivery.discarded_at else DELIVERY_STATUS_STYLES[state]
     if state is State.RETRIED and delivery.last_error:
@@ -416,7 +416,7 @@ def delivery_status_style(delivery: Delivery) -> StateStyle:
     return _PORTAL_STATUS_STYLES[state]
 
 
-def describe_last_outcome(delivery: Delivery) -> str:
+def describe_last_attempt_outcome(delivery: Delivery) -> str:
     """Describe a delivery's last outcome to a customer, or return "" if it has none."""
     if delivery.dead_reason == "filtered":
         return customer_wording.FILTERED_OUT_TEXT
@@ -455,7 +455,7 @@ def format_count_with_noun(number: int, singular: str, irregular_plural: str | N
 def timeline_segment_style(kind: SegmentKind) -> StateStyle:
     """Return how a kind of segment is displayed, with simpler labels in the portal."""
     if is_portal_request():
-        return replace(TIMELINE_SEGMENT_STYLES[kind], label=_PORTAL_SEGMENT_LABELS[kind])
+        return replace(TIMELINE_SEGMENT_STYLES[kind], label=_PORTAL_TIMELINE_LABELS[kind])
     return TIMELINE_SEGMENT_STYLES[kind]
 
 
@@ -463,7 +463,7 @@ def trail_row_style(row: TrailRow) -> StateStyle:
     """Return how a trail row is shown. To a customer, an expired lease is one more failure."""
     is_filtered_out = row.state == State.DLQ and (row.detail or {}).get("reason") == "filtered"
     if is_filtered_out or customer_wording.failed_filter_condition(row):
-        return FILTERED_STYLE
+        return FILTERED_OUT_STYLE
     if is_portal_request() and row.state == Fact.LEASE_EXPIRED:
         return TRAIL_ROW_STYLES[Fact.FAILED]
     return TRAIL_ROW_STYLES[row.state]
@@ -473,18 +473,18 @@ def timeline_segment_label(segment: Segment) -> str:
     """Return a segment's label, including the reason for a wait."""
     if is_portal_request():
         return _PORTAL_WAIT_REASON_LABELS.get(
-            segment.waited_for, _PORTAL_SEGMENT_LABELS[segment.kind]
+            segment.waited_for, _PORTAL_TIMELINE_LABELS[segment.kind]
         )
     if segment.is_tenant_wait:
         return f"waiting for {describe_wait_reason(segment.waited_for or 'paused', of_tenant=True)}"
     if segment.kind is SegmentKind.WAITING:
-        reason = WAIT_REASONS.get(segment.waited_for or "")
+        reason = WAIT_REASON_PHRASES.get(segment.waited_for or "")
         if reason:
             return f"waiting for {reason}"
     return TIMELINE_SEGMENT_STYLES[segment.kind].label
 
 
-def outcome_icon(last_row: TrailRow | None) -> StateStyle | None:
+def attempt_outcome_style(last_row: TrailRow | None) -> StateStyle | None:
     """Return the icon at the end of a timeline bar, if an attempt's outcome ended the bar."""
     return (
         trail_row_style(last_row)

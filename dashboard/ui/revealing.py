@@ -14,13 +14,13 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import Role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.database import request_connection
 from fencepost.dashboard.runtime import is_portal_request, runtime
 from fencepost.dashboard.ui.exchange import (
-    BodyEncoding,
+    BodyDecodingHints,
     body_excerpt,
     prepare_body_for_display,
-    response_body_encoding,
+    response_decoding_hints,
 )
 from fencepost.deliveries import customer_wording
 from fencepost.deliveries.states import Fact
@@ -32,11 +32,11 @@ from fencepost.store.configuration.subscriptions import unseal_urls
 from fencepost.store.history.timelines import (
     StoredResponse,
     decrypt_response,
-    read_attempt_ip,
-    read_attempt_rows,
+    read_attempt_receiver_ip,
+    read_attempt_trail_rows,
 )
 from fencepost.store.statistics.backlog import read_last_failures
-from fencepost.subscriptions.egress import reason_blocked
+from fencepost.subscriptions.egress import reason_ip_blocked
 from fencepost.text import mask_url
 
 MAX_SHOWN_PAYLOAD_BYTES: Final = 65_536  # the portal offers a larger payload as a download
@@ -46,7 +46,7 @@ def unmasked_urls(ids: Collection[UUID]) -> dict[UUID, str]:
     """Return the unmasked endpoint URLs if the user is an admin, otherwise nothing."""
     if not g.actor.role.is_at_least(Role.ADMIN):
         return {}
-    return unseal_urls(connection(), runtime().endpoint_keyring, ids)
+    return unseal_urls(request_connection(), runtime().endpoint_keyring, ids)
 
 
 def unmasked_url(subscription_id: UUID) -> str | None:
@@ -54,17 +54,17 @@ def unmasked_url(subscription_id: UUID) -> str | None:
     return unmasked_urls([subscription_id]).get(subscription_id)
 
 
-def keyrings_by_setting() -> Mapping[str, Keyring]:
+def keyrings_by_env_var() -> Mapping[str, Keyring]:
     """Return the payload keyring and the endpoint keyring, by the name of their setting."""
     state = runtime()
     return {"FENCEPOST_KEYS": state.keyring, "FENCEPOST_ENDPOINT_KEYS": state.endpoint_keyring}
 
 
-def list_encryption_keys() -> list[Key]:
+def list_encryption_key_ids() -> list[Key]:
     """List the loaded key ids of each setting, the active one first, without calling AWS KMS."""
     return [
         {"setting": setting, "id": key_id, "role": "opens" if index else "seals"}
-        for setting, ring in keyrings_by_setting().items()
+        for setting, ring in keyrings_by_env_var().items()
         for index, key_id in enumerate(ring.key_ids)
     ]
 
@@ -72,7 +72,7 @@ def list_encryption_keys() -> list[Key]:
 def list_kms_errors() -> dict[str, str]:
     """Return the current AWS KMS error of each setting that has one."""
     return {
-        setting: ring.kms_error for setting, ring in keyrings_by_setting().items() if ring.kms_error
+        setting: ring.kms_error for setting, ring in keyrings_by_env_var().items() if ring.kms_error
     }
 
 
@@ -95,15 +95,15 @@ def read_last_failure(sub: UUID) -> LastFailure | None:
 
 
 def _read_last_failure_on_node(sub: UUID) -> LastFailure | None:
-    failure = read_last_failures(connection(), [sub]).get(sub)
+    failure = read_last_failures(request_connection(), [sub]).get(sub)
     if failure is None:
         return None
     attempt, message = _read_failure_message(failure.delivery_id, failure.attempt)
-    hint = _failure_hint(
+    hint = _suggest_fix_for_failure(
         failure.delivery_id, failure.attempt, failure.status, failure.error, message
     )
     if is_portal_request():
-        message = _outcome_for_customer(failure.status, failure.error, message)
+        message = _customer_outcome_text(failure.status, failure.error, message)
     return LastFailure(
         failure.delivery_id,
         attempt,
@@ -117,7 +117,7 @@ def _read_last_failure_on_node(sub: UUID) -> LastFailure | None:
 def describe_last_attempt(delivery: Delivery) -> str:
     """Return how a delivery's last attempt ended, in plain words."""
     _, message = _read_failure_message(delivery.id, delivery.attempt_count)
-    return _outcome_for_customer(delivery.last_status, delivery.last_error, message)
+    return _customer_outcome_text(delivery.last_status, delivery.last_error, message)
 
 
 def read_failure_hint(delivery: Delivery) -> str:
@@ -125,14 +125,16 @@ def read_failure_hint(delivery: Delivery) -> str:
     id_ = delivery.id
     attempt = delivery.attempt_count
     _, message = _read_failure_message(id_, attempt)
-    return _failure_hint(id_, attempt, delivery.last_status, delivery.last_error, message)
+    return _suggest_fix_for_failure(
+        id_, attempt, delivery.last_status, delivery.last_error, message
+    )
 
 
-def _failure_hint(
+def _suggest_fix_for_failure(
     id_: UUID, attempt: int, status: int | None, error: str | None, message: str | None
 ) -> str:
     """Return advice on a failure. It names a redirect's target only if the user may see that."""
-    response = read_visible_response(id_, attempt)[0] if error == ErrorClass.REDIRECT else None
+    response = read_response_if_permitted(id_, attempt)[0] if error == ErrorClass.REDIRECT else None
     headers = response.headers if response else ()
     targets = (value for name, value in headers if name.lower() == "location")
     return customer_wording.suggest_fix(status, error, message, next(map(mask_url, targets), None))
@@ -141,24 +143,24 @@ def _failure_hint(
 def _read_failure_message(delivery_id: UUID, attempt: int) -> tuple[int | None, str | None]:
     """Return an attempt's number, if it was made, and the message of its failure."""
     try:
-        rows = read_attempt_rows(connection(), delivery_id, attempt)
+        rows = read_attempt_trail_rows(request_connection(), delivery_id, attempt)
     except NotFoundError:
         return None, None
     return attempt, next((row.error_message for row in rows if row.state == Fact.FAILED), None)
 
 
-def _outcome_for_customer(status: int | None, error: str | None, message: str | None) -> str:
+def _customer_outcome_text(status: int | None, error: str | None, message: str | None) -> str:
     detail = f": {message}" if message and error == ErrorClass.TOKEN_UNAVAILABLE else ""
     return customer_wording.describe_attempt_outcome(status, error) + detail
 
 
-def read_visible_response(
+def read_response_if_permitted(
     delivery_id: UUID, attempt: int
 ) -> tuple[StoredResponse | None, str | None]:
     """Return an attempt's response or why the user cannot see it, or neither if none is stored."""
     if not (is_portal_request() or g.actor.role.is_at_least(Role.OPERATOR)):
         return None, "Only operators can view responses."
-    conn = connection()
+    conn = request_connection()
     state = runtime()
     try:
         response = decrypt_response(conn, state.endpoint_keyring, delivery_id, attempt)
@@ -167,26 +169,30 @@ def read_visible_response(
             None,
             f"The answer cannot be opened: {ops.payloads.explain_decryption_failure(ctx, error)}.",
         )
-    address = read_attempt_ip(conn, delivery_id, attempt) if response and g.actor.tenant else None
-    if address and reason_blocked(address, allow_networks=state.settings.tenant_allow_networks):
+    address = (
+        read_attempt_receiver_ip(conn, delivery_id, attempt)
+        if response and g.actor.tenant
+        else None
+    )
+    if address and reason_ip_blocked(address, allow_networks=state.settings.tenant_allow_networks):
         return None, "The answer is not shown, because it did not come from a public address."
     return response, None
 
 
 def read_response_excerpt(delivery_id: UUID, attempt: int) -> str | None:
     """Return the start of an attempt's response, if it is available and the user may see it."""
-    response, _ = read_visible_response(delivery_id, attempt)
-    return body_excerpt(response.body, response_body_encoding(response)) if response else None
+    response, _ = read_response_if_permitted(delivery_id, attempt)
+    return body_excerpt(response.body, response_decoding_hints(response)) if response else None
 
 
-def customer_payload_context(event: Event, reveal: Callable[[], bytes]) -> dict[str, Any]:
+def payload_template_context(event: Event, reveal: Callable[[], bytes]) -> dict[str, Any]:
     """Return the template context with an event's payload, unless that cannot be shown."""
     if event.erased_at or event.payload_bytes > MAX_SHOWN_PAYLOAD_BYTES:
         return {"event": event}
     try:
         return {
             "event": event,
-            "content": prepare_body_for_display(reveal(), BodyEncoding(event.content_type)),
+            "content": prepare_body_for_display(reveal(), BodyDecodingHints(event.content_type)),
         }
     except (ConflictError, NotFoundError):
         return {"event": event, "is_unreadable": True}

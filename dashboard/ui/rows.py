@@ -13,7 +13,7 @@ from flask import g
 from fencepost.dashboard.charts import rows as lines
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui import presentation
-from fencepost.dashboard.ui.names import read_query_choice
+from fencepost.dashboard.ui.names import read_enum_query_param
 from fencepost.deliveries.states import Fact, State
 from fencepost.models import Delivery
 from fencepost.store.fleet import Node
@@ -30,7 +30,7 @@ class DeliveryListRow(NamedTuple):
     """A delivery as its list shows it."""
 
     delivery: Delivery
-    label: events.ProducerIdentifiers
+    label: events.RefsAndIdempotencyKey
     line: lines.RowTimeline
     outcome: str
     fenced: int  # the number of fenced writes
@@ -45,14 +45,14 @@ class DeliveryListRows:
     scale: lines.RowTimeScale
 
     @classmethod
-    def on_fitting_time_scale(
+    def with_auto_fit_time_axis(
         cls, deliveries: Sequence[Delivery], nodes: Sequence[Node] | None = None
     ) -> DeliveryListRows:
         """Return rows on the smallest time scale that fits all their timelines."""
         return cls(deliveries, nodes, lines.RowTimeScale.smallest_that_fits(deliveries, g.now))
 
     @classmethod
-    def on_current_time_scale(
+    def with_requested_time_axis(
         cls, deliveries: Sequence[Delivery], nodes: Sequence[Node]
     ) -> DeliveryListRows:
         """Return rows on the time scale that the page already shows. Raises InvalidInputError."""
@@ -60,7 +60,7 @@ class DeliveryListRows:
             deliveries,
             nodes,
             lines.RowTimeScale(
-                int(read_query_choice("end", [*map(str, lines.TICK_LABELS_BY_SCALE)]))
+                int(read_enum_query_param("end", [*map(str, lines.TICK_LABELS_BY_AXIS_SECONDS)]))
             ),
         )
 
@@ -71,29 +71,31 @@ class DeliveryListRows:
 
     def __iter__(self) -> Iterator[DeliveryListRow]:
         """Load the events' labels and the trails, and yield a row for each delivery."""
-        labels, marks = self._read_labels_and_markers()
+        labels, marks = self._read_producer_ids_and_markers()
         for row in self.deliveries:
             # Ignore trail rows that were added after the delivery was read.
             row_markers = [mark for mark in marks.get(row.id, ()) if (mark.seq or 0) <= row.seq]
             yield DeliveryListRow(
                 row,
-                labels.get(row.event_id, events.ProducerIdentifiers()),
+                labels.get(row.event_id, events.RefsAndIdempotencyKey()),
                 lines.lay_out_row_timeline(row, row_markers, self.scale, g.now),
                 describe_delivery_outcome(row, row_markers),
                 sum(mark.state == FENCED_STATE for mark in row_markers),
             )
 
-    def _read_labels_and_markers(
+    def _read_producer_ids_and_markers(
         self,
-    ) -> tuple[Mapping[UUID, events.ProducerIdentifiers], Mapping[UUID, Sequence[TimelineMarker]]]:
+    ) -> tuple[
+        Mapping[UUID, events.RefsAndIdempotencyKey], Mapping[UUID, Sequence[TimelineMarker]]
+    ]:
         ids = [row.id for row in self.deliveries]
         keyring = ctx.keyring
         event_ids = {row.event_id for row in self.deliveries}
-        labels: dict[UUID, events.ProducerIdentifiers] = {}
+        labels: dict[UUID, events.RefsAndIdempotencyKey] = {}
         marks: dict[UUID, Sequence[TimelineMarker]] = {}
         for node_labels, node_markers in ctx.run_on_each_node(
             lambda conn: (
-                events.read_producer_identifiers(conn, keyring, event_ids),
+                events.read_refs_and_idempotency_keys(conn, keyring, event_ids),
                 read_timeline_markers(conn, ids),
             ),
             self.nodes,

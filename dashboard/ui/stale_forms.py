@@ -17,14 +17,14 @@ from werkzeug.datastructures import ImmutableMultiDict
 from fencepost.errors import InvalidInputError
 
 _HASHES_FIELD_NAME: Final = "was"
-UNSHOWN_VALUE_SUFFIX: Final = "*"
+WRITE_ONLY_FIELD_SUFFIX: Final = "*"
 """The suffix for the name of a saved value that its field does not show, such as a secret."""
 _LIST_FIELD_SEPARATORS: Final = {"event_types": " ", "headers": "\n"}
 """The fields that are merged item by item, and what separates their items."""
 _MAX_QUOTED_VALUE_LENGTH: Final = 100
 
 
-def saved_value_hashes(saved: Mapping[str, str]) -> str:
+def original_value_hashes(saved: Mapping[str, str]) -> str:
     """Return hashes of the saved values for a hidden field. A resubmitted form keeps its hashes."""
     return request.form.get(_HASHES_FIELD_NAME) or _hash_saved_values(saved)
 
@@ -36,12 +36,12 @@ def refuse_stale_form(saved: Mapping[str, str], **typed: str) -> None:
     so that it can be shown and saved again. ``typed`` overrides form fields, for values that are
     made up of several inputs.
     """
-    original_hashes = dict(parse_qsl(saved_value_hashes(saved)))
+    original_hashes = dict(parse_qsl(original_value_hashes(saved)))
     form = request.form.to_dict() | typed
 
     def differs_from_original(values: Mapping[str, str], name: str) -> bool:
-        return _hash_field(name, values.get(name, "")) != original_hashes.get(
-            name, _hash_field(name, "")
+        return _hash_field_value(name, values.get(name, "")) != original_hashes.get(
+            name, _hash_field_value(name, "")
         )
 
     changed = [name for name in saved if differs_from_original(saved, name)]
@@ -56,7 +56,7 @@ def refuse_stale_form(saved: Mapping[str, str], **typed: str) -> None:
         elif not differs_from_original(form, name):
             form[name] = saved[name]
         elif (
-            not name.endswith(UNSHOWN_VALUE_SUFFIX)
+            not name.endswith(WRITE_ONLY_FIELD_SUFFIX)
             and form.get(name, "").strip() != saved[name].strip()
         ):
             conflict_notes.append(
@@ -76,8 +76,8 @@ def refuse_stale_form(saved: Mapping[str, str], **typed: str) -> None:
 def _merge_list_edits(name: str, original_hashes: str, typed: str, saved: str) -> str:
     """Return the typed list, less the items that the other edit removed, plus those it added."""
     old = set(original_hashes.split("."))
-    ours = _list_items_by_hash(name, typed)
-    theirs = _list_items_by_hash(name, saved)
+    ours = _split_and_hash_items(name, typed)
+    theirs = _split_and_hash_items(name, saved)
     kept_items = {
         hash_: item for hash_, item in ours.items() if hash_ in theirs or hash_ not in old
     }
@@ -85,7 +85,7 @@ def _merge_list_edits(name: str, original_hashes: str, typed: str, saved: str) -
     return _LIST_FIELD_SEPARATORS[name].join((kept_items | added_items).values())
 
 
-def _list_items_by_hash(name: str, text: str) -> dict[str, str]:
+def _split_and_hash_items(name: str, text: str) -> dict[str, str]:
     return {
         _hash_text(item): item.strip()
         for item in text.split(_LIST_FIELD_SEPARATORS[name])
@@ -94,7 +94,7 @@ def _list_items_by_hash(name: str, text: str) -> dict[str, str]:
 
 
 def _field_label(name: str) -> str:
-    return name.removesuffix(UNSHOWN_VALUE_SUFFIX).replace("_", " ")
+    return name.removesuffix(WRITE_ONLY_FIELD_SUFFIX).replace("_", " ")
 
 
 def _quote_truncated(text: str) -> str:
@@ -103,12 +103,12 @@ def _quote_truncated(text: str) -> str:
 
 
 def _hash_saved_values(saved: Mapping[str, str]) -> str:
-    return urlencode({name: _hash_field(name, text) for name, text in saved.items()})
+    return urlencode({name: _hash_field_value(name, text) for name, text in saved.items()})
 
 
-def _hash_field(name: str, text: str) -> str:
+def _hash_field_value(name: str, text: str) -> str:
     if name in _LIST_FIELD_SEPARATORS:
-        return ".".join(sorted(_list_items_by_hash(name, text)))
+        return ".".join(sorted(_split_and_hash_items(name, text)))
     return _hash_text(text)
 
 

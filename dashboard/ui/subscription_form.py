@@ -11,7 +11,7 @@ from flask import request
 from fencepost import operations as ops
 from fencepost.dashboard.auth import resolve_acting_tenant
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.database import request_connection
 from fencepost.dashboard.runtime import is_portal_request, reword_for_portal
 from fencepost.dashboard.ui import picker, stale_forms
 from fencepost.dashboard.ui.revealing import unmasked_url
@@ -23,20 +23,20 @@ from fencepost.subscriptions.credentials import MASKED_VALUE
 from fencepost.subscriptions.options import OPTIONS, Option
 from fencepost.subscriptions.spec import BACKOFF_FIELDS
 
-_FORM_OPTIONS: Final = {name: option for name, option in OPTIONS.items() if option.form}
+_OPTIONS_SHOWN_IN_FORM: Final = {name: option for name, option in OPTIONS.items() if option.form}
 _OPERATOR_ONLY_FIELDS: Final = tuple(
-    name for name, option in _FORM_OPTIONS.items() if not option.by_customers
+    name for name, option in _OPTIONS_SHOWN_IN_FORM.items() if not option.by_customers
 )
 """The fields that the portal neither shows nor reads."""
 _CUSTOMER_EDITABLE_FIELDS: Final = (
     "url",
     "headers",
-    *(name for name in _FORM_OPTIONS if name not in _OPERATOR_ONLY_FIELDS),
+    *(name for name in _OPTIONS_SHOWN_IN_FORM if name not in _OPERATOR_ONLY_FIELDS),
 )
 _OAUTH2_FIELDS: Final = (
     "token_url", "client_id", "client_secret", "scope", "audience", "resource", "parameters",
 )  # fmt: skip
-_ERROR_INPUT_BY_FIELD: Final = {"oauth2": "token_url", "client_certificate": "certificate"}
+_INPUT_NAME_BY_ERROR_FIELD: Final = {"oauth2": "token_url", "client_certificate": "certificate"}
 _FIELD_LABELS: Final = {
     **{
         name: f"the {name.replace('_', ' ')}" for name in (*OPTIONS, *_OAUTH2_FIELDS, "client_auth")
@@ -63,7 +63,7 @@ _API_FIELD_NAME_PATTERN: Final = re.compile(
 )
 
 
-def list_input_names() -> tuple[str, ...]:
+def inputs_with_inline_errors() -> tuple[str, ...]:
     """Return the names of the inputs whose errors are shown next to them."""
     operator_inputs = () if is_portal_request() else ("tenant", *_OPERATOR_ONLY_FIELDS)
     return (
@@ -76,11 +76,11 @@ def list_input_names() -> tuple[str, ...]:
     )
 
 
-def list_options_in_group(group: str) -> list[Option]:
+def options_in_form_section(group: str) -> list[Option]:
     """Return the options that the form shows in a group."""
     return [
         option
-        for option in _FORM_OPTIONS.values()
+        for option in _OPTIONS_SHOWN_IN_FORM.values()
         if option.form
         and option.form.group == group
         and (option.by_customers or not is_portal_request())
@@ -98,7 +98,7 @@ def saved_form_values(subscription: Subscription) -> dict[str, str]:
     values |= subscription.oauth2 or {}
     values |= {
         "name": ""
-        if is_portal_request() and _is_default_name(subscription.name, url)
+        if is_portal_request() and _is_named_after_url_host(subscription.name, url)
         else subscription.name,
         "url": url,
         "headers": "\n".join(f"{name}: {MASKED_VALUE}" for name in subscription.header_names),
@@ -142,9 +142,9 @@ def values_for_stale_check(
     values = (
         defaults | dict(form_values) | {"event_types": " ".join(sorted(subscription.event_types))}
     )
-    fingerprints = read_secret_fingerprints(connection(), subscription.id)
+    fingerprints = read_secret_fingerprints(request_connection(), subscription.id)
     values |= {
-        name + stale_forms.UNSHOWN_VALUE_SUFFIX: fingerprint
+        name + stale_forms.WRITE_ONLY_FIELD_SUFFIX: fingerprint
         for name, fingerprint in fingerprints.items()
     }
     hidden = _OPERATOR_ONLY_FIELDS if is_portal_request() else ()
@@ -169,14 +169,14 @@ def read_changed_fields(current: Subscription | None = None) -> dict[str, Any]:
         "signature_prefix", initial.get("signature_prefix", "")
     ).lstrip()
     submitted["event_types"] = picker.read_submitted_patterns(initial.get("event_types", ""))
-    for name, option in _FORM_OPTIONS.items():
+    for name, option in _OPTIONS_SHOWN_IN_FORM.items():
         if option.kind.written_as == "flag":  # browsers leave out a box that is not checked
             submitted[name] = request.form.get(name, "")
     submitted["transform"] = read_chosen_transform(submitted)
     initial["transform"] = read_chosen_transform(initial)
     fields: dict[str, Any] = {"name": submitted.get("name", "")}
     if is_portal_request() and not fields["name"]:
-        fields["name"] = _choose_default_name(submitted.get("url", ""), current)
+        fields["name"] = _default_endpoint_name(submitted.get("url", ""), current)
     operator_fields = () if is_portal_request() else _OPERATOR_ONLY_FIELDS
     for name in (*_CUSTOMER_EDITABLE_FIELDS, *operator_fields):
         if submitted.get(name, "") != initial.get(name, ""):
@@ -188,7 +188,7 @@ def read_changed_fields(current: Subscription | None = None) -> dict[str, Any]:
     # Read the tenant from the raw form, because tenant ids are never stripped of whitespace.
     if tenant := resolve_acting_tenant(request.form.get("tenant") or None):
         fields["tenant"] = tenant
-    return fields | _read_credentials(submitted, initial)
+    return fields | _read_oauth2_and_client_cert(submitted, initial)
 
 
 def _check_retry_preset(fields: Mapping[str, Any]) -> None:
@@ -211,7 +211,9 @@ def read_chosen_transform(values: Mapping[str, str]) -> str:
     return text
 
 
-def _read_credentials(submitted: Mapping[str, str], initial: Mapping[str, str]) -> dict[str, Any]:
+def _read_oauth2_and_client_cert(
+    submitted: Mapping[str, str], initial: Mapping[str, str]
+) -> dict[str, Any]:
     fields: dict[str, Any] = {}
     if submitted.get("remove_oauth2") or not any(map(submitted.get, _OAUTH2_FIELDS)):
         fields["oauth2"] = None
@@ -238,12 +240,12 @@ def _read_oauth2_parameters(text: str) -> dict[str, str]:
     return parameters
 
 
-def _is_default_name(name: str, url: str) -> bool:
+def _is_named_after_url_host(name: str, url: str) -> bool:
     return re.sub(r" \(\d+\)$", "", name) == ops.subscriptions.host_of_url(url)
 
 
-def _choose_default_name(url: str, current: Subscription | None) -> str:
-    if current and _is_default_name(current.name, url):
+def _default_endpoint_name(url: str, current: Subscription | None) -> str:
+    if current and _is_named_after_url_host(current.name, url):
         return current.name
     return ops.subscriptions.default_endpoint_name(ctx, url, own_id=current.id if current else None)
 
@@ -258,7 +260,7 @@ def to_api_value(name: str, text: str) -> object:
     if not text:
         return None
     if written_as == "headers":
-        return _read_headers(text)
+        return _parse_header_lines(text)
     if written_as in {"texts", "numbers"}:
         words = text.replace(",", " ").split()
         return words if written_as == "texts" else list(map(_parse_number_if_valid, words))
@@ -271,7 +273,7 @@ def _parse_number_if_valid(text: str) -> object:
     return text  # an invalid number is rejected later, with its field name
 
 
-def _read_headers(text: str) -> dict[str, str]:
+def _parse_header_lines(text: str) -> dict[str, str]:
     headers: dict[str, str] = {}
     for number, line in enumerate(text.split("\n"), 1):
         name, colon, value = (part.strip() for part in line.partition(":"))
@@ -293,7 +295,7 @@ def error_message_by_input(error: InvalidInputError) -> dict[str, str]:
         message = _API_FIELD_NAME_PATTERN.sub(_field_name_to_label, message)
     if is_portal_request():
         message = reword_for_portal(message)
-    return {error.part or _ERROR_INPUT_BY_FIELD.get(field, field): message}
+    return {error.part or _INPUT_NAME_BY_ERROR_FIELD.get(field, field): message}
 
 
 def _field_name_to_label(match: re.Match[str]) -> str:

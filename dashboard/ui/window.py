@@ -14,8 +14,8 @@ from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import connection
-from fencepost.dashboard.runtime import noun_for_audience
+from fencepost.dashboard.db.database import request_connection
+from fencepost.dashboard.runtime import portal_or_dashboard_noun
 from fencepost.dashboard.ui import presentation, zones
 from fencepost.deliveries.filters import format_time_bound, parse_ids, parse_time_bound
 from fencepost.errors import InvalidInputError
@@ -85,18 +85,20 @@ def time_range_controls(
         )
     is_preset = since in choices and (since or not until)
     chosen = since if is_preset else CUSTOM_RANGE_CHOICE
-    from_at = _to_datetime_input(since) if chosen == CUSTOM_RANGE_CHOICE else ""
-    to_at = _to_datetime_input(until)
+    from_at = _to_datetime_local_value(since) if chosen == CUSTOM_RANGE_CHOICE else ""
+    to_at = _to_datetime_local_value(until)
     shown = f"{since},{until},{from_at},{to_at}"
     return TimeRangeControls(choices, chosen, from_at, to_at, str(zones.request_time_zone()), shown)
 
 
-def _to_datetime_input(text: str) -> str:
+def _to_datetime_local_value(text: str) -> str:
     try:
         bound = parse_time_bound("from", text or None)
         if bound is None:
             return ""
-        return f"{_to_absolute_time(bound).astimezone(zones.request_time_zone()):%Y-%m-%dT%H:%M}"
+        return (
+            f"{_time_bound_to_datetime(bound).astimezone(zones.request_time_zone()):%Y-%m-%dT%H:%M}"
+        )
     except (InvalidInputError, OverflowError):
         return ""
 
@@ -131,15 +133,15 @@ def read_time_range(
     else:
         default_until = "" if is_new_choice else was_until
         until = form.get("to", default_until)
-    _check_range_order(since, until)
+    _check_from_before_to(since, until)
     return since, until
 
 
-def _check_range_order(since: str, until: str) -> None:
+def _check_from_before_to(since: str, until: str) -> None:
     first = parse_time_bound("from", since or None)
     last = parse_time_bound("to", until or None)
     if first is not None and last is not None:
-        check_start_before_end(_to_absolute_time(first), _to_absolute_time(last))
+        check_start_before_end(_time_bound_to_datetime(first), _time_bound_to_datetime(last))
 
 
 def check_start_before_end(since: datetime, until: datetime) -> None:
@@ -150,7 +152,7 @@ def check_start_before_end(since: datetime, until: datetime) -> None:
         raise InvalidInputError("from", f"From ({first}) must be earlier than To ({last}).")
 
 
-def _to_absolute_time(bound: datetime | timedelta) -> datetime:
+def _time_bound_to_datetime(bound: datetime | timedelta) -> datetime:
     if not isinstance(bound, timedelta):
         return bound
     now: datetime = g.get("now") or datetime.now(UTC)
@@ -187,7 +189,7 @@ def _local_time_to_utc(name: str, text: str, zone: tzinfo) -> str:
 
 
 def _midnight_days_ago(zone: tzinfo, *, days_ago: int) -> str:
-    day = _to_absolute_time(timedelta()).astimezone(zone).date() - timedelta(days=days_ago)
+    day = _time_bound_to_datetime(timedelta()).astimezone(zone).date() - timedelta(days=days_ago)
     return format_time_bound(datetime.combine(day, time(), zone))[0]
 
 
@@ -196,14 +198,14 @@ def _last_success_time(subs: Sequence[str], tenants: Sequence[str]) -> str:
     tenants = [check_tenant(each) for each in tenants if each] or [g.actor.tenant]
     if len(subscription_ids) == 1:
         start = find_outage_start(
-            connection(), subscription_ids[0], ops.statistics.make_node_query_runner(ctx)
+            request_connection(), subscription_ids[0], ops.statistics.make_node_query_runner(ctx)
         )
     elif not subscription_ids and len(tenants) == 1 and tenants[0]:
         start = find_tenant_outage_start(
-            connection(), tenants[0], ops.statistics.make_node_query_runner(ctx, tenants[0])
+            request_connection(), tenants[0], ops.statistics.make_node_query_runner(ctx, tenants[0])
         )
     else:
-        noun = noun_for_audience("subscription")
+        noun = portal_or_dashboard_noun("subscription")
         if not g.actor.tenant:
             noun += " or tenant"
         raise InvalidInputError("from", f"Choose one {noun} to start from its last success.")

@@ -11,8 +11,8 @@ from flask import has_request_context, request
 
 from fencepost.dashboard.runtime import cookie_prefix
 
-_ZONE_CACHE_KEY: Final = "fencepost.zone"
-_RELATIVE_TIMES_CACHE_KEY: Final = "fencepost.is_relative"
+_TIME_ZONE_ENVIRON_KEY: Final = "fencepost.zone"
+_RELATIVE_TIMES_ENVIRON_KEY: Final = "fencepost.is_relative"
 TIME_ZONE_HEADER: Final = "X-Time-Zone"
 """The header in which htmx sends the page's time zone, so that a fragment uses the same zone."""
 
@@ -34,12 +34,12 @@ def request_time_zone() -> tzinfo:
         return UTC
     # Cache the zone in the request, because one page needs it hundreds of times.
     environ = request.environ
-    if _ZONE_CACHE_KEY not in environ:
-        environ[_ZONE_CACHE_KEY] = _read_zone()
-    return cast("tzinfo", environ[_ZONE_CACHE_KEY])
+    if _TIME_ZONE_ENVIRON_KEY not in environ:
+        environ[_TIME_ZONE_ENVIRON_KEY] = _zone_from_header_or_cookie()
+    return cast("tzinfo", environ[_TIME_ZONE_ENVIRON_KEY])
 
 
-def _read_zone() -> tzinfo:
+def _zone_from_header_or_cookie() -> tzinfo:
     if (name := request.headers.get(TIME_ZONE_HEADER, "")) in known_zone_names():
         return zone_by_name(name)
     return UTC if _read_cookie("times") == "UTC" else zone_by_name(preferred_zone_name())
@@ -58,9 +58,9 @@ def wants_relative_times() -> bool:
     if not has_request_context():
         return True
     environ = request.environ
-    if _RELATIVE_TIMES_CACHE_KEY not in environ:
-        environ[_RELATIVE_TIMES_CACHE_KEY] = _read_cookie("times") not in {"local", "UTC"}
-    return bool(environ[_RELATIVE_TIMES_CACHE_KEY])
+    if _RELATIVE_TIMES_ENVIRON_KEY not in environ:
+        environ[_RELATIVE_TIMES_ENVIRON_KEY] = _read_cookie("times") not in {"local", "UTC"}
+    return bool(environ[_RELATIVE_TIMES_ENVIRON_KEY])
 
 
 def _read_cookie(name: str) -> str:

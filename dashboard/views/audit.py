@@ -16,7 +16,7 @@ from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.runtime import runtime
-from fencepost.dashboard.ui.htmx import render_list
+from fencepost.dashboard.ui.htmx import render_list_and_push_url
 from fencepost.dashboard.ui.layout import rows_per_page
 from fencepost.dashboard.ui.names import subscription_names
 from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter, parse_id
@@ -56,7 +56,7 @@ def index() -> Response:
     filter_params: dict[str, Any] = dict(scope.to_params())
     targets = {id_ for each in page.rows if (id_ := parse_id(each.row.target))}
     names = subscription_names(targets, with_tenants=True)
-    return render_list(
+    return render_list_and_push_url(
         "audit/index.html",
         url=url_for(".index", **filter_params, after=after or None, before=before or None),
         chosen=filter_params,
@@ -107,7 +107,7 @@ def _to_display_entry(
         name=names.get(id_) if id_ else None,
         reason=None if reason is None else str(reason),
         params=", ".join(
-            f"{name.replace('_', ' ')}: {_format_action_param(name, each)}"
+            f"{name.replace('_', ' ')}: {_format_audit_param_value(name, each)}"
             for name, each in params.items()
         ),
     )
@@ -121,7 +121,7 @@ def _target_kind(row: AuditEntry) -> str | None:
     )
 
 
-def _format_action_param(name: str, value: object) -> str:
+def _format_audit_param_value(name: str, value: object) -> str:
     if name == "filter":
         with suppress(InvalidInputError):  # another version may have logged an unknown filter
             return DeliveryFilter.from_json(value).describe()

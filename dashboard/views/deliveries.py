@@ -7,11 +7,11 @@ from flask import Blueprint, Response, g, request
 from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.database import request_connection
 from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.ui import filters, layout
 from fencepost.dashboard.ui.filters import read_delivery_filter
-from fencepost.dashboard.ui.htmx import render_block_or_304, render_list
+from fencepost.dashboard.ui.htmx import render_block_or_304, render_list_and_push_url
 from fencepost.dashboard.ui.lists import (
     count_new_rows,
     export_deliveries_as_csv,
@@ -32,14 +32,14 @@ def index() -> Response:
     """List deliveries, newest first, within the preferred time window by default."""
     default_window = None if is_portal_request() else layout.preferred_time_window()
     listing = read_delivery_list_page(
-        connection(), "deliveries.index", default_window=default_window
+        request_connection(), "deliveries.index", default_window=default_window
     )
-    return render_list(
+    return render_list_and_push_url(
         "deliveries/list.html",
         url=listing.url,
         listing=listing,
         ids=encode_ids_for_url(row.id for row in listing.rows),
-        drawn=DeliveryListRows.on_fitting_time_scale(
+        drawn=DeliveryListRows.with_auto_fit_time_axis(
             listing.rows, ops.deliveries.nodes_for_list_filter(ctx, listing.scope)
         ),
         tabs=filters.status_tabs(listing.params),
@@ -63,10 +63,10 @@ def rows() -> Response:
     """Refresh the visible rows by id, so that none moves or disappears when its state changes."""
     scope = read_delivery_filter()
     packed_ids = request.args.get("ids", "")
-    current = ops.deliveries.reload_deliveries(ctx, scope, decode_ids_from_url(packed_ids))
+    current = ops.deliveries.reload_and_match_filter(ctx, scope, decode_ids_from_url(packed_ids))
     rows = [row for row, _ in current]
     unmatched_ids = frozenset(row.id for row, matches in current if not matches)
-    list_rows = DeliveryListRows.on_current_time_scale(
+    list_rows = DeliveryListRows.with_requested_time_axis(
         rows, ops.deliveries.nodes_for_list_filter(ctx, scope)
     )
     states = [

@@ -17,11 +17,11 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, portal_only, requires_role
 from fencepost.dashboard.charts import waterfall
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.database import request_connection
 from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.ui import actions
 from fencepost.dashboard.ui.exchange import (
-    BodyEncoding,
+    BodyDecodingHints,
     DisplayedBody,
     headers_for_manual_resend,
     prepare_body_for_display,
@@ -34,17 +34,17 @@ from fencepost.dashboard.ui.htmx import (
 )
 from fencepost.dashboard.ui.lists import csv_download_response, format_csv_lines
 from fencepost.dashboard.ui.names import (
-    locate_delivery,
     node_name_to_show,
+    parse_delivery_and_switch_node,
     read_attempt_number,
-    read_query_choice,
+    read_enum_query_param,
 )
 from fencepost.dashboard.ui.revealing import (
     MAX_SHOWN_PAYLOAD_BYTES,
-    customer_payload_context,
+    payload_template_context,
     read_failure_hint,
     read_response_excerpt,
-    read_visible_response,
+    read_response_if_permitted,
 )
 from fencepost.dashboard.views.deliveries import blueprint
 from fencepost.deliveries import customer_wording, explanation
@@ -59,13 +59,17 @@ from fencepost.models import Delivery, ErrorClass
 from fencepost.shapes import convert
 from fencepost.store.history import timelines
 from fencepost.store.history.deliveries import get_delivery, read_trail
-from fencepost.store.history.events import ProducerIdentifiers, get_event, read_producer_identifiers
+from fencepost.store.history.events import (
+    RefsAndIdempotencyKey,
+    get_event,
+    read_refs_and_idempotency_keys,
+)
 from fencepost.store.history.timelines import (
     TRAIL_ROWS_PER_PAGE,
     DetailedDelivery,
     read_detailed_delivery,
 )
-from fencepost.store.sending.bodies import read_expression_contexts
+from fencepost.store.sending.bodies import read_expression_inputs
 from fencepost.store.sending.refused_rows import read_refusals_of_row
 from fencepost.subscriptions import signing
 
@@ -86,14 +90,12 @@ _EXTENSION_BY_MEDIA_TYPE: Final = {
     "application/xml": "xml",
 }
 
-MAX_BODY_BYTES_IN_COMMAND: Final = (
-    8_192  # the copyable shell command reads a larger body from a file
-)
-_SET_BASE64_HMAC_KEY_SHELL: Final = (
+MAX_BODY_BYTES_IN_CURL: Final = 8_192  # the copyable shell command reads a larger body from a file
+_BASE64_HMAC_KEY_SNIPPET: Final = (
     'KEY=hexkey:$(printf %s "${WEBHOOK_SECRET#whsec_}" | openssl base64 -d -A'
     " | od -An -v -tx1 | tr -d ' \\n')"
 )  # fmt: skip
-_SET_TEXT_HMAC_KEY_SHELL: Final = 'KEY="key:$WEBHOOK_SECRET"'
+_TEXT_HMAC_KEY_SNIPPET: Final = 'KEY="key:$WEBHOOK_SECRET"'
 _OPENSSL_ARGS_BY_ENCODING: Final = {
     "hex": '-r | cut -d" " -f1',
     "base64": "-binary | openssl base64 -A",
@@ -101,7 +103,7 @@ _OPENSSL_ARGS_BY_ENCODING: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class ViewOptions:
+class DeliveryPageParams:
     """The query parameters of a delivery's page."""
 
     tab: str = "timeline"
@@ -117,7 +119,7 @@ class ViewOptions:
             "tab": self.tab, "scale": self.scale, "attempt": self.attempt, "before": self.before,
             "all": 1 if self.all else None, **overrides,
         }  # fmt: skip
-        defaults = {"tab": "timeline", "scale": _timeline_scales()[0]}
+        defaults = {"tab": "timeline", "scale": _timeline_scale_choices()[0]}
         return {
             name: value
             for name, value in params.items()
@@ -125,11 +127,11 @@ class ViewOptions:
         }
 
 
-def read_view_options() -> ViewOptions:
+def read_delivery_page_params() -> DeliveryPageParams:
     """Parse the query string. Raises InvalidInputError."""
-    return ViewOptions(
-        tab="timeline" if is_portal_request() else read_query_choice("tab", tuple(TAB_LABELS)),
-        scale=read_query_choice("scale", _timeline_scales()),
+    return DeliveryPageParams(
+        tab="timeline" if is_portal_request() else read_enum_query_param("tab", tuple(TAB_LABELS)),
+        scale=read_enum_query_param("scale", _timeline_scale_choices()),
         attempt=_read_int_param("attempt"),
         before=_read_int_param("before"),
         all=request.args.get("all") == "1",
@@ -137,7 +139,7 @@ def read_view_options() -> ViewOptions:
     )
 
 
-def _timeline_scales() -> tuple[str, str]:
+def _timeline_scale_choices() -> tuple[str, str]:
     """Return the time scales that a timeline can have, the default first."""
     return ("compressed", "linear") if is_portal_request() else ("linear", "compressed")
 
@@ -156,10 +158,10 @@ def _read_int_param(name: str) -> int | None:
 @also_in_portal
 def show(delivery_id: str) -> Response:
     """Show one tab of a delivery. The portal has everything on one page."""
-    return _render_page(locate_delivery(delivery_id), read_view_options())
+    return _render_page(parse_delivery_and_switch_node(delivery_id), read_delivery_page_params())
 
 
-def _render_page(delivery_id: UUID, view: ViewOptions) -> Response:
+def _render_page(delivery_id: UUID, view: DeliveryPageParams) -> Response:
     context = read_page_context(delivery_id, view)
     if is_portal_request():
         context |= _read_payload_context(context["delivery"])
@@ -167,8 +169,8 @@ def _render_page(delivery_id: UUID, view: ViewOptions) -> Response:
 
 
 def _read_payload_context(delivery: Delivery) -> dict[str, Any]:
-    event = get_event(connection(), delivery.event_id)
-    context = customer_payload_context(
+    event = get_event(request_connection(), delivery.event_id)
+    context = payload_template_context(
         event, lambda: ops.payloads.reveal_delivery_payload(ctx, delivery.id).payload
     )
     if _has_transformed_body(delivery.id):
@@ -181,12 +183,12 @@ def _read_payload_context(delivery: Delivery) -> dict[str, Any]:
 
 
 def _has_transformed_body(delivery_id: UUID) -> bool:
-    contexts = read_expression_contexts(connection(), [delivery_id])
+    contexts = read_expression_inputs(request_connection(), [delivery_id])
     return any(each.sealed is not None for each in contexts.values())
 
 
 def _transformed_body_context(body: TransformedBody) -> dict[str, Any]:
-    content = prepare_body_for_display(body.data, BodyEncoding(body.content_type))
+    content = prepare_body_for_display(body.data, BodyDecodingHints(body.content_type))
     return {"body": content, "body_type": body.content_type}
 
 
@@ -198,7 +200,7 @@ def download(delivery_id: str) -> Response:
     if not is_portal_request():
         abort(404)
     return _download_payload_or_body(
-        locate_delivery(delivery_id), is_body=request.args.get("as") == "body"
+        parse_delivery_and_switch_node(delivery_id), is_body=request.args.get("as") == "body"
     )
 
 
@@ -216,8 +218,8 @@ def timeline_region(delivery_id: str) -> Response:
 def answer_part(delivery_id: str) -> Response:
     """Show a delivery's last response and its payload inside the event log."""
     # Locate the delivery before getting a connection, because that may switch the request's node.
-    id_ = locate_delivery(delivery_id)
-    details = read_detailed_delivery(connection(), id_, limit=TRAIL_ROWS_PER_PAGE)
+    id_ = parse_delivery_and_switch_node(delivery_id)
+    details = read_detailed_delivery(request_connection(), id_, limit=TRAIL_ROWS_PER_PAGE)
     delivery = details.delivery
     context = (
         _read_attempt_context(details, delivery.attempt_count) if delivery.attempt_count else {}
@@ -252,23 +254,30 @@ def head_region(delivery_id: str) -> Response:
 @requires_role("viewer")
 def panel(delivery_id: str) -> Response:
     """Show or refresh a delivery beside its list."""
-    tab = read_query_choice("tab", tuple(SIDE_PANEL_TAB_LABELS))
+    tab = read_enum_query_param("tab", tuple(SIDE_PANEL_TAB_LABELS))
     context = read_page_context(
-        locate_delivery(delivery_id), ViewOptions(until=_read_int_param("until"))
+        parse_delivery_and_switch_node(delivery_id),
+        DeliveryPageParams(until=_read_int_param("until")),
     )
     last_attempt = context["delivery"].attempt_count
     if tab == "exchange" and last_attempt:
         context |= _read_attempt_context(context["story"], last_attempt)
     context |= {"tab": tab, "panel_tabs": SIDE_PANEL_TAB_LABELS}
-    return _render_region("deliveries/_panel.html", "panel", context)
+    return _render_block_if_changed("deliveries/_panel.html", "panel", context)
 
 
 def _load_and_render_region(delivery_id: str, template: str, block: str) -> Response:
-    view = replace(read_view_options(), tab=block) if block in TAB_LABELS else read_view_options()
-    return _render_region(template, block, read_page_context(locate_delivery(delivery_id), view))
+    view = (
+        replace(read_delivery_page_params(), tab=block)
+        if block in TAB_LABELS
+        else read_delivery_page_params()
+    )
+    return _render_block_if_changed(
+        template, block, read_page_context(parse_delivery_and_switch_node(delivery_id), view)
+    )
 
 
-def _render_region(template: str, block: str, context: dict[str, Any]) -> Response:
+def _render_block_if_changed(template: str, block: str, context: dict[str, Any]) -> Response:
     details = context["story"]
     view = context["view"]
     version = (
@@ -283,8 +292,8 @@ def _render_region(template: str, block: str, context: dict[str, Any]) -> Respon
 @requires_role("viewer")
 def as_json(delivery_id: str) -> Response:
     """Return the timeline in the API's format to a logged-in browser."""
-    id_ = locate_delivery(delivery_id)
-    details = read_detailed_delivery(connection(), id_)
+    id_ = parse_delivery_and_switch_node(delivery_id)
+    details = read_detailed_delivery(request_connection(), id_)
     return jsonify(convert.timeline_json(details.timeline, details.explanation))
 
 
@@ -292,8 +301,8 @@ def as_json(delivery_id: str) -> Response:
 @requires_role("viewer")
 def as_csv(delivery_id: str) -> Response:
     """Export the trail as CSV."""
-    id_ = locate_delivery(delivery_id)
-    conn = connection()
+    id_ = parse_delivery_and_switch_node(delivery_id)
+    conn = request_connection()
     delivery = get_delivery(conn, id_)
     rows = [convert.trail_row_json(row) for row in read_trail(conn, delivery.id)]
     lines = [
@@ -310,10 +319,10 @@ def as_csv(delivery_id: str) -> Response:
 def attempt(delivery_id: str, number: str) -> Response:
     """Show one attempt's request, response and timings."""
     attempt_number = read_attempt_number(number)
-    id_ = locate_delivery(delivery_id)
+    id_ = parse_delivery_and_switch_node(delivery_id)
     if is_portal_request():
-        return _render_page(id_, replace(read_view_options(), attempt=attempt_number))
-    context = read_page_context(id_, ViewOptions(tab="attempts"))
+        return _render_page(id_, replace(read_delivery_page_params(), attempt=attempt_number))
+    context = read_page_context(id_, DeliveryPageParams(tab="attempts"))
     return render_page_or_fragment(
         "deliveries/attempt.html",
         **_read_attempt_context(context["story"], attempt_number),
@@ -322,9 +331,9 @@ def attempt(delivery_id: str, number: str) -> Response:
 
 
 def _read_attempt_context(details: DetailedDelivery, attempt_number: int) -> dict[str, Any]:
-    conn = connection()
-    rows = timelines.read_attempt_rows(conn, details.delivery.id, attempt_number)
-    response, why_hidden = read_visible_response(details.delivery.id, attempt_number)
+    conn = request_connection()
+    rows = timelines.read_attempt_trail_rows(conn, details.delivery.id, attempt_number)
+    response, why_hidden = read_response_if_permitted(details.delivery.id, attempt_number)
     exchange = read_exchange(
         rows,
         attempt_number,
@@ -339,9 +348,9 @@ def _read_attempt_context(details: DetailedDelivery, attempt_number: int) -> dic
     return {"exchange": exchange, "fault": why_hidden, "then": next_step}
 
 
-def read_page_context(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
+def read_page_context(delivery_id: UUID, view: DeliveryPageParams) -> dict[str, Any]:
     """Load the template context for the summary and the selected tab."""
-    conn = connection()
+    conn = request_connection()
     details = read_detailed_delivery(
         conn, delivery_id, before=view.before, limit=TRAIL_ROWS_PER_PAGE
     )
@@ -366,7 +375,7 @@ def read_page_context(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
         "actions": _available_actions(details),
         "causes": _troubleshooting_hints(details) if is_portal_request() else (),
         "tabs": TAB_LABELS,
-        "label": None if is_portal_request() else _read_event_identifiers(delivery.event_id),
+        "label": None if is_portal_request() else _read_producer_supplied_ids(delivery.event_id),
         "link": url_for(
             "deliveries.show", delivery_id=delivery.id, _external=True, **view.query_params()
         ),
@@ -393,7 +402,7 @@ def read_page_context(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
     return context
 
 
-def _read_timeline_tab(details: DetailedDelivery, view: ViewOptions) -> dict[str, Any]:
+def _read_timeline_tab(details: DetailedDelivery, view: DeliveryPageParams) -> dict[str, Any]:
     """Draw the waterfall. The portal draws all attempts, with one attempt's details below."""
     timeline = details.timeline
     chart = waterfall.lay_out_waterfall(
@@ -416,9 +425,9 @@ def _read_timeline_tab(details: DetailedDelivery, view: ViewOptions) -> dict[str
     return context
 
 
-def _read_event_identifiers(event_id: UUID) -> ProducerIdentifiers:
-    return read_producer_identifiers(connection(), ctx.keyring, [event_id]).get(
-        event_id, ProducerIdentifiers()
+def _read_producer_supplied_ids(event_id: UUID) -> RefsAndIdempotencyKey:
+    return read_refs_and_idempotency_keys(request_connection(), ctx.keyring, [event_id]).get(
+        event_id, RefsAndIdempotencyKey()
     )
 
 
@@ -450,7 +459,7 @@ def manual_send_commands(
     The user fills in the masked parts of ``url`` and ``headers``. If ``body`` is None or too
     large, the commands read it from ``file_name``. ``headers`` must not include the timestamp.
     """
-    is_inline = body is not None and len(body.encode()) <= MAX_BODY_BYTES_IN_COMMAND
+    is_inline = body is not None and len(body.encode()) <= MAX_BODY_BYTES_IN_CURL
     url_comment = "  # fill in the masked parts" if "***" in url else ""
     body_out = 'printf %s "$BODY"' if is_inline else 'cat "$BODY"'
     body_or_file = (body or "") if is_inline else file_name
@@ -508,16 +517,16 @@ def _signing_commands(
     if signature.has_key_in_base64:
         if signature.with_standard:
             headers["webhook-signature"] = "$SIGNATURE"
-        return [_SET_BASE64_HMAC_KEY_SHELL, f'SIGNATURE="{standard}"'], headers
+        return [_BASE64_HMAC_KEY_SNIPPET, f'SIGNATURE="{standard}"'], headers
     before = re.sub(r'["$]', r"\\\g<0>", signature.signed_text_before_body("\0")).replace(
         "\0", time
     )
     value = hmac_command(before, signature.encoding, signature.algorithm)
     prefix = shell_quote(signature.prefix) if signature.fits_one_signature_only else '"t=$TS,v1="'
-    lines = [_SET_TEXT_HMAC_KEY_SHELL, f'SIGNATURE={prefix}"{value}"']
+    lines = [_TEXT_HMAC_KEY_SNIPPET, f'SIGNATURE={prefix}"{value}"']
     if signature.with_standard:
         lines += [
-            f"case $WEBHOOK_SECRET in whsec_*) {_SET_BASE64_HMAC_KEY_SHELL};; esac",
+            f"case $WEBHOOK_SECRET in whsec_*) {_BASE64_HMAC_KEY_SNIPPET};; esac",
             f'STANDARD="{standard}"',
         ]
         headers["webhook-signature"] = "$STANDARD"
@@ -541,7 +550,7 @@ def replay_api_command(base_url: str, delivery_id: object) -> str:
 @also_in_portal
 def confirm(delivery_id: str, name: str) -> Response:
     """Ask for confirmation before replaying or discarding a delivery."""
-    return _render_confirmation(locate_delivery(delivery_id), name)
+    return _render_confirmation(parse_delivery_and_switch_node(delivery_id), name)
 
 
 @blueprint.post("/deliveries/<delivery_id>/<any(replay, discard):name>")
@@ -549,8 +558,10 @@ def confirm(delivery_id: str, name: str) -> Response:
 @also_in_portal
 def act(delivery_id: str, name: str) -> BaseResponse:
     """Replay or discard a delivery."""
-    id_ = locate_delivery(delivery_id)
-    if is_portal_request() and (name != "replay" or get_delivery(connection(), id_).discarded_at):
+    id_ = parse_delivery_and_switch_node(delivery_id)
+    if is_portal_request() and (
+        name != "replay" or get_delivery(request_connection(), id_).discarded_at
+    ):
         return _render_confirmation(id_, name, status=409)
     operation = ops.deliveries.replay if name == "replay" else ops.deliveries.discard
     try:
@@ -560,7 +571,9 @@ def act(delivery_id: str, name: str) -> BaseResponse:
     except ConflictError:
         if not is_portal_request():
             raise
-        if explanation.why_not_sendable(read_detailed_delivery(connection(), id_, limit=1).about):
+        if explanation.why_not_sendable(
+            read_detailed_delivery(request_connection(), id_, limit=1).about
+        ):
             return _render_confirmation(id_, name, status=409)
         # The delivery is already being sent, as after a double click, so just show its page.
     return redirect_after_post(url_for("deliveries.show", delivery_id=id_))
@@ -570,7 +583,7 @@ def act(delivery_id: str, name: str) -> BaseResponse:
 @requires_role("operator")
 def reveal(delivery_id: str) -> Response:
     """Show or download the payload and any transformed body, after recording the access."""
-    id_ = locate_delivery(delivery_id)
+    id_ = parse_delivery_and_switch_node(delivery_id)
     try:
         if request.form.get("as") in {"file", "body"}:
             return _download_payload_or_body(id_, is_body=request.form["as"] == "body")
@@ -579,13 +592,13 @@ def reveal(delivery_id: str) -> Response:
             ops.payloads.reveal_transformed_body(ctx, id_) if _has_transformed_body(id_) else None
         )
     except ConflictError as error:
-        context = read_page_context(id_, ViewOptions(tab="payload"))
+        context = read_page_context(id_, DeliveryPageParams(tab="payload"))
         return render_page_or_fragment(
             "deliveries/payload.html", status=409, fault=str(error), **context
         )
-    context = read_page_context(id_, ViewOptions(tab="payload"))
+    context = read_page_context(id_, DeliveryPageParams(tab="payload"))
     content_type = revealed.event.content_type
-    sent_body = prepare_body_for_display(revealed.payload, BodyEncoding(content_type))
+    sent_body = prepare_body_for_display(revealed.payload, BodyDecodingHints(content_type))
     context["content"] = sent_body
     file_name = _download_file_name(f"event-{revealed.event.id}", content_type)
     if body is not None:
@@ -609,7 +622,7 @@ def _manual_send_script(
     subscription = details.about.subscription
     return manual_send_commands(
         url=subscription.endpoint_masked,
-        signature=subscription.signature,
+        signature=subscription.signature_format,
         message_id=str(details.delivery.event_id),
         method=subscription.http_method,
         headers=headers_for_manual_resend(details.delivery, subscription, content_type, tenant),
@@ -658,7 +671,7 @@ def _render_confirmation(
 ) -> Response:
     if not _is_action_offered(name):
         abort(404)
-    details = read_detailed_delivery(connection(), delivery_id, limit=1)
+    details = read_detailed_delivery(request_connection(), delivery_id, limit=1)
     action = next(
         (candidate for candidate in _available_actions(details) if candidate.name == name), None
     )

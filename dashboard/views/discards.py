@@ -86,4 +86,4 @@ def _render_discard(
 
 
 def _template_context(discard: Discard) -> Mapping[str, object]:
-    return {"discard": discard, "scope_in_words": bulk_pages.describe_scope(discard)}
+    return {"discard": discard, "scope_in_words": bulk_pages.describe_covered_deliveries(discard)}

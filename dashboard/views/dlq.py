@@ -15,13 +15,13 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.database import request_connection
 from fencepost.dashboard.db.models import Event, Subscription, db
 from fencepost.dashboard.ui import filters
 from fencepost.dashboard.ui.dead_groups import (
     ReplayableCountsByHealth,
     arrange_groups_by_cause,
-    read_displayed_hashes,
+    read_displayed_group_hashes,
 )
 from fencepost.dashboard.ui.filters import (
     active_filter_chips,
@@ -32,7 +32,7 @@ from fencepost.dashboard.ui.filters import (
 from fencepost.dashboard.ui.htmx import (
     coalesce_identical_requests,
     render_block_or_304,
-    render_list,
+    render_list_and_push_url,
 )
 from fencepost.dashboard.ui.lists import (
     count_new_rows,
@@ -49,15 +49,18 @@ from fencepost.stats.figures import TimeWindow
 from fencepost.store.each_node import latest_time
 from fencepost.store.lists import read_database_time
 from fencepost.store.statistics.backlog import read_last_dlq_entry_time
-from fencepost.store.statistics.figures import COUNTERS_ONLY, read_figures
+from fencepost.store.statistics.figures import (
+    NO_DURATIONS_OR_DLQ_REASONS,
+    read_counters_and_histograms,
+)
 
 blueprint = Blueprint("dlq", __name__)
 
 _FLAT_LIST_PARAMS: Final = {"group": "none"}
 _PAGING_PARAMS: Final = frozenset({"after", "before", "limit"})
 _MAX_RUNNING_DISCARDS_SHOWN: Final = 20
-HOUR: Final = timedelta(hours=1)
-WEEK: Final = timedelta(days=7)
+RECENT_DEAD_LETTER_WINDOW: Final = timedelta(hours=1)
+REPLAY_COUNT_WINDOW: Final = timedelta(days=7)
 
 
 @blueprint.get("/dlq")
@@ -75,17 +78,17 @@ def index() -> Response:
 
 def _render_flat_list() -> Response:
     listing = read_delivery_list_page(
-        connection(), "dlq.index", is_dlq=True, preserved_params=_FLAT_LIST_PARAMS
+        request_connection(), "dlq.index", is_dlq=True, preserved_params=_FLAT_LIST_PARAMS
     )
-    return render_list(
+    return render_list_and_push_url(
         "dlq/list.html",
         url=listing.url,
         listing=listing,
         obstacles=reasons_not_replayable(listing.rows),
-        drawn=DeliveryListRows.on_fitting_time_scale(
+        drawn=DeliveryListRows.with_auto_fit_time_axis(
             listing.rows, ops.deliveries.nodes_for_list_filter(ctx, listing.scope)
         ),
-        past=None if listing.rows else read_recent_history(),
+        past=None if listing.rows else read_recent_dlq_activity(),
         params=listing.params,
         kept=_FLAT_LIST_PARAMS,
         **_common_template_context(listing.params),
@@ -94,12 +97,12 @@ def _render_flat_list() -> Response:
 
 
 def _render_grouped_view() -> Response:
-    conn = connection()
+    conn = request_connection()
     list_filter = _read_list_filter()
     params = list_filter.to_params()
     query: dict[str, Any] = dict(params)
     context = _grouped_view_context(list_filter)
-    return render_list(
+    return render_list_and_push_url(
         "dlq/groups.html",
         url=url_for("dlq.index", **query),
         **context,
@@ -132,7 +135,7 @@ def _grouped_view_context(
         "chips": active_filter_chips(
             "dlq.index", params, subscription_names(set(list_filter.sub)), {}
         ),
-        "past": None if grouped.rows else read_recent_history(),
+        "past": None if grouped.rows else read_recent_dlq_activity(),
         "params": params,
         "kept": {},
     }
@@ -170,7 +173,7 @@ def totals() -> Response:
 @coalesce_identical_requests
 def groups() -> Response:
     """Refresh the groups without reordering the visible ones."""
-    before = read_displayed_hashes()
+    before = read_displayed_group_hashes()
     context = _grouped_view_context(_read_list_filter(), before)
     return render_block_or_304(
         "dlq/groups.html",
@@ -215,44 +218,49 @@ class DlqTotals:
 def read_dlq_totals() -> DlqTotals:
     """Count all dead letters, regardless of the filter."""
     size, as_of = ops.dead_letters.count_dead_letters(ctx)
-    recent = narrow_to_dead_letters(DeliveryFilter(since=HOUR))
-    last_hour_count = ops.dead_letters.count_matching(ctx, recent) if size else 0
+    recent = narrow_to_dead_letters(DeliveryFilter(since=RECENT_DEAD_LETTER_WINDOW))
+    last_hour_count = ops.dead_letters.count_matching_deliveries(ctx, recent) if size else 0
     return DlqTotals(size, as_of, last_hour_count)
 
 
 @dataclass(frozen=True, slots=True)
-class RecentHistory:
+class RecentDlqActivity:
     """Recent history, shown when the DLQ is empty."""
 
     last_at: datetime | None  # when a delivery last entered the DLQ, if known
     replayed: int  # deliveries replayed in the last seven days
 
 
-def read_recent_history() -> RecentHistory:
+def read_recent_dlq_activity() -> RecentDlqActivity:
     """Load the DLQ's recent history from the statistics."""
-    histories = fleet.run_on_each_node(_read_history_on_node)
-    return RecentHistory(
+    histories = fleet.run_on_each_node(_read_dlq_activity_on_node)
+    return RecentDlqActivity(
         latest_time(each.last_at for each in histories), sum(each.replayed for each in histories)
     )
 
 
-def _read_history_on_node() -> RecentHistory:
-    conn = connection()
+def _read_dlq_activity_on_node() -> RecentDlqActivity:
+    conn = request_connection()
     now = read_database_time(conn)
-    week = read_figures(conn, TimeWindow(now - WEEK, now), of=COUNTERS_ONLY, tenant=g.actor.tenant)
-    return RecentHistory(read_last_dlq_entry_time(conn, tenant=g.actor.tenant), week.replayed)
+    week = read_counters_and_histograms(
+        conn,
+        TimeWindow(now - REPLAY_COUNT_WINDOW, now),
+        of=NO_DURATIONS_OR_DLQ_REASONS,
+        tenant=g.actor.tenant,
+    )
+    return RecentDlqActivity(read_last_dlq_entry_time(conn, tenant=g.actor.tenant), week.replayed)
 
 
 def reasons_not_replayable(rows: Collection[Delivery]) -> Mapping[UUID, str]:
     """Return the reason for each delivery that cannot be replayed."""
-    removed = _ids_with_timestamp_set(
+    removed = _ids_where_column_not_null(
         Subscription, {row.subscription_id for row in rows}, Subscription.removed_at
     )
     events = {row.event_id for row in rows}
     erased = {
         id_
         for ids in fleet.run_on_each_node(
-            lambda: _ids_with_timestamp_set(Event, events, Event.erased_at)
+            lambda: _ids_where_column_not_null(Event, events, Event.erased_at)
         )
         for id_ in ids
     }
@@ -263,7 +271,7 @@ def reasons_not_replayable(rows: Collection[Delivery]) -> Mapping[UUID, str]:
     return erasure_reasons | removal_reasons
 
 
-def _ids_with_timestamp_set(model: Any, ids: Collection[UUID], column: Any) -> set[UUID]:  # noqa: ANN401 - a column
+def _ids_where_column_not_null(model: Any, ids: Collection[UUID], column: Any) -> set[UUID]:  # noqa: ANN401 - a column
     if not ids:
         return set()
     query = select(model.id).where(model.id.in_(ids), column.is_not(None))

@@ -23,8 +23,8 @@ from fencepost.catalogue.entries import EventType
 from fencepost.catalogue.examples import resolve_ref
 from fencepost.dashboard.access import customers
 from fencepost.dashboard.auth import also_in_portal, requires_role
-from fencepost.dashboard.db.database import connection
-from fencepost.dashboard.runtime import PORTAL_PATH, is_portal_request, portal_root, runtime
+from fencepost.dashboard.db.database import request_connection
+from fencepost.dashboard.runtime import PORTAL_PATH, is_portal_request, portal_root_path, runtime
 from fencepost.dashboard.ui.htmx import render_page_or_fragment
 from fencepost.dashboard.ui.picker import (
     build_picker_state,
@@ -45,9 +45,9 @@ T = TypeVar("T")
 _SNIPPET_LANGUAGES: Final = ("Python", "Node", "Go", "PHP", "Ruby", "Java")
 _ROUTE_PARAM_PATTERN: Final = re.compile(r"<(?:\w+:)?(?:\w+_)?(\w+)>")
 # With more event types than this, the docs link to a page per type instead of showing each inline.
-_MAX_TYPES_SHOWN_INLINE: Final = 25
+_MAX_INLINE_EVENT_TYPES: Final = 25
 _MAX_SUBSCHEMAS_VISITED: Final = 400  # limits the work of listing one payload's fields
-_NOTICE_EVENT_DESCRIPTIONS: Final = {
+_ENDPOINT_NOTICE_DESCRIPTIONS: Final = {
     "failing": "Another of your endpoints has kept failing for ten minutes.",
     "paused": "Another of your endpoints was paused. Its events wait until you resume it.",
 }
@@ -60,17 +60,23 @@ def index() -> Response:
     """Show the documentation, or one ``type``. With ``public_docs`` it needs no login."""
     if "actor" not in g and not is_portal_request():
         return redirect(request.script_root + PORTAL_PATH + request.full_path.removesuffix("?"))
-    notices = {each.name: each for each in map(_notice_event_type, _NOTICE_EVENT_DESCRIPTIONS)}
+    notices = {
+        each.name: each for each in map(_catalogue_entry_for_notice, _ENDPOINT_NOTICE_DESCRIPTIONS)
+    }
     context: dict[str, Any] = {"fields": list_payload_fields, "pretty": _pretty_json}
     if name := request.args.get("type"):
-        event_type = notices.get(name) or get_event_type(connection(), name)
-        if event_type.is_private and "actor" not in g:
+        event_type = notices.get(name) or get_event_type(request_connection(), name)
+        if event_type.is_hidden_from_some_tenants and "actor" not in g:
             raise NotFoundError(f"There is no event type {name}.")
         return render_page_or_fragment("docs/type.html", event_type=event_type, **context)
     groups = event_type_groups()
-    signatures, presets, header_templates = _delivery_settings_in_use()
+    signatures, presets, header_templates = _delivery_settings_to_document()
     names = [each.name for group in groups for each in group.types]
-    inline = get_event_types(connection(), names) if len(names) <= _MAX_TYPES_SHOWN_INLINE else ()
+    inline = (
+        get_event_types(request_connection(), names)
+        if len(names) <= _MAX_INLINE_EVENT_TYPES
+        else ()
+    )
     return render_page_or_fragment(
         "docs/index.html",
         groups=groups,
@@ -90,7 +96,7 @@ def index() -> Response:
     )
 
 
-def _delivery_settings_in_use() -> tuple[
+def _delivery_settings_to_document() -> tuple[
     list[signing.SignatureFormat], set[str | None], Sequence[str]
 ]:
     """Return the signature formats, retry presets and header templates to document for the user.
@@ -106,14 +112,16 @@ def _delivery_settings_in_use() -> tuple[
     )
     scheme_fields = [{"signature_scheme": scheme} for scheme in schemes]
     signatures = [
-        signing.signature_from_fields(conventions.fill_signature_defaults(each))
+        signing.signature_format_from_fields(conventions.fill_signature_defaults(each))
         for each in scheme_fields
     ]
     presets: set[str | None] = {conventions.retry_preset}
     if "actor" in g and g.actor.tenant:
-        subscriptions = list_subscriptions(connection(), tenant=g.actor.tenant, limit=200).rows
+        subscriptions = list_subscriptions(
+            request_connection(), tenant=g.actor.tenant, limit=200
+        ).rows
         signatures[:0] = (
-            each for each, _ in Counter(one.signature for one in subscriptions).most_common()
+            each for each, _ in Counter(one.signature_format for one in subscriptions).most_common()
         )
         presets.update(one.retry_preset for one in subscriptions)
         if subscriptions:
@@ -137,7 +145,7 @@ def _route_param_in_braces(placeholder: re.Match[str]) -> str:
     return f"{{{placeholder[1]}}}"
 
 
-def _notice_event_type(kind: str) -> EventType:
+def _catalogue_entry_for_notice(kind: str) -> EventType:
     example = Notice(
         id=UUID("019b7d2e-5c40-7a11-8f3b-6d0c9e4a7b52"),
         kind=kind,
@@ -149,7 +157,7 @@ def _notice_event_type(kind: str) -> EventType:
         url="https://example.com/webhooks",
     )
     payload = example.payload_for_customer(runtime().settings.conventions)
-    return EventType(str(payload["type"]), _NOTICE_EVENT_DESCRIPTIONS[kind], example=payload)
+    return EventType(str(payload["type"]), _ENDPOINT_NOTICE_DESCRIPTIONS[kind], example=payload)
 
 
 def _pretty_json(document: object) -> str:
@@ -192,7 +200,7 @@ def _verification_snippets(signature: signing.SignatureFormat) -> Mapping[str, s
 
 
 def _api_base_url() -> str:
-    root = request.host_url.rstrip("/") + portal_root().removesuffix(PORTAL_PATH)
+    root = request.host_url.rstrip("/") + portal_root_path().removesuffix(PORTAL_PATH)
     return (runtime().settings.public_url or root).rstrip("/")
 
 

@@ -20,11 +20,11 @@ from fencepost.catalogue.entries import (
 from fencepost.catalogue.importing.parsing import parse_json_or_yaml
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.database import request_connection
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.ui.errors import error_page, http_status_for_error
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
-from fencepost.dashboard.ui.stale_forms import refuse_stale_form, saved_value_hashes
+from fencepost.dashboard.ui.stale_forms import original_value_hashes, refuse_stale_form
 from fencepost.errors import ConflictError, InvalidInputError
 from fencepost.store.configuration import event_types
 
@@ -75,12 +75,12 @@ def index() -> Response:
 def show(event_type: str) -> Response:
     """Show one event type, with the latest events that did not match its schema."""
     entry = event_types.get_catalogue_entry(
-        connection(), event_type, ops.statistics.make_node_query_runner(ctx)
+        request_connection(), event_type, ops.statistics.make_node_query_runner(ctx)
     )
     return render_page_or_fragment(
         "event_types/show.html",
         entry=entry,
-        texts=_form_values(entry),
+        texts=_event_type_to_form_values(entry),
         problem=example_mismatch_warning(entry.example, entry.schema),
         maximum=MAX_SCHEMA_MISMATCHES_COUNTED,
     )
@@ -91,7 +91,8 @@ def show(event_type: str) -> Response:
 def new() -> Response:
     """Show the form that adds an event type to the catalogue."""
     return render_page_or_fragment(
-        "event_types/form.html", form=_form_values(EventType(request.args.get("name", "")))
+        "event_types/form.html",
+        form=_event_type_to_form_values(EventType(request.args.get("name", ""))),
     )
 
 
@@ -99,9 +100,9 @@ def new() -> Response:
 @requires_role("admin")
 def edit(event_type: str) -> Response:
     """Show the form that edits an event type."""
-    form = _form_values(event_types.get_event_type(connection(), event_type))
+    form = _event_type_to_form_values(event_types.get_event_type(request_connection(), event_type))
     return render_page_or_fragment(
-        "event_types/form.html", form=form, existing=event_type, was=saved_value_hashes(form)
+        "event_types/form.html", form=form, existing=event_type, was=original_value_hashes(form)
     )
 
 
@@ -112,7 +113,9 @@ def add() -> BaseResponse:
     name = request.form.get("name", "").strip()
     try:
         with ctx.audited_action("event_type.add", name) as (conn, actor):
-            event_types.add_event_type(conn, {"name": name, **_read_form()}, actor=actor)
+            event_types.add_event_type(
+                conn, {"name": name, **_parse_submitted_fields()}, actor=actor
+            )
     except (InvalidInputError, ConflictError) as error:
         return _render_form_with_error(error, None)
     return redirect_after_post(url_for(".show", event_type=name))
@@ -124,8 +127,10 @@ def change(event_type: str) -> BaseResponse:
     """Save the changes to an event type."""
     try:
         with ctx.audited_action("event_type.update", event_type) as (conn, actor):
-            refuse_stale_form(_form_values(event_types.get_event_type(conn, event_type)))
-            event_types.update_event_type(conn, event_type, _read_form(), actor=actor)
+            refuse_stale_form(
+                _event_type_to_form_values(event_types.get_event_type(conn, event_type))
+            )
+            event_types.update_event_type(conn, event_type, _parse_submitted_fields(), actor=actor)
     except InvalidInputError as error:
         return _render_form_with_error(error, event_type)
     return redirect_after_post(url_for(".show", event_type=event_type))
@@ -135,7 +140,7 @@ def change(event_type: str) -> BaseResponse:
 @requires_role("admin")
 def confirm(event_type: str) -> Response:
     """Ask for confirmation before removing an event type."""
-    entry = event_types.get_event_type(connection(), event_type)
+    entry = event_types.get_event_type(request_connection(), event_type)
     event_types.check_removable(entry)
     return render_page_or_fragment("event_types/confirm.html", name=entry.name)
 
@@ -164,7 +169,7 @@ def import_file() -> Response:
     data = file.read(importing.MAX_IMPORT_FILE_BYTES + 1) if file else b""
     db.session.close()  # do not hold a database connection while the file is parsed
     try:
-        contents = importing.read_event_types(
+        contents = importing.parse_event_types_file(
             data,
             validation=request.form.get("validation") or None,
             name_from=request.form.get("name_from", "").strip(),
@@ -180,7 +185,7 @@ def import_file() -> Response:
     return render_page_or_fragment("event_types/import.html", result=result)
 
 
-def _form_values(event_type: EventType) -> Mapping[str, str]:
+def _event_type_to_form_values(event_type: EventType) -> Mapping[str, str]:
     """Return an event type's fields as the text of its form's inputs."""
     text_fields = ("name", "description", "group", "label", "validation", "feature")
     texts = {field: getattr(event_type, field) or "" for field in text_fields}
@@ -191,7 +196,7 @@ def _form_values(event_type: EventType) -> Mapping[str, str]:
     return texts
 
 
-def _read_form() -> dict[str, object]:
+def _parse_submitted_fields() -> dict[str, object]:
     form = request.form
     fields: dict[str, object] = {
         "description": form.get("description", ""),

@@ -15,7 +15,7 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, portal_only, requires_role
 from fencepost.dashboard.charts import strips
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.database import request_connection
 from fencepost.dashboard.runtime import is_portal_request, runtime
 from fencepost.dashboard.ui.event_list import explain_no_delivery, load_list_template_context
 from fencepost.dashboard.ui.event_log import (
@@ -24,21 +24,21 @@ from fencepost.dashboard.ui.event_log import (
     load_log_template_context,
     log_lines_for_events,
 )
-from fencepost.dashboard.ui.exchange import BodyEncoding, prepare_body_for_display
+from fencepost.dashboard.ui.exchange import BodyDecodingHints, prepare_body_for_display
 from fencepost.dashboard.ui.first_steps import offers_practice_receiver
 from fencepost.dashboard.ui.htmx import (
     redirect_after_post,
     render_block_or_304,
-    render_list,
+    render_list_and_push_url,
     render_page_or_fragment,
 )
 from fencepost.dashboard.ui.names import (
-    locate_event,
     node_name_to_show,
-    read_query_choice,
+    parse_event_and_switch_node,
+    read_enum_query_param,
     subscription_names,
 )
-from fencepost.dashboard.ui.revealing import customer_payload_context
+from fencepost.dashboard.ui.revealing import payload_template_context
 from fencepost.errors import (
     ConflictError,
     InvalidInputError,
@@ -47,7 +47,7 @@ from fencepost.errors import (
 )
 from fencepost.events import trace_id
 from fencepost.local import practice
-from fencepost.models import source_name_from_node
+from fencepost.models import source_name_from_event_host
 from fencepost.store.history import deliveries, events
 from fencepost.store.history.event_log import explain_unsent, load_event_details
 from fencepost.store.history.timelines import read_timelines
@@ -68,7 +68,7 @@ def index() -> Response:
     """List events, including those without deliveries. The portal shows a line per delivery."""
     if is_portal_request():
         return render_page_or_fragment("events/log.html", **load_log_template_context())
-    return render_list("events/list.html", **load_list_template_context())
+    return render_list_and_push_url("events/list.html", **load_list_template_context())
 
 
 @blueprint.get("/events/new")
@@ -87,7 +87,7 @@ def publish() -> BaseResponse:
     # Browsers submit line breaks as CRLF.
     values["payload"] = request.form.get("payload", "").replace("\r\n", "\n")
     try:
-        id_ = ops.publishing.publish_manually(
+        id_ = ops.publishing.publish_user_entered_event(
             ctx, values["event_type"], values["payload"].encode(), values["tenant"] or None
         )
     except InvalidInputError as error:
@@ -125,11 +125,11 @@ def log_region() -> Response:
 @also_in_portal
 def show(event_id: str) -> Response:
     """Show an event. Only the portal shows its payload right away."""
-    id_ = locate_event(event_id)
+    id_ = parse_event_and_switch_node(event_id)
     if not is_portal_request():
         return _render_event_page(id_)
-    event = events.get_event(connection(), id_)
-    (details,) = load_event_details(connection(), ctx.keyring, [event])
+    event = events.get_event(request_connection(), id_)
+    (details,) = load_event_details(request_connection(), ctx.keyring, [event])
     lines = log_lines_for_events([details])
     names = subscription_names({line.subscription_id for line in lines if line.subscription_id})
     return render_page_or_fragment(
@@ -144,13 +144,13 @@ def payload_part(event_id: str) -> Response:
     """Show an event's payload inside another page. ``line`` keeps the element ids unique."""
     line = zlib.crc32(request.args.get("line", "").encode())
     return render_page_or_fragment(
-        "events/_payload.html", line=line, **_payload_context(locate_event(event_id))
+        "events/_payload.html", line=line, **_payload_context(parse_event_and_switch_node(event_id))
     )
 
 
 def _payload_context(event_id: UUID) -> dict[str, Any]:
-    event = events.get_event(connection(), event_id)
-    return customer_payload_context(
+    event = events.get_event(request_connection(), event_id)
+    return payload_template_context(
         event, partial(ops.payloads.reveal_event_payload, ctx, event_id)
     )
 
@@ -159,8 +159,8 @@ def _payload_context(event_id: UUID) -> dict[str, Any]:
 @requires_role("operator")
 def reveal(event_id: str) -> Response:
     """Show or download the payload, after recording the access."""
-    id_ = locate_event(event_id)
-    event = events.get_event(connection(), id_)
+    id_ = parse_event_and_switch_node(event_id)
+    event = events.get_event(request_connection(), id_)
     try:
         payload = ops.payloads.reveal_event_payload(ctx, event.id)
     except ConflictError as error:
@@ -169,19 +169,24 @@ def reveal(event_id: str) -> Response:
         headers = {"Content-Disposition": f'attachment; filename="event-{event.id}"'}
         return Response(payload, headers=headers, content_type="application/octet-stream")
     return _render_event_page(
-        id_, content=prepare_body_for_display(payload, BodyEncoding(event.content_type))
+        id_, content=prepare_body_for_display(payload, BodyDecodingHints(event.content_type))
     )
 
 
 def _render_event_page(event_id: UUID, **extra_context: Any) -> Response:  # noqa: ANN401
     context = _read_event_context(event_id) | extra_context
     try:
-        refs = events.read_refs(connection(), runtime().keyring, context["event"].id)
+        refs = events.read_decrypted_refs(
+            request_connection(), runtime().keyring, context["event"].id
+        )
     except (KeyUnavailableError, UndecryptableError):
         refs = None
-    finding = events.read_schema_finding(connection(), context["event"].id)
-    if source := source_name_from_node(context["event"].node):
-        context |= {"source": source, "relayed_at": events.read_relayed_at(connection(), event_id)}
+    finding = events.read_payload_check_failure(request_connection(), context["event"].id)
+    if source := source_name_from_event_host(context["event"].node):
+        context |= {
+            "source": source,
+            "relayed_at": events.read_relayed_at(request_connection(), event_id),
+        }
     return render_page_or_fragment(
         "events/show.html", refs=refs, finding=finding, node=node_name_to_show(), **context
     )
@@ -191,7 +196,7 @@ def _render_event_page(event_id: UUID, **extra_context: Any) -> Response:  # noq
 @requires_role("viewer")
 def show_deliveries(event_id: str) -> Response:
     """Refresh the event's deliveries."""
-    context = _read_event_context(locate_event(event_id))
+    context = _read_event_context(parse_event_and_switch_node(event_id))
     time_bucket = (
         g.now.timestamp() // _TIMELINE_REDRAW_SECONDS if context["strips"].is_open else None
     )
@@ -201,8 +206,8 @@ def show_deliveries(event_id: str) -> Response:
 
 
 def _read_event_context(event_id: UUID) -> dict[str, Any]:
-    conn = connection()
-    scale = read_query_choice("scale", ("linear", "compressed"))
+    conn = request_connection()
+    scale = read_enum_query_param("scale", ("linear", "compressed"))
     event = events.get_event(conn, event_id)
     rows = deliveries.list_event_deliveries(
         conn, event.id, limit=MAX_DELIVERIES_SHOWN + 1, failures_first=True

@@ -17,7 +17,7 @@ from fencepost.dashboard.ui.htmx import (
     coalesce_identical_requests,
     redirect_after_post,
     render_block_or_304,
-    render_list,
+    render_list_and_push_url,
     render_page_or_fragment,
 )
 from fencepost.dashboard.ui.layout import rows_per_page
@@ -46,7 +46,7 @@ def index() -> Response:
         after=cursors.decode(after, scope=fingerprint, field="after"),
     )
     next_cursor = cursors.encode(page.next, scope=fingerprint)
-    return render_list(
+    return render_list_and_push_url(
         "incidents/list.html",
         url=url_for(".index", **filter_params, after=after),
         chosen=filter_params,

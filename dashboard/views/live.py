@@ -17,7 +17,7 @@ from flask import Blueprint, Response, current_app, g, request
 from fencepost.dashboard.auth import also_in_portal, requires_role, session_or_token_hash
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.models import Delivery, Replay, db
-from fencepost.dashboard.live import OpenStream, StreamHub
+from fencepost.dashboard.live import SseSubscriber, StreamHub
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.security import client_socket
 from fencepost.errors import InvalidInputError
@@ -28,7 +28,9 @@ _UUID_PATTERN: Final = "[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]
 _TOPIC_PATTERN: Final = re.compile(f"overview|dlq|(delivery|replay):{_UUID_PATTERN}")
 _LAST_EVENT_ID_PATTERN: Final = re.compile("[0-9]{1,18}")
 _MAX_TOPICS_PER_STREAM: Final = 16
-_HEARTBEAT_SECONDS: Final = 3.0  # heartbeats need no query; live.js gives up after missing three
+_HEARTBEAT_INTERVAL_SECONDS: Final = (
+    3.0  # heartbeats need no query; live.js gives up after missing three
+)
 _STREAM_LIFETIME_SECONDS: Final = 13 * 60
 _LIFETIME_JITTER_SECONDS: Final = 4 * 60
 _DISCONNECT_CHECK_SECONDS: Final = 1.0
@@ -57,7 +59,7 @@ def stream() -> Response:
     if viewer is None:
         if client is not None:
             # Close the connection, so that the browser's retry can reach a less busy process.
-            _disable_keep_alive(client)
+            _disable_http_keep_alive(client)
         status = 429 if g.actor.tenant else 503
         return Response("All streams are taken.\n", status, {"Retry-After": "15"}, "text/plain")
     build: str = current_app.extensions["fencepost_assets"].build
@@ -86,7 +88,7 @@ def _read_last_event_id() -> int | None:
 
 
 def _stream_sse_events(
-    hub: StreamHub, viewer: OpenStream, build: str, client: socket.socket | None
+    hub: StreamHub, viewer: SseSubscriber, build: str, client: socket.socket | None
 ) -> Iterator[str]:
     """Yield signals and heartbeats for about 15 minutes.
 
@@ -116,12 +118,12 @@ def _stream_sse_events(
             now = hub.estimate_database_time()
             beat = {"now": now.isoformat() if now else None, "build": build}
             yield _format_sse_event("hb", beat, event_id)
-            next_heartbeat_at = time.monotonic() + _HEARTBEAT_SECONDS
-        if client is not None and _is_disconnected(client):
+            next_heartbeat_at = time.monotonic() + _HEARTBEAT_INTERVAL_SECONDS
+        if client is not None and _has_client_disconnected(client):
             return
     yield _format_sse_event("bye", {}, None)
     if client is not None:
-        _disable_keep_alive(client)
+        _disable_http_keep_alive(client)
 
 
 def _format_sse_event(name: str, data: Mapping[str, Any], event_id: int | None) -> str:
@@ -136,13 +138,13 @@ def _set_tcp_ack_timeout(client: socket.socket) -> None:
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _TCP_ACK_TIMEOUT_MS)
 
 
-def _disable_keep_alive(client: socket.socket) -> None:
+def _disable_http_keep_alive(client: socket.socket) -> None:
     """Close the connection after this response, so it does not stay tied to this process."""
     with suppress(OSError):  # the socket may be closed already
         client.shutdown(socket.SHUT_RD)
 
 
-def _is_disconnected(client: socket.socket) -> bool:
+def _has_client_disconnected(client: socket.socket) -> bool:
     """Return whether the client has closed the connection, without blocking."""
     try:
         return not client.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)

@@ -11,7 +11,7 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.database import request_connection
 from fencepost.dashboard.db.pools import current_node
 from fencepost.dashboard.ui.htmx import (
     coalesce_identical_requests,
@@ -59,5 +59,5 @@ def _read_page_context() -> Mapping[str, Any]:
     return {
         "rows": rows,
         "advice": ops.nodes.ADVICE_BY_PROBLEM,
-        "moves": list_unfinished_moves(connection()) if has_owner else (),
+        "moves": list_unfinished_moves(request_connection()) if has_owner else (),
     }

@@ -17,21 +17,21 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, public, requires_role
 from fencepost.dashboard.charts.comparison import ComparisonPeriod
-from fencepost.dashboard.charts.panels import CHART_TEMPLATE_CONTEXT, Charts
-from fencepost.dashboard.charts.retries import RetryBreakdown, read_retry_breakdown
+from fencepost.dashboard.charts.panels import CHART_TEMPLATE_CONTEXT, PeriodCharts
+from fencepost.dashboard.charts.retries import RetryRatesBySubscription, read_retry_breakdown
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.database import request_connection
 from fencepost.dashboard.db.models import Delivery, Subscription, Tenant, count_rows, db
 from fencepost.dashboard.ui import names
 from fencepost.dashboard.ui.errors import home_path
 from fencepost.dashboard.ui.htmx import (
     coalesce_identical_requests,
     render_block_or_304,
-    render_list,
+    render_list_and_push_url,
     render_page_or_fragment,
 )
-from fencepost.dashboard.ui.layout import Navigation
+from fencepost.dashboard.ui.layout import NavigationBarData
 from fencepost.dashboard.ui.names import subscription_names
 from fencepost.dashboard.ui.periods import Period, read_period
 from fencepost.dashboard.views.subscriptions import SubscriptionTable, read_subscription_table
@@ -41,13 +41,18 @@ from fencepost.deliveries.states import UNFINISHED
 from fencepost.health.alerts import Alert, AlertKind
 from fencepost.health.diagnosis import Diagnosis, UnhealthySubscriptions
 from fencepost.health.incidents import Health, Incident
-from fencepost.models import DeliveriesMissingKey, Worker
-from fencepost.stats.figures import DURATION_KINDS_IN_SEGMENT, END_TO_END_KIND, Figures, TimeWindow
+from fencepost.models import MissingKeyBacklog, Worker
+from fencepost.stats.figures import (
+    DURATION_KINDS_IN_SEGMENT,
+    END_TO_END_DURATION_NAME,
+    DeliveryMetrics,
+    TimeWindow,
+)
 from fencepost.store.health.alerts import read_open_alerts
 from fencepost.store.health.diagnoses import survey_subscription_health
 from fencepost.store.health.incidents import IncidentFilter
-from fencepost.store.sending.refused_rows import RefusedRowGroup, read_refused_groups
-from fencepost.store.sending.settlements import read_missing_keys
+from fencepost.store.sending.refused_rows import RefusedRowGroup, read_refused_row_groups
+from fencepost.store.sending.settlements import read_missing_encryption_keys
 from fencepost.store.statistics.backlog import (
     Backlog,
     FencedWriteCount,
@@ -55,19 +60,25 @@ from fencepost.store.statistics.backlog import (
     read_backlog,
     tenants_of_subscriptions,
 )
-from fencepost.store.statistics.figures import COUNTERS_ONLY, read_figures, read_rollup_checksum
+from fencepost.store.statistics.figures import (
+    NO_DURATIONS_OR_DLQ_REASONS,
+    read_counters_and_histograms,
+    read_rollup_checksum,
+)
 from fencepost.store.statistics.trends import list_overdue_deliveries, read_oldest_outbox_event
 
 blueprint = Blueprint("overview", __name__)
 
 _MAX_SUBSCRIPTION_ROWS: Final = 10
 _MAX_OVERDUE_DELIVERY_ROWS: Final = 50
-_MINUTE: Final = timedelta(minutes=1)  # charts advance at this interval
+_ONE_MINUTE: Final = timedelta(minutes=1)  # charts advance at this interval
 # Tables refresh at this interval, because deliveries become due without any write.
 _TABLE_REFRESH_INTERVAL: Final = timedelta(seconds=10)
-_RECENT_SUCCESS_WINDOW: Final = timedelta(minutes=5)  # a success this recent shows "Delivering"
-_LONG_QUEUE_WAIT: Final = timedelta(minutes=1)
-_MAX_NAMED_SUBSCRIPTIONS: Final = 3  # the overview names at most this many unhealthy subscriptions
+_DELIVERING_STATUS_WINDOW: Final = timedelta(minutes=5)  # a success this recent shows "Delivering"
+_QUEUE_WAIT_WARNING_THRESHOLD: Final = timedelta(minutes=1)
+_MAX_UNHEALTHY_NAMES_SHOWN: Final = (
+    3  # the overview names at most this many unhealthy subscriptions
+)
 _MAX_LISTED_TENANTS: Final = 10
 _HIDE_SILENT_WORKER_AFTER: Final = timedelta(hours=1)  # workers silent for longer are hidden
 
@@ -85,9 +96,9 @@ def home() -> BaseResponse:
 def index() -> Response:
     """Show the overview."""
     period = read_period()
-    charts = Charts(period)
+    charts = PeriodCharts(period)
     tiles = _metric_tiles_context(period, charts.period_totals)
-    return render_list(
+    return render_list_and_push_url(
         "overview/index.html",
         url=url_for(".index", **period.query_params()),
         **_common_template_context(period),
@@ -102,7 +113,7 @@ def index() -> Response:
 def waiting() -> Response:
     """List the deliveries that have been due the longest, except those that are held."""
     period = read_period()
-    is_live = bool(names.read_query_choice("live", ("", "1")))
+    is_live = bool(names.read_enum_query_param("live", ("", "1")))
     reads = ops.statistics.QueryBatch(ctx, period.effective_tenant)
     sub = period.sub
     tenant = period.effective_tenant
@@ -135,7 +146,7 @@ def tiles() -> Response:
     """Refresh the status line, the key metrics and the list of problems."""
     period = read_period()
     context = _metric_tiles_context(period)
-    version = (context["overview"].content_version, str(g.actor.role))
+    version = (context["overview"].tiles_etag_data, str(g.actor.role))
     return render_block_or_304(
         "overview/index.html",
         "tiles",
@@ -153,13 +164,13 @@ def charts() -> Response:
     period = read_period()
     context = _common_template_context(period)
     checksum = ops.statistics.QueryBatch(ctx, period.effective_tenant).add(
-        read_rollup_checksum, period.chart_window, period.sub, tenant=period.effective_tenant
+        read_rollup_checksum, period.step_aligned_window, period.sub, tenant=period.effective_tenant
     )()
-    charts = Charts(period)
+    charts = PeriodCharts(period)
     version = (
         period.query_params(),
         checksum,
-        _current_time_bucket(_MINUTE),
+        _intervals_since_epoch(_ONE_MINUTE),
         context["is_empty"],
         charts.incident_ids_and_states,
     )
@@ -179,7 +190,12 @@ def tables() -> Response:
     checksum = ops.statistics.run_merged_query(
         ctx, read_rollup_checksum, period.window, period.sub, tenant=period.effective_tenant
     )
-    version = (period.query_params(), checksum, rows, _current_time_bucket(_TABLE_REFRESH_INTERVAL))
+    version = (
+        period.query_params(),
+        checksum,
+        rows,
+        _intervals_since_epoch(_TABLE_REFRESH_INTERVAL),
+    )
     return render_block_or_304(
         "overview/index.html",
         "tables",
@@ -194,7 +210,7 @@ def tables() -> Response:
 @coalesce_identical_requests
 def nav_count() -> Response:
     """Refresh the DLQ count in the navigation bar."""
-    nav = Navigation()
+    nav = NavigationBarData()
     return render_block_or_304("layout.html", "nav_count", version=nav.dead_letter_count, nav=nav)
 
 
@@ -210,7 +226,7 @@ def _common_template_context(period: Period) -> dict[str, Any]:
     }
 
 
-def _metric_tiles_context(period: Period, figures: Figures | None = None) -> dict[str, Any]:
+def _metric_tiles_context(period: Period, figures: DeliveryMetrics | None = None) -> dict[str, Any]:
     query = names.select_subscription_ids(period.effective_tenant)
     return {
         "overview": read_overview(period, g.now, figures),
@@ -228,10 +244,10 @@ def _tables_context(period: Period, overview: Overview | None = None) -> dict[st
     def unhealthy_subscriptions() -> UnhealthySubscriptions:
         if overview is not None:
             return overview.survey
-        return ops.health.find_unhealthy(ctx, period.effective_tenant, period.sub)
+        return ops.health.find_unhealthy_subscriptions(ctx, period.effective_tenant, period.sub)
 
     @cache
-    def retry_breakdown() -> RetryBreakdown:
+    def retry_breakdown() -> RetryRatesBySubscription:
         figures = overview.figures if overview else None
         return read_retry_breakdown(period, unhealthy_subscriptions().ids_worst_first(), figures)
 
@@ -242,13 +258,13 @@ def _tables_context(period: Period, overview: Overview | None = None) -> dict[st
         )
 
     return {
-        "workers": read_workers(g.now) if overview is None else overview.workers,
+        "workers": read_worker_summary(g.now) if overview is None else overview.workers,
         "read_table": subscription_table,
         "read_retries": retry_breakdown,
     }
 
 
-def _current_time_bucket(length: timedelta) -> int:
+def _intervals_since_epoch(length: timedelta) -> int:
     """Return a counter that increases once per ``length``."""
     return int(cast("datetime", g.now).timestamp() // length.total_seconds())
 
@@ -265,22 +281,22 @@ class WorkerSummary:
     unserved: Sequence[str] = ()  # the nodes of a fleet that have no running worker
 
     @property
-    def running_count(self) -> int:
+    def alive_or_late_count(self) -> int:
         """The number of workers that are alive or late."""
         return sum(health in {"alive", "late"} for _, health in self.rows)
 
     @property
     def healthy_count(self) -> int:
         """The number of alive or late workers that report no trouble."""
-        return self.running_count - sum(map(len, self.troubled_by_reason.values()))
+        return self.alive_or_late_count - sum(map(len, self.unable_to_deliver_by_reason.values()))
 
     @property
-    def alive_count(self) -> int:
+    def on_time_heartbeat_count(self) -> int:
         """The number of workers whose heartbeat is on time."""
         return sum(health == "alive" for _, health in self.rows)
 
     @property
-    def troubled_by_reason(self) -> Mapping[str, Sequence[Worker]]:
+    def unable_to_deliver_by_reason(self) -> Mapping[str, Sequence[Worker]]:
         """Running workers that cannot deliver, grouped by reason."""
         by_reason: defaultdict[str, list[Worker]] = defaultdict(list)
         for worker, health in self.rows:
@@ -289,7 +305,7 @@ class WorkerSummary:
         return by_reason
 
     @property
-    def late_or_silent(self) -> Sequence[tuple[Worker, str]]:
+    def with_overdue_heartbeat(self) -> Sequence[tuple[Worker, str]]:
         """The workers that are late or silent."""
         return [row for row in self.rows if row[1] != "alive"]
 
@@ -323,13 +339,13 @@ class Overview:
     period: Period
     now: datetime
     standing: Backlog
-    figures: Figures
-    before: Figures  # the statistics of the comparison period; empty if none is chosen
-    recent: int  # deliveries that succeeded within _RECENT_SUCCESS_WINDOW
+    figures: DeliveryMetrics
+    before: DeliveryMetrics  # the statistics of the comparison period; empty if none is chosen
+    recent: int  # deliveries that succeeded within _DELIVERING_STATUS_WINDOW
     fenced: FencedWriteCount
     workers: WorkerSummary
     census: SubscriptionCounts
-    keyless: Sequence[DeliveriesMissingKey]
+    keyless: Sequence[MissingKeyBacklog]
     refused: Sequence[RefusedRowGroup]
     alerts: Sequence[AlertSummary]
     # Unsettled incidents that ``census.attention`` omits, with their subscription's name.
@@ -349,20 +365,20 @@ class Overview:
         return ComparisonPeriod(self.period)
 
     @property
-    def delivery_rate_change(self) -> float | None:
+    def throughput_change_percent(self) -> float | None:
         """The change in successful deliveries per minute, in percent."""
         if not (self.before.delivered and self._can_compare_periods):
             return None
         window = self.comparison_period.window
         since = max(window.since, self.census.since or window.since)
-        before = self.before.delivered / max(1.0, (window.until - since) / _MINUTE)
+        before = self.before.delivered / max(1.0, (window.until - since) / _ONE_MINUTE)
         return 100 * (self.delivered_per_minute / before - 1)
 
     @property
-    def first_try_rate_change(self) -> float | None:
+    def first_try_success_change(self) -> float | None:
         """The change in the first-attempt success rate, in percentage points."""
-        now = self.figures.first_try_rate
-        before = self.before.first_try_rate
+        now = self.figures.first_try_success_rate
+        before = self.before.first_try_success_rate
         if now is None or before is None or not self._can_compare_periods:
             return None
         return 100 * (now - before)
@@ -395,7 +411,7 @@ class Overview:
         if self.keyless:
             return "Deliveries are waiting for a key, and none succeeded in the last 5 minutes"
         oldest = self.standing.oldest_due_at
-        if oldest is not None and self.now - oldest > _LONG_QUEUE_WAIT:
+        if oldest is not None and self.now - oldest > _QUEUE_WAIT_WARNING_THRESHOLD:
             return "Deliveries are waiting, and none succeeded in the last 5 minutes"
         if self.census.failing_count:
             return "Nothing was delivered in the last 5 minutes"
@@ -419,18 +435,18 @@ class Overview:
         return next(iter(counts.worst.values()))
 
     @property
-    def party_at_fault(self) -> ResponsibleParty | None:
+    def side_causing_failures(self) -> ResponsibleParty | None:
         """Which side is at fault for the failures, if that is clear without comparing causes."""
         failing = [each for _, each in self.census.attention if each.health is Health.FAILING]
         parties = {problem.reason.whose for each in failing for problem in each.problems[:1]}
         if (
             self.is_bound
-            or self.census.failing_count >= _MAX_NAMED_SUBSCRIPTIONS
+            or self.census.failing_count >= _MAX_UNHEALTHY_NAMES_SHOWN
             or len(parties) != 1
         ):
             return None
         is_sender_healthy = self.failing_subscriptions_text and not (
-            self.workers.late_or_silent or self.workers.troubled_by_reason
+            self.workers.with_overdue_heartbeat or self.workers.unable_to_deliver_by_reason
         )
         return (
             next(iter(parties))
@@ -439,19 +455,21 @@ class Overview:
         )
 
     @property
-    def content_version(self) -> object:
+    def tiles_etag_data(self) -> object:
         """A value that changes with the tiles' content, but not with every heartbeat."""
         return (
             self.period.query_params(), self.standing, self.figures, self.before, self.recent,
-            self.fenced, self.census, self.workers.running_count, self.keyless,
-            sorted(self.workers.troubled_by_reason), self.workers.unserved,
+            self.fenced, self.census, self.workers.alive_or_late_count, self.keyless,
+            sorted(self.workers.unable_to_deliver_by_reason), self.workers.unserved,
             self.alerts, self.refused,
             [(name, each.id, each.stage) for name, each in self.unsettled],
             [(worker.worker_id, health) for worker, health in self.workers.rows], self.status_line,
         )  # fmt: skip
 
 
-def read_overview(period: Period, now: datetime, figures: Figures | None = None) -> Overview:
+def read_overview(
+    period: Period, now: datetime, figures: DeliveryMetrics | None = None
+) -> Overview:
     """Load the overview's tiles. Pass the period's ``figures`` if they are already loaded."""
     sub = period.sub
     tenant = period.effective_tenant
@@ -460,24 +478,24 @@ def read_overview(period: Period, now: datetime, figures: Figures | None = None)
     all_node_reads = ops.statistics.QueryBatch(ctx) if tenant else reads
     # Skip missing keys and refused rows in a filtered view: the subscriptions' health shows them.
     is_filtered = bool(sub or tenant)
-    missing_keys = tuple if is_filtered else reads.add(read_missing_keys)
-    refused = tuple if is_filtered else reads.add(read_refused_groups)
+    missing_keys = tuple if is_filtered else reads.add(read_missing_encryption_keys)
+    refused = tuple if is_filtered else reads.add(read_refused_row_groups)
     alerts = tuple if is_bound else all_node_reads.add(read_open_alerts)
-    before: Callable[[], Figures] = Figures
+    before: Callable[[], DeliveryMetrics] = DeliveryMetrics
     if period.vs:
         earlier_window = ComparisonPeriod(period).window
         before = reads.add(
-            read_figures,
+            read_counters_and_histograms,
             earlier_window,
             sub,
-            of=DURATION_KINDS_IN_SEGMENT[END_TO_END_KIND],
+            of=DURATION_KINDS_IN_SEGMENT[END_TO_END_DURATION_NAME],
             tenant=tenant,
         )
     recent = reads.add(
-        read_figures,
-        TimeWindow(now - _RECENT_SUCCESS_WINDOW, now),
+        read_counters_and_histograms,
+        TimeWindow(now - _DELIVERING_STATUS_WINDOW, now),
         sub,
-        of=COUNTERS_ONLY,
+        of=NO_DURATIONS_OR_DLQ_REASONS,
         tenant=tenant,
     )
     backlog = reads.add(read_backlog, sub, tenant=tenant)
@@ -485,13 +503,13 @@ def read_overview(period: Period, now: datetime, figures: Figures | None = None)
     survey = reads.add(survey_subscription_health, tenant=tenant, sub=sub)
     if figures is None:
         figures = reads.add(
-            read_figures,
+            read_counters_and_histograms,
             period.window,
             sub,
-            of=DURATION_KINDS_IN_SEGMENT[END_TO_END_KIND],
+            of=DURATION_KINDS_IN_SEGMENT[END_TO_END_DURATION_NAME],
             tenant=tenant,
         )()
-    unhealthy = ops.health.drop_paused_and_removed(ctx, survey())
+    unhealthy = ops.health.drop_inactive_subscriptions(ctx, survey())
     counts = count_subscriptions(tenant, unhealthy, sub)
     return Overview(
         period=period,
@@ -501,31 +519,32 @@ def read_overview(period: Period, now: datetime, figures: Figures | None = None)
         before=before(),
         recent=recent().delivered,
         fenced=fenced(),
-        workers=read_workers(now),
+        workers=read_worker_summary(now),
         census=counts,
         keyless=missing_keys(),
         refused=refused(),
         alerts=summarize_alerts(
             each for each in alerts() if _should_show_alert(each, period, counts)
         ),
-        unsettled=_read_stalled_incidents(period, unhealthy),
+        unsettled=_paused_or_unreplayed_incidents(period, unhealthy),
         is_bound=is_bound,
-        is_partial=bool(fleet.list_missing_nodes()),
+        is_partial=bool(fleet.sorted_omitted_node_names()),
         survey=unhealthy,
     )
 
 
-def _read_stalled_incidents(
+def _paused_or_unreplayed_incidents(
     period: Period, unhealthy: UnhealthySubscriptions
 ) -> Sequence[tuple[str, Incident]]:
     """Return the newest incidents that are paused, or have recovered but still miss events."""
     scope = IncidentFilter(sub=period.sub, tenant=period.effective_tenant, only="stalled")
-    stalled = ops.incidents.list_page(ctx, scope, limit=2 * _MAX_NAMED_SUBSCRIPTIONS).rows
+    stalled = ops.incidents.list_page(ctx, scope, limit=2 * _MAX_UNHEALTHY_NAMES_SHOWN).rows
     shown_ids = {
-        unhealthy.found[id_].incident_id for id_ in unhealthy.worst_ids(_MAX_NAMED_SUBSCRIPTIONS)
+        unhealthy.found[id_].incident_id
+        for id_ in unhealthy.worst_n_ids(_MAX_UNHEALTHY_NAMES_SHOWN)
     }
     unlisted = [incident for incident in stalled if incident.id not in shown_ids][
-        :_MAX_NAMED_SUBSCRIPTIONS
+        :_MAX_UNHEALTHY_NAMES_SHOWN
     ]
     name_by_id = subscription_names(
         {incident.subscription_id for incident in unlisted},
@@ -546,11 +565,12 @@ def has_no_deliveries() -> bool:
     if not fleet.fleet():
         return True
     return not (
-        any(fleet.run_on_each_node(lambda: db.session.scalar(newest))) or fleet.list_missing_nodes()
+        any(fleet.run_on_each_node(lambda: db.session.scalar(newest)))
+        or fleet.sorted_omitted_node_names()
     )
 
 
-def read_workers(now: datetime) -> WorkerSummary:
+def read_worker_summary(now: datetime) -> WorkerSummary:
     """Load the workers that should be running. A bound user sees none."""
     if g.actor.tenant is not None:
         return WorkerSummary((), None)
@@ -584,7 +604,7 @@ def count_subscriptions(
         )
     failing = unhealthy.ids_with_health(Health.FAILING)
     ranked = unhealthy.ids_worst_first()
-    worst = {id_: unhealthy.found[id_] for id_ in failing[:_MAX_NAMED_SUBSCRIPTIONS]}
+    worst = {id_: unhealthy.found[id_] for id_ in failing[:_MAX_UNHEALTHY_NAMES_SHOWN]}
     # Use a UNION, because each condition has an index, but an OR of both could use none.
     paused_query = ids_query.where(
         Subscription.state == "paused", Subscription.off_at.is_(None)
@@ -597,16 +617,16 @@ def count_subscriptions(
         paused=count_rows(paused_query),
         since=db.session.scalar(created_at_query)
         if tenant or sub
-        else names.oldest_subscription_time(),
+        else names.first_subscription_added_at(),
         ids_failing=failing,
         worst=worst_names,
-        affected=tenants_of_subscriptions(connection(), failing) if tenant is None else (),
+        affected=tenants_of_subscriptions(request_connection(), failing) if tenant is None else (),
         paused_tenants=db.session.scalars(
             paused_tenants.order_by(Tenant.id).limit(_MAX_LISTED_TENANTS + 1)
         ).all(),
         estimated=unhealthy.estimates[Health.FAILING],
         degraded=unhealthy.counts_by_health_and_reason()[Health.DEGRADED],
-        attention=[(id_, unhealthy.found[id_]) for id_ in ranked[:_MAX_NAMED_SUBSCRIPTIONS]],
+        attention=[(id_, unhealthy.found[id_]) for id_ in ranked[:_MAX_UNHEALTHY_NAMES_SHOWN]],
     )
 
 
@@ -631,7 +651,7 @@ class AlertLink:
     params: Mapping[str, str] = field(default_factory=dict)
 
 
-_LIST_LINK_BY_ALERT_KIND: Final[Mapping[AlertKind, AlertLink]] = {
+_PAGE_LINK_BY_ALERT_KIND: Final[Mapping[AlertKind, AlertLink]] = {
     AlertKind.DLQ_GROWING: AlertLink("Dead letters", "dlq.index", {"from": "-1h"}),
     AlertKind.RETRIES_HIGH: AlertLink(
         "Retry rates", "subscriptions.index", {"sort": "retry_rate", "from": "-15m"}
@@ -643,7 +663,7 @@ _LIST_LINK_BY_ALERT_KIND: Final[Mapping[AlertKind, AlertLink]] = {
     AlertKind.CLOCK_WRONG: AlertLink("Workers", "workers.index"),
     AlertKind.TRANSACTION_OLD: AlertLink(),
     **{kind: AlertLink("Sources", "sources.index") for kind in AlertKind if kind.is_about_source},
-    **{kind: AlertLink("Nodes", "nodes.index") for kind in AlertKind if kind.is_about_node},
+    **{kind: AlertLink("Nodes", "nodes.index") for kind in AlertKind if kind.is_about_fleet_node},
 }
 """The list page for each kind of alert. Pause alerts have none: the status line covers pauses."""
 
@@ -658,7 +678,7 @@ class AlertSummary:
     link: AlertLink
 
 
-_GLOBAL_TRAFFIC_ALERT_KINDS: Final = frozenset(
+_INSTALLATION_WIDE_ALERT_KINDS: Final = frozenset(
     {
         AlertKind.DLQ_GROWING,
         AlertKind.RETRIES_HIGH,
@@ -670,7 +690,7 @@ _GLOBAL_TRAFFIC_ALERT_KINDS: Final = frozenset(
 
 def _should_show_alert(alert: Alert, period: Period, counts: SubscriptionCounts) -> bool:
     """Return whether to show an alert: not if it is filtered out or its subscription is listed."""
-    if alert.kind in _GLOBAL_TRAFFIC_ALERT_KINDS:
+    if alert.kind in _INSTALLATION_WIDE_ALERT_KINDS:
         return not (period.sub or period.effective_tenant)
     if alert.kind is not AlertKind.SUBSCRIPTION_FAILING:
         return True
@@ -694,7 +714,7 @@ def summarize_alerts(alerts: Iterable[Alert]) -> Sequence[AlertSummary]:
     return [
         AlertSummary(group[0].summary, len(group) - 1, group[0].since, _link_for_alerts(group))
         for kind, group in by_kind.items()
-        if kind in _LIST_LINK_BY_ALERT_KIND
+        if kind in _PAGE_LINK_BY_ALERT_KIND
     ]
 
 
@@ -702,7 +722,7 @@ def _link_for_alerts(alerts: Sequence[Alert]) -> AlertLink:
     """Link to the incident or subscription of a single alert, and otherwise to a list."""
     first = alerts[0]
     if len(alerts) > 1 or first.subscription_id is None:
-        return _LIST_LINK_BY_ALERT_KIND[first.kind]
+        return _PAGE_LINK_BY_ALERT_KIND[first.kind]
     if first.incident_id:
         return AlertLink("Incident", "incidents.show", {"incident_id": str(first.incident_id)})
     params = {"subscription_id": str(first.subscription_id)}

@@ -13,7 +13,7 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost.access.accounts import CUSTOMER_ROLE
 from fencepost.dashboard.auth import portal_only, requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.database import request_connection
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
 from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.errors import InvalidInputError, NotFoundError
@@ -69,20 +69,20 @@ def revoke(token_id: str) -> BaseResponse:
     """Revoke one of the customer's tokens immediately."""
     id_ = parse_path_id(token_id, "token")
     with ctx.audited_action("token.revoke", id_) as (conn, actor):
-        if all(token.id != id_ for token in _valid_tokens(conn)):
+        if all(token.id != id_ for token in _active_customer_tokens(conn)):
             raise NotFoundError(f"There is no token {id_} to revoke.")
         accounts.revoke_token(conn, id_, actor=actor)
     return redirect_after_post(url_for(".index"))
 
 
 def _check_token_limit(conn: Connection[Any]) -> None:
-    if len(_valid_tokens(conn)) >= MAX_TOKENS_PER_TENANT:
+    if len(_active_customer_tokens(conn)) >= MAX_TOKENS_PER_TENANT:
         raise InvalidInputError(
             "name", f"You can have {MAX_TOKENS_PER_TENANT} tokens. Revoke one first."
         )
 
 
-def _valid_tokens(conn: Connection[Any]) -> list[ApiToken]:
+def _active_customer_tokens(conn: Connection[Any]) -> list[ApiToken]:
     """Return the tenant's valid customer tokens. Its tokens with other roles stay hidden."""
     return [
         token
@@ -96,7 +96,7 @@ def _render_token_list(faults: Mapping[str, str] | None = None) -> Response:
     return render_page_or_fragment(
         "settings/own_tokens.html",
         status=422 if faults else 200,
-        tokens=_valid_tokens(connection()),
+        tokens=_active_customer_tokens(request_connection()),
         lives=_LIFETIME_CHOICES,
         given=request.form,
         faults=faults or {},

@@ -21,7 +21,7 @@ from fencepost.local import practice
 
 blueprint = Blueprint("practice", __name__)
 
-_SUBSCRIPTION_FIELDS: Final = {
+_PRACTICE_SUBSCRIPTION_CONFIG: Final = {
     "name": "practice",
     "event_types": [f"{practice.EVENT_TYPE_PREFIX}*"],
     # Retries are quick, so that a new user can watch them happen.
@@ -35,7 +35,7 @@ _SUBSCRIPTION_FIELDS: Final = {
 @requires_role("admin")
 def subscribe() -> BaseResponse:
     """Subscribe the practice receiver if necessary, and redirect to the publishing form."""
-    fields = _SUBSCRIPTION_FIELDS | {"url": practice.receiver_url(_receiver_port())}
+    fields = _PRACTICE_SUBSCRIPTION_CONFIG | {"url": practice.receiver_url(_receiver_port())}
     ops.subscriptions.add(ctx, fields, if_exists="keep")
     return _redirect_to_publish_form()
 

@@ -18,28 +18,28 @@ from fencepost.dashboard.access import disclosure
 from fencepost.dashboard.auth import public, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import connection, translating_db_errors
+from fencepost.dashboard.db.database import request_connection, translating_db_errors
 from fencepost.dashboard.db.models import Delivery, db, delivery_state_in
 from fencepost.dashboard.db.pools import current_node
 from fencepost.dashboard.runtime import runtime
-from fencepost.deliveries.reasons import REASONS, reason_for_code
+from fencepost.deliveries.reasons import REASON_BY_CODE, reason_for_code
 from fencepost.deliveries.states import State
 from fencepost.errors import FencepostError
 from fencepost.health import diagnosis as rules
 from fencepost.health import incidents
 from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
 from fencepost.relay.sources import MAX_EXACT_BACKLOG_COUNT, SourceState
-from fencepost.stats.figures import Figures, TimeWindow
+from fencepost.stats.figures import DeliveryMetrics, TimeWindow
 from fencepost.store.fleet import Node, nodes
 from fencepost.store.health import diagnoses, notices
 from fencepost.store.installation import checks
 from fencepost.store.relay.sources import list_sources
-from fencepost.store.schema import check_revision
-from fencepost.store.sending.settlements import read_missing_keys
+from fencepost.store.schema import check_schema_compatible
+from fencepost.store.sending.settlements import read_missing_encryption_keys
 from fencepost.store.statistics import backlog
 from fencepost.store.statistics.figures import (
     read_all_time_counters,
-    read_figures,
+    read_counters_and_histograms,
     read_rolled_up_until,
 )
 
@@ -47,7 +47,7 @@ blueprint = Blueprint("health", __name__)
 
 LATENCY_METRICS_WINDOW: Final = timedelta(minutes=5)  # the time that latency percentiles cover
 # The label is not called "node", because Kubernetes setups already put that on every target.
-NODE_LABEL_NAME: Final = "fleet_node"
+NODE_PROMETHEUS_LABEL: Final = "fleet_node"
 
 COUNTER_HELP_TEXTS: Final = {
     "received": "Deliveries created.",
@@ -61,7 +61,7 @@ COUNTER_HELP_TEXTS: Final = {
     "discarded": "Deliveries discarded by operators.",
     "fenced": "Late writes refused by fencing.",
 }
-"""The help text of each Prometheus counter, by its attribute of ``Figures``."""
+"""The help text of each Prometheus counter, by its attribute of ``DeliveryMetrics``."""
 
 NODE_GAUGE_HELP_TEXTS: Final = {
     "node_up": "1 if the node answered this scrape, otherwise 0.",
@@ -109,9 +109,9 @@ def readyz() -> ProbeResult | tuple[Unready, Literal[503]]:
     """Check that the database is reachable and has the required schema."""
     try:
         with translating_db_errors():
-            fleet.run_with_failover(lambda: check_revision(connection()))
+            fleet.run_with_failover(lambda: check_schema_compatible(request_connection()))
     except FencepostError as error:
-        return {"status": "unavailable", "reason": disclosure.message_for_caller(error)}, 503
+        return {"status": "unavailable", "reason": disclosure.disclosable_error_message(error)}, 503
     return {"status": "ok"}
 
 
@@ -134,11 +134,11 @@ class MetricsCollector(Collector):
             yield _merge_node_samples(of_each_node)
         yield _certificate_expiry_gauge()
         yield from _subscription_health_gauges(
-            ops.health.drop_paused_and_removed(
+            ops.health.drop_inactive_subscriptions(
                 ctx, diagnoses.merge_health_surveys([each.survey for each in scrapes])
             )
         )
-        yield _latency_percentile_gauge(Figures.sum_of(each.lately for each in scrapes))
+        yield _latency_percentile_gauge(DeliveryMetrics.sum_of(each.lately for each in scrapes))
         yield _make_gauge(
             "live_streams", "Open streams of this process.", runtime().hub.stream_count
         )
@@ -147,20 +147,20 @@ class MetricsCollector(Collector):
 
 
 @dataclass(frozen=True, slots=True)
-class _NodeScrape:
+class _NodeScrapeResult:
     """The metrics and status that one node reports in a scrape."""
 
     node: Node | None
     metrics: Sequence[Metric]
-    lately: Figures
-    status: nodes.NodeStatus | None
+    lately: DeliveryMetrics
+    status: nodes.SelfReportedNodeStatus | None
     slots: dict[str, nodes.ReplicationSlot]
     survey: rules.UnhealthySubscriptions
 
 
-def _read_node_metrics() -> _NodeScrape:
+def _read_node_metrics() -> _NodeScrapeResult:
     """Read the current node's metrics, labelled by node so that no counter drops in an outage."""
-    conn = connection()
+    conn = request_connection()
     node = current_node()
     totals = read_all_time_counters(conn)
     node_metrics: list[Metric] = [
@@ -169,17 +169,21 @@ def _read_node_metrics() -> _NodeScrape:
     ]
     node_metrics += _backlog_and_worker_gauges()
     node_metrics += _source_gauges()
-    recent_figures = read_figures(conn, TimeWindow(g.now - LATENCY_METRICS_WINDOW, g.now))
+    recent_figures = read_counters_and_histograms(
+        conn, TimeWindow(g.now - LATENCY_METRICS_WINDOW, g.now)
+    )
     survey = diagnoses.survey_subscription_health(conn)
     if node is None:
-        return _NodeScrape(None, node_metrics, recent_figures, None, {}, survey)
+        return _NodeScrapeResult(None, node_metrics, recent_figures, None, {}, survey)
     for metric in node_metrics:
         metric.samples = [
-            each._replace(labels=each.labels | {NODE_LABEL_NAME: node.name})
+            each._replace(labels=each.labels | {NODE_PROMETHEUS_LABEL: node.name})
             for each in metric.samples
         ]
     slots = nodes.read_replication_slots(conn, fleet.fleet()) if node.is_owner else {}
-    return _NodeScrape(node, node_metrics, recent_figures, nodes.read_status(conn), slots, survey)
+    return _NodeScrapeResult(
+        node, node_metrics, recent_figures, nodes.read_status(conn), slots, survey
+    )
 
 
 def _merge_node_samples(families: Sequence[Metric]) -> Metric:
@@ -187,7 +191,7 @@ def _merge_node_samples(families: Sequence[Metric]) -> Metric:
     return families[0]
 
 
-def _node_gauges(scrapes: Sequence[_NodeScrape]) -> Iterator[Metric]:
+def _node_gauges(scrapes: Sequence[_NodeScrapeResult]) -> Iterator[Metric]:
     statuses = {each.node.name: each.status for each in scrapes if each.node and each.status}
     slots = {name: slot for each in scrapes for name, slot in each.slots.items()}
     values: dict[str, dict[str, float | None]] = {
@@ -197,7 +201,7 @@ def _node_gauges(scrapes: Sequence[_NodeScrape]) -> Iterator[Metric]:
         "node_slot_lost": {name: each.state in {"lost", "missing"} for name, each in slots.items()},
     }
     for name, description in NODE_GAUGE_HELP_TEXTS.items():
-        family = GaugeMetricFamily(f"fencepost_{name}", description, labels=[NODE_LABEL_NAME])
+        family = GaugeMetricFamily(f"fencepost_{name}", description, labels=[NODE_PROMETHEUS_LABEL])
         for node, value in values[name].items():
             if value is not None:
                 family.add_metric([node], value)
@@ -209,7 +213,7 @@ def _source_gauges() -> Iterator[Metric]:
         name: GaugeMetricFamily(f"fencepost_{name}", description, labels=["source"])
         for name, description in SOURCE_GAUGE_HELP_TEXTS.items()
     }
-    for source in list_sources(connection()):
+    for source in list_sources(request_connection()):
         values = {
             "source_up": source.state not in {SourceState.FAILING, SourceState.UNREAD},
             "source_paused": source.state is SourceState.PAUSED,
@@ -228,7 +232,7 @@ def _make_gauge(name: str, description: str, value: float) -> GaugeMetricFamily:
 
 
 def _backlog_and_worker_gauges() -> Iterator[Metric]:
-    conn = connection()
+    conn = request_connection()
     now = g.now
     counts = backlog.count_or_estimate_backlog(conn)
     states = GaugeMetricFamily(
@@ -253,7 +257,7 @@ def _backlog_and_worker_gauges() -> Iterator[Metric]:
     )  # fmt: skip
     yield _make_gauge(
         "deliveries_without_key", "Deliveries waiting for a key that no worker has.",
-        sum(each.count for each in read_missing_keys(conn)),
+        sum(each.count for each in read_missing_encryption_keys(conn)),
     )  # fmt: skip
     timeout_seconds = WORKER_HEARTBEAT_TIMEOUT.total_seconds()
     alive = [
@@ -277,7 +281,7 @@ def _backlog_and_worker_gauges() -> Iterator[Metric]:
 
 def _subscription_health_gauges(survey: rules.UnhealthySubscriptions) -> Iterator[Metric]:
     """Count subscriptions by health across all nodes, since one can have deliveries on several."""
-    totals = diagnoses.count_subscriptions(connection())
+    totals = diagnoses.count_subscriptions(request_connection())
     counts = survey.counts_by_health_and_reason()
     healths = {health: counts.pop(health, 0) for health in incidents.Health}
     healths[incidents.Health.PAUSED] = totals.paused + totals.tenant_paused
@@ -294,7 +298,7 @@ def _subscription_health_gauges(survey: rules.UnhealthySubscriptions) -> Iterato
         "Subscriptions whose deliveries fail or wait, by reason, its owner, and its alert.",
         labels=["reason", "whose", "alert"],
     )
-    for reason in map(reason_for_code, dict.fromkeys([*REASONS, *counts])):
+    for reason in map(reason_for_code, dict.fromkeys([*REASON_BY_CODE, *counts])):
         family.add_metric([reason.code, reason.whose, reason.alert], counts[reason.code])
     yield family
 
@@ -305,15 +309,15 @@ def _certificate_expiry_gauge() -> Metric:
         "Client certificates that expire within so many days, or have expired.",
         labels=["days"],
     )
-    for days, count in notices.count_expiring_certs(connection()).items():
+    for days, count in notices.count_expiring_certs(request_connection()).items():
         certificates.add_metric([str(days)], count)
     return certificates
 
 
 def _count_dead_letters() -> int:
     """Count dead letters. For a large DLQ, use a worker's recent count if there is one."""
-    count, as_of = backlog.count_dead_letters(connection())
-    if as_of is None and count > backlog.MAX_UNCACHED_DLQ_COUNT:
+    count, as_of = backlog.count_dead_letters(request_connection())
+    if as_of is None and count > backlog.DLQ_SIZE_CACHE_THRESHOLD:
         query = select(func.count()).where(
             delivery_state_in(State.DLQ), Delivery.discarded_at.is_(None)
         )
@@ -321,14 +325,14 @@ def _count_dead_letters() -> int:
     return count
 
 
-def _latency_percentile_gauge(recent_figures: Figures) -> Metric:
+def _latency_percentile_gauge(recent_figures: DeliveryMetrics) -> Metric:
     """Return percentiles across all nodes, which PromQL could not derive from per-node values."""
     family = GaugeMetricFamily(
         "fencepost_segment_seconds",
         "How long deliveries spent in each segment, over the last five minutes.",
         labels=["segment", "quantile"],
     )
-    for percentiles in recent_figures.segment_percentiles():
+    for percentiles in recent_figures.percentiles_by_timeline_segment():
         for quantile, ms in (
             ("0.5", percentiles.p50_ms),
             ("0.95", percentiles.p95_ms),

@@ -17,15 +17,15 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.database import request_connection
 from fencepost.dashboard.db.models import Delivery, db
 from fencepost.dashboard.runtime import is_portal_request, runtime
 from fencepost.dashboard.ui import bulk_pages, names, window
 from fencepost.dashboard.ui.filters import read_delivery_filter
 from fencepost.dashboard.ui.htmx import render_block_or_304, render_page_or_fragment
-from fencepost.dashboard.ui.layout import Navigation
+from fencepost.dashboard.ui.layout import NavigationBarData
 from fencepost.dashboard.ui.names import subscription_names
-from fencepost.dashboard.ui.presentation import format_time_estimate
+from fencepost.dashboard.ui.presentation import format_estimated_duration
 from fencepost.deliveries import explanation
 from fencepost.deliveries.filters import DeliveryFilter, parse_time_bound
 from fencepost.errors import InvalidInputError
@@ -38,7 +38,7 @@ from fencepost.store.sending import bulk
 blueprint = Blueprint("replays", __name__)
 
 _MAX_SUBSCRIPTIONS_SHOWN: Final = 8
-_PAGINATION_CURSOR_SCOPE: Final = "replays"
+_CURSOR_NAMESPACE: Final = "replays"
 _PORTAL_SKIP_REASON_LABELS: Final = {
     "discarded": "cancelled",
     "held": "being sent now",
@@ -59,18 +59,18 @@ def index() -> Response:
         ctx,
         Replay,
         after=cursors.decode(
-            request.args.get("after") or None, scope=_PAGINATION_CURSOR_SCOPE, field="after"
+            request.args.get("after") or None, scope=_CURSOR_NAMESPACE, field="after"
         ),
         before=cursors.decode(
-            request.args.get("before") or None, scope=_PAGINATION_CURSOR_SCOPE, field="before"
+            request.args.get("before") or None, scope=_CURSOR_NAMESPACE, field="before"
         ),
     )
     return render_page_or_fragment(
         "replays/list.html",
         rows=page.rows,
-        words={row.id: bulk_pages.describe_scope(row) for row in page.rows},
-        next=cursors.encode(page.next, scope=_PAGINATION_CURSOR_SCOPE),
-        prev=cursors.encode(page.prev, scope=_PAGINATION_CURSOR_SCOPE),
+        words={row.id: bulk_pages.describe_covered_deliveries(row) for row in page.rows},
+        next=cursors.encode(page.next, scope=_CURSOR_NAMESPACE),
+        prev=cursors.encode(page.prev, scope=_CURSOR_NAMESPACE),
     )
 
 
@@ -90,8 +90,8 @@ def new() -> BaseResponse:
         MultiDict({key: request.values.getlist(key) for key in ("sub", "tenant")})
     )
     scope = DeliveryFilter(sub=list_filter.sub[:1], tenant=list_filter.tenant)
-    subscriptions = [get_subscription(connection(), each) for each in scope.sub]
-    return _handle_draft_period_form(
+    subscriptions = [get_subscription(request_connection(), each) for each in scope.sub]
+    return _ask_period_then_draft_replay(
         # ``until`` limits when a delivery was received, not when it failed, because retries
         # continue after an outage ends.
         lambda since, until: ops.bulk.draft_replay(
@@ -107,9 +107,11 @@ def new() -> BaseResponse:
 @requires_role("operator")
 def backfill(subscription_id: str) -> BaseResponse:
     """Ask for a period, then draft a backfill of the events that a subscription missed in it."""
-    sub = get_subscription(connection(), names.parse_path_id(subscription_id, "subscription"))
-    now = read_database_time(connection())
-    return _handle_draft_period_form(
+    sub = get_subscription(
+        request_connection(), names.parse_path_id(subscription_id, "subscription")
+    )
+    now = read_database_time(request_connection())
+    return _ask_period_then_draft_replay(
         lambda since, until: ops.bulk.draft_backfill(
             ctx, sub.id, since, until or now, may_leave_out=True
         ),
@@ -118,7 +120,7 @@ def backfill(subscription_id: str) -> BaseResponse:
     )
 
 
-def _handle_draft_period_form(
+def _ask_period_then_draft_replay(
     make_draft: Callable[[datetime, datetime | None], Replay],
     scope: DeliveryFilter,
     **context: Any,  # noqa: ANN401
@@ -146,7 +148,7 @@ def _read_submitted_period(scope: DeliveryFilter) -> tuple[datetime, datetime | 
         first = form.get("exact") or form.get("since", "")
         last = form.get("to", "")
     try:
-        since = bulk.parse_past_time(connection(), "from", first)
+        since = bulk.parse_past_time(request_connection(), "from", first)
     except InvalidInputError:
         raise InvalidInputError("from", "From must be a date and time in the past.") from None
     until = (
@@ -172,7 +174,7 @@ def show(replay_id: str) -> Response:
 def progress(replay_id: str) -> Response:
     """Refresh a bulk replay's progress."""
     replay = bulk_pages.find_bulk_action(Replay, replay_id)
-    failures = _first_failed_deliveries(replay)
+    failures = _read_first_replay_failures(replay)
     version = (replay, [(each.id, each.current_state, each.last_status) for each in failures])
     context = _template_context(replay, failures)
     return render_block_or_304("replays/show.html", "progress", version=version, **context)
@@ -183,7 +185,7 @@ def progress(replay_id: str) -> Response:
 @requires_role("viewer")
 def running() -> Response:
     """Refresh the banner of running replays."""
-    nav = Navigation()
+    nav = NavigationBarData()
     version = [(row.id, row.state, row.requeued, row.skipped) for row in nav.running_replays]
     return render_block_or_304("layout.html", "running", version=version, nav=nav, refreshed=True)
 
@@ -194,8 +196,9 @@ def estimate_of(replay_id: str) -> Response:
     """Estimate how long a drafted replay would take at the rate that the user is typing."""
     parts = ops.bulk.summarize_replay_parts(ctx, bulk_pages.find_bulk_action(Replay, replay_id))
     try:
-        text = estimate_requeue_time(
-            parts.largest, bulk.check_replay_rate(_parse_rate(request.args.get("rate", "")))
+        text = describe_requeue_duration(
+            parts.largest,
+            bulk.check_replay_rate(_parse_rate_per_second(request.args.get("rate", ""))),
         )
     except InvalidInputError:
         text = ""
@@ -221,7 +224,7 @@ def confirm_cancel(replay_id: str) -> Response:
 @blueprint.post("/replays/<replay_id>/<any(pause, resume, cancel):verb>")
 @also_in_portal
 @requires_role("operator")
-def move(replay_id: str, verb: bulk.ActionCommand) -> BaseResponse:
+def move(replay_id: str, verb: bulk.PauseResumeOrCancel) -> BaseResponse:
     """Pause, resume or cancel a replay."""
     return bulk_pages.pause_resume_or_cancel(Replay, replay_id, verb)
 
@@ -243,7 +246,7 @@ def redraft(replay_id: str) -> BaseResponse:
 def _start_replay(replay: Replay, conn: Connection[Any], **options: Any) -> Replay:  # noqa: ANN401
     if replay.already_delivered and not request.form.get("again"):
         raise InvalidInputError("again", "Confirm resending the deliveries that already succeeded.")
-    rate = _parse_rate(request.form.get("rate", ""))
+    rate = _parse_rate_per_second(request.form.get("rate", ""))
     newest_first = None
     if "order" in request.form:
         newest_first = request.form["order"] == "newest_first"
@@ -264,19 +267,19 @@ def _render_replay(
         return render_page_or_fragment(
             "replays/show.html",
             status=status,
-            **_template_context(replay, _first_failed_deliveries(replay)),
+            **_template_context(replay, _read_first_replay_failures(replay)),
         )
     parts = ops.bulk.summarize_replay_parts(ctx, replay)
     shown_parts = ops.bulk.list_replay_parts(ctx, replay, limit=_MAX_SUBSCRIPTIONS_SHOWN)
     names = subscription_names({part.subscription_id for part in shown_parts}, with_tenants=True)
     healths = ops.health.read_subscription_health(ctx, list(names))
 
-    def names_with_health(health: Health) -> list[str]:
+    def subscription_names_in_state(health: Health) -> list[str]:
         return sorted(names[id_] for id_, each in healths.items() if each.health is health)
 
     estimate = ""
     if not request.form.get("rate"):
-        estimate = estimate_requeue_time(parts.largest, replay.rate_per_second)
+        estimate = describe_requeue_duration(parts.largest, replay.rate_per_second)
     return bulk_pages.render_confirmation_form(
         replay,
         faults=faults,
@@ -285,17 +288,17 @@ def _render_replay(
         reasons=_describe_skip_reasons(replay.not_eligible),
         parts=shown_parts,
         part_names=names,
-        paused=names_with_health(Health.PAUSED),
-        failing=names_with_health(Health.FAILING),
+        paused=subscription_names_in_state(Health.PAUSED),
+        failing=subscription_names_in_state(Health.FAILING),
         part_count=round(parts.count),
         estimate=estimate,
     )
 
 
 def _describe_replay_effect(replay: Replay) -> str:
-    if bulk.MISSED_SINCE_KEY in replay.filter:
+    if bulk.MISSED_SINCE_FILTER_KEY in replay.filter:
         return "They are sent oldest first, with their original payloads."
-    if is_portal_request() or bulk.FAILED_SINCE_KEY in replay.filter:
+    if is_portal_request() or bulk.FAILED_SINCE_FILTER_KEY in replay.filter:
         return "Each keeps its webhook-id. Those waiting for a retry are attempted now."
     return (
         "Each gets a fresh set of attempts and keeps its webhook-id: a receiver that already"
@@ -314,14 +317,14 @@ def _describe_skip_reasons(not_eligible: Mapping[str, int]) -> str:
 def _template_context(replay: Replay, failures: Sequence[Delivery]) -> Mapping[str, object]:
     return {
         "replay": replay,
-        "is_backfill": bulk.MISSED_SINCE_KEY in replay.filter,
-        "scope_in_words": bulk_pages.describe_scope(replay),
+        "is_backfill": bulk.MISSED_SINCE_FILTER_KEY in replay.filter,
+        "scope_in_words": bulk_pages.describe_covered_deliveries(replay),
         "failures": failures,
         "left": _estimate_time_left(replay),
     }
 
 
-def _first_failed_deliveries(replay: Replay) -> Sequence[Delivery]:
+def _read_first_replay_failures(replay: Replay) -> Sequence[Delivery]:
     """Load the first deliveries that failed in a replay, in their current state."""
     if not replay.first_failures:
         return []
@@ -337,7 +340,7 @@ def _first_failed_deliveries(replay: Replay) -> Sequence[Delivery]:
     )
 
 
-def _parse_rate(text: str) -> float | None:
+def _parse_rate_per_second(text: str) -> float | None:
     if not text.strip():
         return None
     try:
@@ -346,23 +349,23 @@ def _parse_rate(text: str) -> float | None:
         raise InvalidInputError("rate_per_second", "The rate must be a number.") from None
 
 
-def estimate_requeue_time(largest_count: int, rate: float | None) -> str:
+def describe_requeue_duration(largest_count: int, rate: float | None) -> str:
     """Estimate the requeueing time from the largest subscription's count and the rate limit."""
     if rate is None:
         return "requeued immediately, sent as fast as receivers respond"
-    return format_time_estimate(largest_count / rate)
+    return format_estimated_duration(largest_count / rate)
 
 
 def _estimate_time_left(replay: Replay) -> str | None:
     """Estimate the remaining requeueing time, if possible."""
-    if replay.state not in ("RUNNING", "PAUSED") or not replay.remaining:
+    if replay.state not in ("RUNNING", "PAUSED") or not replay.remaining_count:
         return None
     if replay.rate_per_second is not None:
         longest = ops.bulk.summarize_replay_parts(ctx, replay).longest
-        return format_time_estimate(longest / replay.rate_per_second)
+        return format_estimated_duration(longest / replay.rate_per_second)
     done = replay.requeued + replay.skipped
     if replay.state == "PAUSED" or replay.started_at is None or not done:
         return None
-    return format_time_estimate(
-        (g.now - replay.started_at).total_seconds() * replay.remaining / done
+    return format_estimated_duration(
+        (g.now - replay.started_at).total_seconds() * replay.remaining_count / done
     )

@@ -12,7 +12,7 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.database import request_connection
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.ui.htmx import render_page_or_fragment
 from fencepost.dashboard.ui.names import parse_path_id
@@ -20,8 +20,8 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import InvalidInputError
 from fencepost.publish import uuid7_timestamp
 from fencepost.store.history.deliveries import (
-    MAX_NAMES_SEARCHED,
     MAX_SEARCH_HITS,
+    NAME_SEARCH_SCAN_LIMIT,
     SearchHit,
     merge_search_results,
     search_with_substrings,
@@ -29,7 +29,7 @@ from fencepost.store.history.deliveries import (
 
 blueprint = Blueprint("search", __name__)
 
-_MAX_QUERY_LENGTH: Final = 2_000
+_MAX_SEARCH_TEXT_LENGTH: Final = 2_000
 _URL_BUILDER_BY_HIT_KIND: Final[Mapping[str, Callable[[SearchHit], str]]] = {
     "delivery": lambda it: url_for("deliveries.show", delivery_id=it.id),
     "event": lambda it: url_for("events.show", event_id=it.id),
@@ -44,19 +44,19 @@ _URL_BUILDER_BY_HIT_KIND: Final[Mapping[str, Callable[[SearchHit], str]]] = {
 @requires_role("viewer")
 def index() -> BaseResponse:
     """List the results. If a complete search has exactly one result, redirect to it."""
-    text = request.args.get("q", "").strip()[:_MAX_QUERY_LENGTH]
+    text = request.args.get("q", "").strip()[:_MAX_SEARCH_TEXT_LENGTH]
     start = parse_path_id(request.args["start"], "event") if request.args.get("start") else None
     keyring = runtime().keyring
     is_bound = bool(g.actor.tenant)
     results = merge_search_results(
         fleet.run_on_each_node(
             lambda: search_with_substrings(
-                connection(), text, keyring=keyring, is_bound=is_bound, start=start
+                request_connection(), text, keyring=keyring, is_bound=is_bound, start=start
             )
         )
     )
     hits = results.hits
-    may_be_on_away_node = fleet.list_missing_nodes() and not any(
+    may_be_on_away_node = fleet.sorted_omitted_node_names() and not any(
         hit.id in text for hit in results.exact
     )
     is_partial = start or results.next_event or results.has_more_names or may_be_on_away_node
@@ -70,9 +70,9 @@ def index() -> BaseResponse:
         is_continued=start is not None,
         searched_to=results.next_event and uuid7_timestamp(results.next_event),
         maximum=MAX_SEARCH_HITS,
-        names_searched=MAX_NAMES_SEARCHED,
+        names_searched=NAME_SEARCH_SCAN_LIMIT,
         types=None if hits else _as_event_type_pattern(text),
-        refusal=None if hits else ops.sources.explain_missing_event(ctx, text),
+        refusal=None if hits else ops.sources.explain_refused_event(ctx, text),
     )
 
 

@@ -25,13 +25,13 @@ from fencepost.dashboard.access import tabs
 from fencepost.dashboard.auth import also_in_portal, public
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import connection, transaction
+from fencepost.dashboard.db.database import request_connection, transaction
 from fencepost.dashboard.db.pools import current_node
 from fencepost.dashboard.runtime import (
     cookie_options,
     is_in_iframe,
     is_portal_request,
-    portal_root,
+    portal_root_path,
     runtime,
 )
 from fencepost.dashboard.security import csrf_failure_response
@@ -45,7 +45,7 @@ from fencepost.store.access import accounts, logins
 from fencepost.store.history.audit import log_action
 
 if TYPE_CHECKING:
-    from fencepost.access.oidc import Identity
+    from fencepost.access.oidc import AuthenticatedUser
 
 log = logging.getLogger(__name__)
 
@@ -159,7 +159,7 @@ def link(token: str) -> BaseResponse:
     """
     if not is_portal_request():
         return make_response(render_template("session/link.html"))
-    if not logins.is_portal_link_usable(connection(), token):
+    if not logins.is_portal_link_usable(request_connection(), token):
         return _unusable_link_response(token)
     response = portal_logged_out_page("ready")
     if is_in_iframe():
@@ -208,8 +208,8 @@ def logout() -> BaseResponse:
 
 def _url_after_login(session: str | None = None) -> str:
     if is_portal_request() and session:
-        return tabs.with_login_prefix(
-            safe_redirect_path(request.args.get("next"), portal_root()), session
+        return tabs.with_session_url_prefix(
+            safe_redirect_path(request.args.get("next"), portal_root_path()), session
         )
     return safe_redirect_path(request.args.get("next"), request.script_root)
 
@@ -260,7 +260,7 @@ def _redeem_sso_code(
         identity = oidc.finish_login(
             settings, url_for(".finish_sso", _external=True), attempt, code
         )
-    except oidc.InvalidTokenError as error:
+    except oidc.InvalidIdTokenError as error:
         _audit_refused_sso_login("single sign-on", "-", str(error))
         return _render_sso_failure(str(error), next_url, 403)
     except oidc.ProviderError as error:
@@ -268,7 +268,7 @@ def _redeem_sso_code(
     return _log_in_sso_identity(identity, next_url)
 
 
-def _log_in_sso_identity(identity: Identity, next_url: str) -> Response:
+def _log_in_sso_identity(identity: AuthenticatedUser, next_url: str) -> Response:
     with transaction() as conn:
         user = accounts.sync_sso_user(
             conn,
@@ -328,7 +328,7 @@ def _log_in_to_portal(token: str) -> BaseResponse:
     response = make_response(redirect(url, 303))
     # A script that logs in gets JSON instead of the redirect, because it navigates by itself.
     if request.accept_mimetypes.best == "application/json":
-        root = tabs.login_root_path(result.session)
+        root = tabs.session_root_path(result.session)
         form_token = tabs.csrf_token_of_session(result.session)
         response = jsonify(url=url, root=root, token=form_token, tenant=result.tenant)
     auth.begin_session(response, result.session, result.tenant, result.role)

@@ -12,11 +12,11 @@ from fencepost.dashboard import auth
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import connection, transaction
+from fencepost.dashboard.db.database import request_connection, transaction
 from fencepost.dashboard.ui import layout
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
 from fencepost.dashboard.ui.names import parse_path_id
-from fencepost.dashboard.ui.revealing import list_encryption_keys, list_kms_errors
+from fencepost.dashboard.ui.revealing import list_encryption_key_ids, list_kms_errors
 from fencepost.errors import InvalidInputError
 from fencepost.store.access import accounts, logins
 from fencepost.store.access.logins import list_sessions
@@ -35,7 +35,9 @@ def render_settings_page(*, faults: Mapping[str, str] | None = None, status: int
     """Render the settings page with any form errors."""
     sessions = []
     if g.actor.kind == "user":
-        sessions = list_sessions(connection(), g.actor.id, current=auth.session_token_hash())
+        sessions = list_sessions(
+            request_connection(), g.actor.id, current=auth.session_token_hash()
+        )
     return render_page_or_fragment(
         "settings/index.html",
         status=status,
@@ -43,7 +45,7 @@ def render_settings_page(*, faults: Mapping[str, str] | None = None, status: int
         sessions=sessions,
         needs_password=not any(one.is_current and one.by_link for one in sessions),
         faults=faults or {},
-        keys=list_encryption_keys(),
+        keys=list_encryption_key_ids(),
         troubles=list_kms_errors(),
     )
 
@@ -112,7 +114,7 @@ def end_sessions() -> BaseResponse:
 def _check_current_password(password: str) -> str | None:
     """Verify the current password. Return an error message if that fails."""
     name = g.actor.name
-    result = logins.check_login(
+    result = logins.check_name_and_password(
         transaction,
         name,
         password,

@@ -95,7 +95,7 @@ def decide(name: str, verb: Literal["retry", "discard"]) -> BaseResponse:
     """Retry or discard one of a source's refused rows, or all of them."""
     row = request.form.get("row")
     selection = RefusedRowSelection(
-        ids=[parse_path_id(row, "refused row")] if row else None, until=_read_until_time()
+        ids=[parse_path_id(row, "refused row")] if row else None, until=_read_refusal_cutoff_time()
     )
     if verb == "discard" and selection == RefusedRowSelection():
         raise InvalidInputError("until", "Confirm the discard on the source's page.")
@@ -103,7 +103,7 @@ def decide(name: str, verb: Literal["retry", "discard"]) -> BaseResponse:
     return redirect_after_post(url_for(".show", name=name))
 
 
-def _read_until_time() -> datetime | None:
+def _read_refusal_cutoff_time() -> datetime | None:
     text = request.form.get("until")
     try:
         return datetime.fromisoformat(text) if text else None

@@ -15,7 +15,7 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.database import request_connection
 from fencepost.dashboard.runtime import is_portal_request, runtime
 from fencepost.dashboard.ui import actions, picker, stale_forms
 from fencepost.dashboard.ui import subscription_form as form
@@ -34,7 +34,7 @@ from fencepost.subscriptions import signing
 from fencepost.subscriptions.options import SubscriptionOptions
 
 _SECRET_OVERLAP_CHOICES: Final = {"0": "now", "3600": "in an hour", "86400": "in a day"}
-_SAMPLE_EVENT_SEARCH_LIMIT: Final = 25
+_MAX_EVENTS_SCANNED_FOR_SAMPLE: Final = 25
 _DEFAULT_SECRET_OVERLAP_SECONDS: Final = f"{signing.DEFAULT_ROTATION_OVERLAP.total_seconds():.0f}"
 
 
@@ -98,7 +98,7 @@ def reveal(subscription_id: str) -> Response:
         "subscriptions/secret.html",
         subscription=subscription,
         secret=secret,
-        stops_at=subscriptions.read_old_secrets_expiry(connection(), id_),
+        stops_at=subscriptions.read_old_secrets_expiry(request_connection(), id_),
     )
 
 
@@ -124,7 +124,7 @@ def rotate(subscription_id: str) -> Response:
         subscription=subscription,
         secret=secret,
         stops=_SECRET_OVERLAP_CHOICES[seconds],
-        stops_at=subscriptions.read_old_secrets_expiry(connection(), id_),
+        stops_at=subscriptions.read_old_secrets_expiry(request_connection(), id_),
     )
 
 
@@ -150,7 +150,7 @@ def _render_confirmation(
         abort(404)
     if not g.actor.role.is_at_least(action.role):
         raise Forbidden(f"This needs the role {action.role}.")
-    subscription = subscriptions.get_subscription(connection(), id_)
+    subscription = subscriptions.get_subscription(request_connection(), id_)
     current_backlog = ops.statistics.run_merged_query(
         ctx, backlog.read_backlog, id_, tenant=g.actor.tenant, counts_dead=False
     )
@@ -190,10 +190,10 @@ def new() -> Response:
 def add() -> Response:
     """Create a subscription and show its secret, or only preview its filter and transformation."""
     if "try" in request.form:
-        return _preview_on_past_events(None)
+        return _preview_filter_and_transform(None)
     try:
         subscription, secret = ops.subscriptions.add(
-            ctx, form.read_changed_fields(), review=_confirm_unknown_event_types
+            ctx, form.read_changed_fields(), review=_reject_unknown_types_once
         )
     except ops.subscriptions.DuplicateSubscriptionError as error:
         return _render_form(fault=InvalidInputError("url", str(error)))
@@ -214,7 +214,7 @@ def add() -> Response:
 def edit(subscription_id: str) -> Response:
     """Show the edit form."""
     subscription = subscriptions.get_subscription(
-        connection(), parse_path_id(subscription_id, "subscription")
+        request_connection(), parse_path_id(subscription_id, "subscription")
     )
     return _render_form(subscription)
 
@@ -226,21 +226,23 @@ def change(subscription_id: str) -> BaseResponse:
     """Save the fields that the user changed, or only preview the filter and transformation."""
     id_ = parse_path_id(subscription_id, "subscription")
     if "try" in request.form:
-        return _preview_on_past_events(subscriptions.get_subscription(connection(), id_))
+        return _preview_filter_and_transform(
+            subscriptions.get_subscription(request_connection(), id_)
+        )
     try:
-        fields = form.read_changed_fields(subscriptions.get_subscription(connection(), id_))
-        ops.subscriptions.update(ctx, id_, fields, review=_confirm_unknown_event_types)
+        fields = form.read_changed_fields(subscriptions.get_subscription(request_connection(), id_))
+        ops.subscriptions.update(ctx, id_, fields, review=_reject_unknown_types_once)
     except InvalidInputError as error:
-        return _render_form(subscriptions.get_subscription(connection(), id_), fault=error)
+        return _render_form(subscriptions.get_subscription(request_connection(), id_), fault=error)
     tab = None if is_portal_request() else "settings"
     return redirect_after_post(url_for(".show", subscription_id=id_, tab=tab))
 
 
-def _confirm_unknown_event_types(options: SubscriptionOptions, old: Subscription | None) -> None:
-    picker.confirm_unknown_patterns(options.event_types, saved=old.event_types if old else ())
+def _reject_unknown_types_once(options: SubscriptionOptions, old: Subscription | None) -> None:
+    picker.reject_unknown_patterns_once(options.event_types, saved=old.event_types if old else ())
 
 
-def _preview_on_past_events(current: Subscription | None) -> Response:
+def _preview_filter_and_transform(current: Subscription | None) -> Response:
     """Show the form again with its filter and transformation tried on past events, unsaved."""
     submitted = form.read_submitted_text()
     fields = {
@@ -250,7 +252,7 @@ def _preview_on_past_events(current: Subscription | None) -> Response:
         "transform_content_type": submitted.get("transform_content_type", "").strip(),
     }
     try:
-        trials = ops.subscriptions.try_expressions(
+        trials = ops.subscriptions.preview_filter_and_transform(
             ctx, fields | {"transform": form.read_chosen_transform(submitted)}
         )
     except InvalidInputError as error:
@@ -274,7 +276,7 @@ def _render_form(
         values = form.default_form_values() | {"tenant": request.args.get("tenant", "")}
     hashes = ""
     if current:
-        hashes = stale_forms.saved_value_hashes(form.values_for_stale_check(current, saved))
+        hashes = stale_forms.original_value_hashes(form.values_for_stale_check(current, saved))
     schemes: Sequence[str] = signing.SCHEMES
     if is_portal_request():
         schemes = ops.subscriptions.customer_signature_schemes(ctx, current)
@@ -284,8 +286,8 @@ def _render_form(
         current=current,
         given=values,
         was=hashes,
-        inputs=form.list_input_names(),
-        options_of=form.list_options_in_group,
+        inputs=form.inputs_with_inline_errors(),
+        options_of=form.options_in_form_section,
         fixed_tenant=g.actor.tenant or (current and current.tenant),
         faults=form.error_message_by_input(fault) if fault else {},
         schemes=schemes,
@@ -303,7 +305,9 @@ def _find_sample_event(patterns: Sequence[str]) -> Event | None:
     if not is_portal_request():
         return None
     all_patterns = [*request.form.getlist("picked"), *patterns] or ["*"]
-    for entry in ops.event_log.list_page(ctx, EventFilter(), limit=_SAMPLE_EVENT_SEARCH_LIMIT).rows:
+    for entry in ops.event_log.list_page(
+        ctx, EventFilter(), limit=_MAX_EVENTS_SCANNED_FOR_SAMPLE
+    ).rows:
         event = entry.event
         is_real = event.only_subscription_id is None and not event.erased_at
         if is_real and any(fnmatchcase(event.event_type, pattern) for pattern in all_patterns):

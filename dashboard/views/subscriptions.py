@@ -15,28 +15,28 @@ from sqlalchemy import ColumnElement, Select, select
 from fencepost import models
 from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, requires_role
-from fencepost.dashboard.charts.panels import CHART_TEMPLATE_CONTEXT, Charts
+from fencepost.dashboard.charts.panels import CHART_TEMPLATE_CONTEXT, PeriodCharts
 from fencepost.dashboard.charts.success import read_success_charts
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.database import request_connection
 from fencepost.dashboard.db.models import Subscription as SubscriptionRow
 from fencepost.dashboard.db.models import Tenant, count_rows, db, equals_any_id
 from fencepost.dashboard.runtime import is_portal_request, runtime
 from fencepost.dashboard.ui import actions, picker
 from fencepost.dashboard.ui.event_log import LOG_PREVIEW_ROWS, load_log_template_context
-from fencepost.dashboard.ui.exchange import prepare_body_for_display, response_body_encoding
+from fencepost.dashboard.ui.exchange import prepare_body_for_display, response_decoding_hints
 from fencepost.dashboard.ui.htmx import (
     coalesce_identical_requests,
     is_htmx_fragment_request,
     render_block_or_304,
-    render_list,
+    render_list_and_push_url,
     render_page_or_fragment,
 )
 from fencepost.dashboard.ui.names import (
-    locate_event,
+    parse_event_and_switch_node,
     parse_path_id,
-    read_query_choice,
+    read_enum_query_param,
     select_subscription_ids,
 )
 from fencepost.dashboard.ui.periods import Period, read_period
@@ -45,7 +45,7 @@ from fencepost.dashboard.ui.revealing import (
     describe_last_attempt,
     read_failure_hint,
     read_last_failure,
-    read_visible_response,
+    read_response_if_permitted,
     unmasked_url,
 )
 from fencepost.dashboard.ui.rows import DeliveryListRows
@@ -54,11 +54,16 @@ from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter, Page
 from fencepost.deliveries.retry import RETRY_PRESETS, RetryPolicy
 from fencepost.deliveries.states import Fact, State
 from fencepost.errors import NotFoundError
-from fencepost.events import EVERY_TENANT, type_of_test_event
+from fencepost.events import TENANT_WILDCARD, type_test_event_is_sent_as
 from fencepost.health.diagnosis import Diagnosis, UnhealthySubscriptions
 from fencepost.health.incidents import Health
 from fencepost.models import MAX_ROWS_COUNTED, Delivery, Subscription
-from fencepost.stats.figures import DURATION_KINDS_IN_SEGMENT, END_TO_END_KIND, Figures, Percentiles
+from fencepost.stats.figures import (
+    DURATION_KINDS_IN_SEGMENT,
+    END_TO_END_DURATION_NAME,
+    DeliveryMetrics,
+    Percentiles,
+)
 from fencepost.store.configuration import subscriptions
 from fencepost.store.configuration.subscriptions import has_old_secrets
 from fencepost.store.configuration.tenants import get_tenant
@@ -69,7 +74,7 @@ from fencepost.store.history.timelines import read_detailed_delivery
 from fencepost.store.sending.workers import read_slowdowns
 from fencepost.store.statistics import backlog
 from fencepost.store.statistics.figures import (
-    COUNTERS_ONLY,
+    NO_DURATIONS_OR_DLQ_REASONS,
     read_rollup_checksum,
     read_subscription_figures,
 )
@@ -77,7 +82,7 @@ from fencepost.store.statistics.trends import read_backlog_trend
 
 blueprint = Blueprint("subscriptions", __name__)
 
-_PAGINATION_CURSOR_SCOPE: Final = "subscriptions"
+_CURSOR_NAMESPACE: Final = "subscriptions"
 _DETAIL_PAGE_TEMPLATE: Final = "subscriptions/show.html"
 DETAIL_PAGE_TABS: Final = ("activity", "deliveries", "settings")
 _MAX_TABLE_ROWS: Final = 100  # subscriptions listed in the sort orders that are not paged
@@ -86,11 +91,11 @@ STATE_FILTER_CHOICES: Final = ("failing", "recovering", "degraded", "paused")
 NEWEST_FIRST_SORT: Final = "newest"  # the only order that supports pagination
 # Sorting by a metric considers only this many subscriptions, taken in name order, plus those that
 # fail or wait the most.
-_MAX_SORTED_SUBSCRIPTIONS: Final = 1_000
+_MAX_METRIC_SORT_CANDIDATES: Final = 1_000
 _MAX_RECENT_DELIVERIES: Final = 20
 _MAX_RECENT_INCIDENTS: Final = 5
 _MAX_SCHEDULE_ATTEMPTS_SHOWN: Final = 12
-_LATE_DELIVERY_AGE: Final = timedelta(seconds=5)
+_OVERDUE_DELIVERY_THRESHOLD: Final = timedelta(seconds=5)
 _TEST_EVENT_LATE_AFTER: Final = timedelta(minutes=1)
 
 
@@ -104,8 +109,8 @@ def index() -> Response:
             LOG_PREVIEW_ROWS, is_paged=False
         )
     else:
-        context = _list_context()
-    return render_list("subscriptions/list.html", url=context["here"], **context)
+        context = _operator_list_context()
+    return render_list_and_push_url("subscriptions/list.html", url=context["here"], **context)
 
 
 @blueprint.get("/_f/subscriptions")
@@ -114,7 +119,7 @@ def index() -> Response:
 @coalesce_identical_requests
 def list_region() -> Response:
     """Refresh the table of subscriptions."""
-    context = _portal_list_context() if is_portal_request() else _list_context()
+    context = _portal_list_context() if is_portal_request() else _operator_list_context()
     version = (context["table"], context["here"], str(g.actor.role))
     return render_block_or_304("subscriptions/list.html", "rows", version=version, **context)
 
@@ -128,10 +133,12 @@ def show(subscription_id: str) -> Response:
     id_ = page_context["id"]
     period = page_context["period"]
     context = (
-        page_context | read_status_context(id_) | read_tab_context(id_, period, page_context["tab"])
+        page_context
+        | read_health_and_backlog_context(id_)
+        | read_tab_context(id_, period, page_context["tab"])
     )
-    return render_list(
-        _DETAIL_PAGE_TEMPLATE, url=page_context["link"](), charts=Charts(period), **context
+    return render_list_and_push_url(
+        _DETAIL_PAGE_TEMPLATE, url=page_context["link"](), charts=PeriodCharts(period), **context
     )
 
 
@@ -142,7 +149,7 @@ def show(subscription_id: str) -> Response:
 def state_region(subscription_id: str) -> Response:
     """Refresh a subscription's settings, status and backlog."""
     page_context = _detail_page_context(subscription_id)
-    context = read_status_context(page_context["id"])
+    context = read_health_and_backlog_context(page_context["id"])
     version = (context, page_context["params"], str(g.actor.role))
     return render_block_or_304(
         _DETAIL_PAGE_TEMPLATE, "state", version=version, **page_context | context
@@ -157,11 +164,11 @@ def charts_region(subscription_id: str) -> Response:
     page_context = _detail_page_context(subscription_id)
     id_ = page_context["id"]
     period = page_context["period"]
-    subscription = subscriptions.get_subscription(connection(), id_, with_removed=True)
+    subscription = subscriptions.get_subscription(request_connection(), id_, with_removed=True)
     checksum = ops.statistics.QueryBatch(ctx, period.effective_tenant).add(
-        read_rollup_checksum, period.chart_window, id_, tenant=period.effective_tenant
+        read_rollup_checksum, period.step_aligned_window, id_, tenant=period.effective_tenant
     )()
-    charts = Charts(period)
+    charts = PeriodCharts(period)
     version = (
         checksum,
         format_time_to_minute(g.now),
@@ -205,7 +212,7 @@ def _detail_page_context(subscription_id: str) -> dict[str, Any]:
     id_ = parse_path_id(subscription_id, "subscription")
     period = read_period(id_)
     # The portal has no tabs.
-    tab = None if is_portal_request() else read_query_choice("tab", DETAIL_PAGE_TABS)
+    tab = None if is_portal_request() else read_enum_query_param("tab", DETAIL_PAGE_TABS)
 
     def query_params(**overrides: str | None) -> dict[str, Any]:
         all_params = period.query_params(**{"sub": None, "tab": tab, **overrides})
@@ -222,11 +229,11 @@ def _detail_page_context(subscription_id: str) -> dict[str, Any]:
     return context | {"params": query_params(), "link": detail_page_url, **CHART_TEMPLATE_CONTEXT}
 
 
-def _list_context() -> dict[str, Any]:
+def _operator_list_context() -> dict[str, Any]:
     """Load the template context for the operators' list of subscriptions."""
     period = read_period(allow_every=True)
-    sort = read_query_choice("sort", (*SORT_ORDERS, NEWEST_FIRST_SORT))
-    state = read_query_choice("state", ("", *STATE_FILTER_CHOICES)) or None
+    sort = read_enum_query_param("sort", (*SORT_ORDERS, NEWEST_FIRST_SORT))
+    state = read_enum_query_param("state", ("", *STATE_FILTER_CHOICES)) or None
     name = filters.parse_search_text("q", request.args.get("q", "").strip() or None)
     # The "newest" order cannot filter by name or state, so fall back to sorting by name.
     if sort == NEWEST_FIRST_SORT and (name or state):
@@ -250,16 +257,16 @@ def _list_context() -> dict[str, Any]:
             period, sort=sort, state=state, name=name, limit=_MAX_TABLE_ROWS
         )
         return context | {"table": table}
-    page, links = _read_subscription_page(period.tenant, list_url)
+    page, links = _paginate_subscriptions(period.tenant, list_url)
     rows = _read_table_rows([row.id for row in page.rows], period, None)
     return context | links | {"table": SubscriptionTable(rows, len(page.rows), NEWEST_FIRST_SORT)}
 
 
 def _portal_list_context() -> dict[str, Any]:
     """Load the template context for the portal's list of endpoints."""
-    page, links = _read_subscription_page(g.actor.tenant, partial(url_for, ".index"))
+    page, links = _paginate_subscriptions(g.actor.tenant, partial(url_for, ".index"))
     ids = [row.id for row in page.rows]
-    statuses = _add_health_of_unreplicated(
+    statuses = _fill_in_missing_health(
         ops.statistics.run_merged_query(ctx, backlog.read_subscription_health, ids), ids
     )
     healths = ops.health.read_subscription_health(ctx, ids)
@@ -274,22 +281,23 @@ def _portal_list_context() -> dict[str, Any]:
             for row in page.rows
         ],
         "maximum": backlog.COUNT_CAP_PER_SUBSCRIPTION,
-        "paused_reason": is_paused and get_tenant(connection(), g.actor.tenant).paused_reason,
+        "paused_reason": is_paused
+        and get_tenant(request_connection(), g.actor.tenant).paused_reason,
         "why_full": ops.subscriptions.endpoint_limit_message(ctx),
     }
 
 
-def _add_health_of_unreplicated(
+def _fill_in_missing_health(
     healths: Mapping[UUID, backlog.SubscriptionHealth], ids: Sequence[UUID]
 ) -> Mapping[UUID, backlog.SubscriptionHealth]:
     """Add the status of subscriptions that have not yet been replicated to their tenant's node."""
     missing = [id_ for id_ in ids if id_ not in healths]
     if not missing:
         return healths
-    return {**healths, **backlog.read_subscription_health(connection(), missing)}
+    return {**healths, **backlog.read_subscription_health(request_connection(), missing)}
 
 
-def _read_subscription_page(
+def _paginate_subscriptions(
     tenant: str | None, link: Callable[..., str]
 ) -> tuple[Page[Subscription], dict[str, Any]]:
     """Return the requested page, newest first, and the links to it and its neighbours."""
@@ -297,17 +305,17 @@ def _read_subscription_page(
     after = request.args.get("after") or None
     before = request.args.get("before") or None
     page = subscriptions.list_subscriptions(
-        connection(),
-        after=cursors.decode(after, scope=_PAGINATION_CURSOR_SCOPE, field="after"),
-        before=cursors.decode(before, scope=_PAGINATION_CURSOR_SCOPE, field="before"),
+        request_connection(),
+        after=cursors.decode(after, scope=_CURSOR_NAMESPACE, field="after"),
+        before=cursors.decode(before, scope=_CURSOR_NAMESPACE, field="before"),
         tenant=tenant,
     )
     return page, {
         "here": link(after=after, before=before),
-        "next": link(after=cursors.encode(page.next, scope=_PAGINATION_CURSOR_SCOPE))
+        "next": link(after=cursors.encode(page.next, scope=_CURSOR_NAMESPACE))
         if page.next
         else None,
-        "prev": link(before=cursors.encode(page.prev, scope=_PAGINATION_CURSOR_SCOPE))
+        "prev": link(before=cursors.encode(page.prev, scope=_CURSOR_NAMESPACE))
         if page.prev
         else None,
     }
@@ -327,7 +335,7 @@ class SubscriptionTableRow:
     tenant: str | None
     certificate_expires_at: datetime | None
     is_failing: bool
-    figures: Figures
+    figures: DeliveryMetrics
     per_minute: float  # successful deliveries per minute
     total: Percentiles | None  # percentiles of the end-to-end delivery time
     standing: backlog.SubscriptionBacklog
@@ -366,13 +374,13 @@ def read_subscription_table(
     Pass ``survey`` if it is already loaded. The ids in ``then`` rank after the unhealthy ones.
     """
     if survey is None:
-        survey = ops.health.find_unhealthy(ctx, period.effective_tenant, period.sub)
+        survey = ops.health.find_unhealthy_subscriptions(ctx, period.effective_tenant, period.sub)
     worst = list(dict.fromkeys([*survey.ids_worst_first(), *then]))
     unexamined = 0
     if state and state != Health.PAUSED:
         worst = survey.ids_with_health(Health(state))
         unexamined = 0 if name else survey.estimates[state]
-    query = _select_matching_ids(period, state, name, worst)
+    query = _select_ids_by_list_filter(period, state, name, worst)
     if sort == "waiting":
         worst = [
             each.id
@@ -384,16 +392,18 @@ def read_subscription_table(
     if sort == "failing" and not name and state != Health.PAUSED:
         worst = worst[:limit]
     if sort in {"failing", "waiting", "name"}:
-        candidate_ids, total = _find_ids_and_total(query, limit, worst[:_MAX_SORTED_SUBSCRIPTIONS])
+        candidate_ids, total = _candidate_ids_and_match_count(
+            query, limit, worst[:_MAX_METRIC_SORT_CANDIDATES]
+        )
     else:
-        candidate_ids, total = _find_ids_and_total(
-            query, _MAX_SORTED_SUBSCRIPTIONS, worst[:_MAX_TABLE_ROWS]
+        candidate_ids, total = _candidate_ids_and_match_count(
+            query, _MAX_METRIC_SORT_CANDIDATES, worst[:_MAX_TABLE_ROWS]
         )
     ids = _sort_ids_by_metric(candidate_ids, sort, worst, period)[:limit]
     return SubscriptionTable(_read_table_rows(ids, period, survey), total + unexamined, sort)
 
 
-def _select_matching_ids(
+def _select_ids_by_list_filter(
     period: Period, state: str | None, name: str | None, ids_in_state: Sequence[UUID]
 ) -> Select[Any]:
     query = select_subscription_ids(period.effective_tenant)
@@ -414,7 +424,7 @@ def _paused_sql_condition() -> ColumnElement[bool]:
     return (SubscriptionRow.state == "paused") | SubscriptionRow.tenant.in_(paused)
 
 
-def _find_ids_and_total(
+def _candidate_ids_and_match_count(
     query: Select[Any], maximum: int, worst: Sequence[UUID]
 ) -> tuple[Sequence[UUID], int]:
     """Return the first matching ids by name plus those among ``worst``, and the total count."""
@@ -440,7 +450,7 @@ def _sort_ids_by_metric(
                 read_subscription_figures,
                 period.window,
                 ids,
-                of=COUNTERS_ONLY,
+                of=NO_DURATIONS_OR_DLQ_REASONS,
                 tenant=period.effective_tenant,
             )
             scores = {id_: each.retry_rate for id_, each in figures.items()}
@@ -450,11 +460,12 @@ def _sort_ids_by_metric(
                 read_subscription_figures,
                 period.window,
                 ids,
-                of=DURATION_KINDS_IN_SEGMENT[END_TO_END_KIND],
+                of=DURATION_KINDS_IN_SEGMENT[END_TO_END_DURATION_NAME],
                 tenant=period.effective_tenant,
             )
             totals = {
-                id_: each.percentiles_of_segment(END_TO_END_KIND) for id_, each in figures.items()
+                id_: each.percentiles_of_segment(END_TO_END_DURATION_NAME)
+                for id_, each in figures.items()
             }
             scores = {id_: total.p95_ms for id_, total in totals.items() if total}
         case "dlq":
@@ -481,7 +492,7 @@ def _read_table_rows(
             read_subscription_figures,
             period.window,
             ids,
-            of=DURATION_KINDS_IN_SEGMENT[END_TO_END_KIND],
+            of=DURATION_KINDS_IN_SEGMENT[END_TO_END_DURATION_NAME],
             tenant=period.effective_tenant,
         ),
         reads.add(backlog.read_subscription_backlogs, ids, tenant=g.actor.tenant),
@@ -521,7 +532,7 @@ def _read_table_rows(
             figures=figures[subscription_id],
             per_minute=figures[subscription_id].delivered
             / period.length_in_minutes(row_by_id[subscription_id].created_at),
-            total=figures[subscription_id].percentiles_of_segment(END_TO_END_KIND),
+            total=figures[subscription_id].percentiles_of_segment(END_TO_END_DURATION_NAME),
             standing=backlogs[subscription_id],
             failure=failures.get(subscription_id),
             streak=streaks[subscription_id],
@@ -536,13 +547,13 @@ def _read_table_rows(
 # The page of one subscription
 
 
-def read_status_context(id_: UUID) -> dict[str, Any]:
+def read_health_and_backlog_context(id_: UUID) -> dict[str, Any]:
     """Load a subscription's settings, status and backlog."""
-    conn = connection()
+    conn = request_connection()
     subscription = subscriptions.get_subscription(conn, id_, with_removed=True)
     reads = ops.statistics.QueryBatch(ctx)
     tenant = subscription.tenant
-    owner = get_tenant(conn, tenant) if tenant and tenant != EVERY_TENANT else None
+    owner = get_tenant(conn, tenant) if tenant and tenant != TENANT_WILDCARD else None
     healths = reads.add(backlog.read_subscription_health, [id_])
     streaks = reads.add(backlog.read_failure_streaks, [id_])
     slowdowns = reads.add(read_slowdowns, [id_])
@@ -550,7 +561,7 @@ def read_status_context(id_: UUID) -> dict[str, Any]:
     current_backlog = reads.add(
         backlog.read_backlog, id_, tenant=g.actor.tenant, counts_dead=not is_portal_request()
     )()
-    health = _add_health_of_unreplicated(healths(), [id_])[id_]
+    health = _fill_in_missing_health(healths(), [id_])[id_]
     slowdown = slowdowns().get(id_)
     diagnosis = ops.health.read_subscription_health(ctx, [id_]).get(id_)
     is_limited = _is_held_up_by_limits(subscription, owner, current_backlog.oldest_due_at)
@@ -570,14 +581,14 @@ def read_status_context(id_: UUID) -> dict[str, Any]:
         "whole_url": unmasked_url(id_),
         "paused_by": _who_paused(health) if subscription.state == "paused" else None,
         "knows_pauser": not fleet.fleet()
-        or fleet.fleet().owner.name not in fleet.list_missing_nodes(),
+        or fleet.fleet().owner.name not in fleet.sorted_omitted_node_names(),
         "away": ops.tenants.find_unreachable_tenants(ctx, [tenant]).get(tenant),
         "diagnosis": diagnosis,
         "is_failing": diagnosis is not None and diagnosis.health is Health.FAILING,
         "failure": read_last_failure(id_),
         "last_error": next((each.error for each in failures().values()), None),
         "standing": current_backlog,
-        "release": _read_recent_wait_reason(subscription),
+        "release": _read_fixable_wait_reason(subscription),
         "public_keys": subscriptions.list_public_keys(conn, id_) if has_key_pair else [],
         "strip": compute_retry_schedule(subscription),
         "unknown_types": picker.unknown_pattern_warnings(subscription.event_types),
@@ -593,7 +604,7 @@ def _is_held_up_by_limits(
     subscription: Subscription, owner: models.Tenant | None, oldest_due_at: datetime | None
 ) -> bool:
     """Return whether ordering or a limit can explain why deliveries are late while workers run."""
-    if oldest_due_at is None or g.now - oldest_due_at <= _LATE_DELIVERY_AGE:
+    if oldest_due_at is None or g.now - oldest_due_at <= _OVERDUE_DELIVERY_THRESHOLD:
         return False
     has_limits = subscription.ordered or any(
         each.rate_limit_per_second or each.max_in_flight
@@ -605,12 +616,12 @@ def _is_held_up_by_limits(
     )
 
 
-def _read_recent_wait_reason(subscription: Subscription) -> DeliveryWaitReason | None:
+def _read_fixable_wait_reason(subscription: Subscription) -> DeliveryWaitReason | None:
     """Return why a recent delivery is waiting for an OAuth2 token or an expression, if one is."""
     if not (subscription.oauth2 or subscription.filter or subscription.transform):
         return None
     list_filter = DeliveryFilter(sub=(subscription.id,))
-    return _find_wait_reason(
+    return _first_retry_wait_reason(
         ops.deliveries.list_page(ctx, list_filter, limit=_MAX_RECENT_DELIVERIES).rows
     )
 
@@ -619,7 +630,7 @@ def read_tab_context(id_: UUID, period: Period, tab: str | None) -> dict[str, An
     """Load what a tab lists: the responses and dead letters, or the newest deliveries."""
     list_filter = DeliveryFilter(sub=(id_,))
     context: dict[str, Any] = {
-        "subscription": subscriptions.get_subscription(connection(), id_, with_removed=True)
+        "subscription": subscriptions.get_subscription(request_connection(), id_, with_removed=True)
     }
     if tab == "settings":
         return context
@@ -628,7 +639,7 @@ def read_tab_context(id_: UUID, period: Period, tab: str | None) -> dict[str, An
         context["incidents"] = recent.rows
     if tab != "activity":
         rows = ops.deliveries.list_page(ctx, list_filter, limit=_MAX_RECENT_DELIVERIES).rows
-        return context | {"rows": rows, "drawn": DeliveryListRows.on_fitting_time_scale(rows)}
+        return context | {"rows": rows, "drawn": DeliveryListRows.with_auto_fit_time_axis(rows)}
     samples = ops.statistics.make_node_query_runner(ctx)(
         lambda node: backlog.count_by_http_status(node, id_, period.window)
     )
@@ -636,7 +647,7 @@ def read_tab_context(id_: UUID, period: Period, tab: str | None) -> dict[str, An
     return context | {
         "answers": backlog.HttpStatusCount.merge_from_nodes(samples),
         "newest": sum(sizes) if backlog.HTTP_STATUS_SAMPLE_SIZE in sizes else None,
-        "groups": ops.dead_letters.read_groups(ctx, list_filter),
+        "groups": ops.dead_letters.group_by_subscription(ctx, list_filter),
     }
 
 
@@ -645,20 +656,20 @@ class DeliveryWaitReason:
     """Why a delivery waits without having failed."""
 
     delivery_id: UUID
-    reason: str  # a key of ``customer_wording.FIXABLE_RELEASE_TEXTS``
+    reason: str  # a key of ``customer_wording.TEXT_AND_FIX_BY_RELEASE_REASON``
     message: str | None
 
 
-def _find_wait_reason(rows: Sequence[Delivery]) -> DeliveryWaitReason | None:
+def _first_retry_wait_reason(rows: Sequence[Delivery]) -> DeliveryWaitReason | None:
     """Return why the first retrying delivery waits, if for an OAuth2 token or an expression."""
     waiting = next((row for row in rows if row.current_state is State.RETRIED), None)
     if waiting is None:
         return None
     with fleet.on_node(ctx.find_node_where(lambda conn: deliveries.get_delivery(conn, waiting.id))):
-        details = read_detailed_delivery(connection(), waiting.id, limit=2)
+        details = read_detailed_delivery(request_connection(), waiting.id, limit=2)
     for row in details.timeline.rows[-2:]:
         reason = str((row.detail or {}).get("reason"))
-        if row.state == Fact.RELEASED and reason in customer_wording.FIXABLE_RELEASE_TEXTS:
+        if row.state == Fact.RELEASED and reason in customer_wording.TEXT_AND_FIX_BY_RELEASE_REASON:
             return DeliveryWaitReason(waiting.id, reason, row.error_message)
     return None
 
@@ -727,10 +738,10 @@ def compute_retry_schedule(subscription: Subscription) -> RetrySchedule:
 def test_result(subscription_id: str, event_id: str) -> Response:
     """Show the response to a test event. The page polls until there is one."""
     sub = subscriptions.get_subscription(
-        connection(), parse_path_id(subscription_id, "subscription")
+        request_connection(), parse_path_id(subscription_id, "subscription")
     )
-    id_ = locate_event(event_id)
-    conn = connection()
+    id_ = parse_event_and_switch_node(event_id)
+    conn = request_connection()
     event = get_event(conn, id_)
     rows = deliveries.list_event_deliveries(conn, event.id)
     delivery = next((row for row in rows if row.subscription_id == sub.id), None)
@@ -739,13 +750,13 @@ def test_result(subscription_id: str, event_id: str) -> Response:
     context: dict[str, Any] = {
         "subscription": sub,
         "event": event,
-        "event_type": type_of_test_event(event.event_type) or event.event_type,
+        "event_type": type_test_event_is_sent_as(event.event_type) or event.event_type,
         "delivery": delivery,
     }
     if delivery and (delivery.last_status or delivery.last_error or delivery.dead_at):
         context |= _read_test_outcome(delivery)
     else:
-        release = _find_wait_reason([delivery]) if delivery else None
+        release = _first_retry_wait_reason([delivery]) if delivery else None
         wait_reason = release.reason if release else ""
         delay = _why_test_event_waits(sub, event.created_at, wait_reason)
         if is_htmx_fragment_request() and request.args.get("shown") == delay:
@@ -756,24 +767,24 @@ def test_result(subscription_id: str, event_id: str) -> Response:
 
 
 def _read_test_outcome(delivery: Delivery) -> dict[str, Any]:
-    response, _ = read_visible_response(delivery.id, delivery.attempt_count)
+    response, _ = read_response_if_permitted(delivery.id, delivery.attempt_count)
     return {
         "outcome": "delivered" if delivery.current_state is State.DELIVERED else "failed",
         "said": describe_last_attempt(delivery),
         "hint": read_failure_hint(delivery),
         "content": response
-        and prepare_body_for_display(response.body, response_body_encoding(response)),
+        and prepare_body_for_display(response.body, response_decoding_hints(response)),
         "is_cut": response and response.is_truncated,
     }
 
 
 def _why_test_event_waits(sub: Subscription, published_at: datetime, wait_reason: str) -> str:
     """Return why a test is delayed, or an empty string if its response is expected any moment."""
-    if backlog.read_subscription_health(connection(), [sub.id])[sub.id].tenant_paused_at:
+    if backlog.read_subscription_health(request_connection(), [sub.id])[sub.id].tenant_paused_at:
         return "tenant"
     if sub.state == "paused":
         return "paused"
-    if not backlog.has_running_workers(connection()):
+    if not backlog.has_running_workers(request_connection()):
         return "stopped"
     if wait_reason:
         return wait_reason

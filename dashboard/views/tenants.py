@@ -18,22 +18,22 @@ from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.charts.panels import CHART_TEMPLATE_CONTEXT
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.database import request_connection
 from fencepost.dashboard.db.models import Subscription, db
 from fencepost.dashboard.runtime import base_url, runtime
 from fencepost.dashboard.ui import actions
-from fencepost.dashboard.ui.dead_groups import arrange_groups_by_cause, read_displayed_hashes
+from fencepost.dashboard.ui.dead_groups import arrange_groups_by_cause, read_displayed_group_hashes
 from fencepost.dashboard.ui.filters import narrow_to_dead_letters
 from fencepost.dashboard.ui.htmx import (
     redirect_after_post,
     render_block_or_304,
-    render_list,
+    render_list_and_push_url,
     render_page_or_fragment,
 )
 from fencepost.dashboard.ui.layout import rows_per_page
-from fencepost.dashboard.ui.names import read_query_choice, select_subscription_ids
+from fencepost.dashboard.ui.names import read_enum_query_param, select_subscription_ids
 from fencepost.dashboard.ui.periods import read_period
-from fencepost.dashboard.ui.stale_forms import refuse_stale_form, saved_value_hashes
+from fencepost.dashboard.ui.stale_forms import original_value_hashes, refuse_stale_form
 from fencepost.dashboard.ui.subscription_form import to_api_value
 from fencepost.dashboard.views.subscriptions import read_subscription_table
 from fencepost.deliveries import filters
@@ -48,7 +48,7 @@ from fencepost.store.statistics import backlog
 
 blueprint = Blueprint("tenants", __name__)
 
-_PAGINATION_CURSOR_SCOPE: Final = "tenants"
+_CURSOR_NAMESPACE: Final = "tenants"
 _MAX_TABLE_ROWS: Final = 20
 _LIMIT_FIELD_LABELS: Final = {
     "rate_limit_per_second": "Requests per second",
@@ -65,7 +65,7 @@ def index() -> Response:
     search_text = filters.parse_search_text(
         "tenant", request.args.get("tenant", "").strip() or None
     )
-    sort = read_query_choice("sort", ("name", "waiting"))
+    sort = read_enum_query_param("sort", ("name", "waiting"))
     waiting = _count_due_deliveries()
     page: Page[Tenant]
     is_truncated = False
@@ -76,13 +76,13 @@ def index() -> Response:
         is_truncated = len(matches) > limit
     else:
         page = tenants.list_tenants(
-            connection(),
+            request_connection(),
             limit=limit,
             after=cursors.decode(
-                request.args.get("after") or None, scope=_PAGINATION_CURSOR_SCOPE, field="after"
+                request.args.get("after") or None, scope=_CURSOR_NAMESPACE, field="after"
             ),
             before=cursors.decode(
-                request.args.get("before") or None, scope=_PAGINATION_CURSOR_SCOPE, field="before"
+                request.args.get("before") or None, scope=_CURSOR_NAMESPACE, field="before"
             ),
         )
     owners = _tenant_by_subscription(Subscription.tenant.in_([row.id for row in page.rows]))
@@ -91,7 +91,7 @@ def index() -> Response:
         ctx, backlog.read_failure_streaks, owners
     ).items():
         streaks[owners[id_]].append(streak)
-    return render_list(
+    return render_list_and_push_url(
         "tenants/list.html",
         url=url_for(".index", tenant=search_text, sort=None if sort == "name" else sort),
         rows=page.rows,
@@ -101,15 +101,17 @@ def index() -> Response:
         waiting=waiting,
         streaks=streaks,
         healths=ops.health.read_tenant_health(ctx, page.rows),
-        away=fleet.list_missing_nodes(),
-        next=cursors.encode(page.next, scope=_PAGINATION_CURSOR_SCOPE),
-        prev=cursors.encode(page.prev, scope=_PAGINATION_CURSOR_SCOPE),
+        away=fleet.sorted_omitted_node_names(),
+        next=cursors.encode(page.next, scope=_CURSOR_NAMESPACE),
+        prev=cursors.encode(page.prev, scope=_CURSOR_NAMESPACE),
     )
 
 
 def _search_tenants(part: str | None, first: Sequence[str], limit: int) -> Sequence[Tenant]:
     """Return the tenants whose id contains ``part``, with an exact match first."""
-    matches = tenants.search_tenants_by_id(connection(), part or "", first=first, limit=limit)
+    matches = tenants.search_tenants_by_id(
+        request_connection(), part or "", first=first, limit=limit
+    )
     with suppress(NotFoundError, InvalidInputError):
         exact = ops.tenants.read(ctx, part or "")
         return [exact, *(each for each in matches if each.id != exact.id)]
@@ -166,7 +168,7 @@ def _read_page_context(id_: str) -> dict[str, Any]:
     current_backlog = reads.add(backlog.read_backlog, tenant=id_)()
     dlq_filter = narrow_to_dead_letters(DeliveryFilter(tenant=(id_,)))
     try:
-        grouped = ops.dead_letters.read_groups(ctx, dlq_filter, maximum=_MAX_TABLE_ROWS)
+        grouped = ops.dead_letters.group_by_subscription(ctx, dlq_filter, maximum=_MAX_TABLE_ROWS)
     except NodeUnreachableError:
         grouped = DeadGroups(())
     table = read_subscription_table(period, limit=_MAX_TABLE_ROWS)
@@ -174,7 +176,7 @@ def _read_page_context(id_: str) -> dict[str, Any]:
         "tenant": tenant,
         "period": period,
         # The page shows only two fields of the activity: its last success and ``failing_since``.
-        "activity": reads.add(tenants.read_activity, tenant, current_backlog)(),
+        "activity": reads.add(tenants.read_health_and_erasure, tenant, current_backlog)(),
         "diagnosis": ops.health.read_tenant_health(ctx, [tenant]).get(id_),
         "standing": current_backlog,
         "table": table,
@@ -182,12 +184,12 @@ def _read_page_context(id_: str) -> dict[str, Any]:
         "dead": dlq_filter.to_params(),
         "grouped": grouped,
         "sections": arrange_groups_by_cause(
-            grouped, (), dlq_filter, before=read_displayed_hashes()
+            grouped, (), dlq_filter, before=read_displayed_group_hashes()
         ),
         "actions": actions.actions_for_tenant(tenant, g.actor),
-        "is_away": tenant.node in fleet.list_missing_nodes(),
+        "is_away": tenant.node in fleet.sorted_omitted_node_names(),
         # A bound user sees no moves, because ``tenant.node`` is hidden from them.
-        "moves": list_unfinished_moves(connection(), id_) if tenant.node else (),
+        "moves": list_unfinished_moves(request_connection(), id_) if tenant.node else (),
     }
 
 
@@ -233,7 +235,7 @@ def change(tenant: str) -> BaseResponse:
     }
     try:
         with ctx.audited_action("tenant.update", tenant) as (conn, actor):
-            refuse_stale_form(_limit_form_values(tenants.get_tenant(conn, tenant)))
+            refuse_stale_form(_tenant_limits_as_form_values(tenants.get_tenant(conn, tenant)))
             tenants.update_tenant(conn, tenant, limits, actor=actor)
     except InvalidInputError as error:
         return _render_action_form(tenant, "update", fault=error)
@@ -245,7 +247,7 @@ def change(tenant: str) -> BaseResponse:
 def portal(tenant: str) -> Response:
     """Offer to create a portal link, or to end the tenant's sessions."""
     return render_page_or_fragment(
-        "tenants/portal.html", tenant=tenants.get_tenant(connection(), tenant).id
+        "tenants/portal.html", tenant=tenants.get_tenant(request_connection(), tenant).id
     )
 
 
@@ -275,7 +277,7 @@ def end_sessions(tenant: str) -> Response:
     return render_page_or_fragment("tenants/portal.html", tenant=tenant, ended=ended)
 
 
-def _limit_form_values(tenant: Tenant) -> dict[str, str]:
+def _tenant_limits_as_form_values(tenant: Tenant) -> dict[str, str]:
     values = {}
     for name in _LIMIT_FIELD_LABELS:
         limit = getattr(tenant, name)
@@ -284,8 +286,8 @@ def _limit_form_values(tenant: Tenant) -> dict[str, str]:
 
 
 def _render_action_form(id_: str, name: str, *, fault: InvalidInputError | None = None) -> Response:
-    tenant = tenants.get_tenant(connection(), id_)
-    saved = _limit_form_values(tenant)
+    tenant = tenants.get_tenant(request_connection(), id_)
+    saved = _tenant_limits_as_form_values(tenant)
     waiting = None
     if name == "resume":
         waiting = ops.pauses.count_waiting_deliveries(
@@ -297,7 +299,7 @@ def _render_action_form(id_: str, name: str, *, fault: InvalidInputError | None 
         status=422 if fault else 200,
         tenant=tenant,
         saved=saved,
-        was=saved_value_hashes(saved),
+        was=original_value_hashes(saved),
         action=next(each for each in actions.TENANT_ACTIONS if each.name == name),
         limits=_LIMIT_FIELD_LABELS if name == "update" else {},
         faults={fault.field: str(fault)} if fault else {},

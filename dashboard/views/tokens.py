@@ -12,7 +12,7 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost.access.accounts import TOKEN_ROLES, TOKEN_SCOPES
 from fencepost.dashboard.auth import requires_role, resolve_acting_tenant
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.database import request_connection
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
 from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.errors import InvalidInputError
@@ -84,7 +84,7 @@ def _render_token_list(
     return render_page_or_fragment(
         "settings/tokens.html",
         status=status,
-        tokens=accounts.list_tokens(connection(), tenant=tenant, max_bound=maximum),
+        tokens=accounts.list_tokens(request_connection(), tenant=tenant, max_bound=maximum),
         max_bound=maximum,
         children=children,
         roles=TOKEN_ROLES,

@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from flask import Blueprint, Response, g, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost.access.accounts import ROLES, hash_random_password
+from fencepost.access.accounts import USER_ROLES, hash_random_password
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.db.database import request_connection
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
 from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.errors import InvalidInputError
@@ -52,9 +52,9 @@ def show(user_id: str) -> Response:
     id_ = parse_path_id(user_id, "user")
     return render_page_or_fragment(
         "settings/user.html",
-        user=accounts.get_user(connection(), id_),
-        sessions=logins.list_sessions(connection(), id_),
-        roles=ROLES,
+        user=accounts.get_user(request_connection(), id_),
+        sessions=logins.list_sessions(request_connection(), id_),
+        roles=USER_ROLES,
     )
 
 
@@ -95,8 +95,8 @@ def _render_user_list(*, faults: Mapping[str, str] | None = None, status: int = 
     return render_page_or_fragment(
         "settings/users.html",
         status=status,
-        users=accounts.list_users(connection()),
-        roles=ROLES,
+        users=accounts.list_users(request_connection()),
+        roles=USER_ROLES,
         given=request.form,
         faults=faults or {},
     )

@@ -16,7 +16,7 @@ from argon2.exceptions import InvalidHashError, VerificationError
 from fencepost.errors import InvalidInputError, OverloadedError
 from fencepost.text import check_single_line_text
 
-ROLES: Final = ("viewer", "operator", "admin")
+USER_ROLES: Final = ("viewer", "operator", "admin")
 """Each role includes the permissions of those before it."""
 
 CUSTOMER_ROLE: Final = "customer"
@@ -29,7 +29,7 @@ CUSTOMER_SCOPES: Final = (
     "events",
     "listen",
 )
-TOKEN_ROLES: Final = (*ROLES, CUSTOMER_ROLE)
+TOKEN_ROLES: Final = (*USER_ROLES, CUSTOMER_ROLE)
 
 PORTAL_LINKS_SCOPE: Final = "portal-links"
 """The scope of a token that makes portal links, and nothing else."""
@@ -40,11 +40,13 @@ TOKEN_SCOPES: Final = (
 )  # fmt: skip
 """The parts of the API that a token can be limited to. Most are a route's first path segment."""
 
-MAX_NAME_LENGTH: Final = 64  # characters in a user or token name
-MAX_PORTAL_NAME_LENGTH: Final = 128  # characters in the user and tenant names of a portal link
+MAX_ACCOUNT_NAME_LENGTH: Final = 64  # characters in a user or token name
+MAX_PORTAL_DISPLAY_NAME_LENGTH: Final = (
+    128  # characters in the user and tenant names of a portal link
+)
 MAX_TOKEN_LIFETIME_DAYS: Final = 3650
-DEFAULT_PORTAL_LINK_SECONDS: Final = 3600
-MAX_PORTAL_LINK_SECONDS: Final = 7 * 86400
+DEFAULT_PORTAL_LINK_TTL_SECONDS: Final = 3600
+MAX_PORTAL_LINK_TTL_SECONDS: Final = 7 * 86400
 SESSION_LIFETIME_SECONDS: Final = 12 * 3600
 MIN_PASSWORD_LENGTH: Final = 12  # characters in a new password; NIST SP 800-63B requires at least 8
 _MAX_PASSWORD_BYTES: Final = 1024  # longer passwords are rejected before hashing
@@ -53,15 +55,15 @@ _PASSWORD_HASHER: Final = PasswordHasher()
 
 # A hash deliberately takes 64 MiB and 0.2 s. Limit how many run and how many wait, so that a flood
 # of logins cannot exhaust the server's memory or threads.
-_RUNNING_HASH_SEMAPHORE: Final = threading.BoundedSemaphore(2)
-_HASH_QUEUE_SEMAPHORE: Final = threading.BoundedSemaphore(16)
+_CONCURRENT_HASHING_SLOTS: Final = threading.BoundedSemaphore(2)
+_HASHING_QUEUE_SLOTS: Final = threading.BoundedSemaphore(16)
 
 
 def check_user_name(name: object) -> str:
     """Validate a user name and return it as one NFKC-normalized line."""
-    line = check_single_line_text(name, field="name", max_length=MAX_NAME_LENGTH)
+    line = check_single_line_text(name, field="name", max_length=MAX_ACCOUNT_NAME_LENGTH)
     return check_single_line_text(
-        unicodedata.normalize("NFKC", line), field="name", max_length=MAX_NAME_LENGTH
+        unicodedata.normalize("NFKC", line), field="name", max_length=MAX_ACCOUNT_NAME_LENGTH
     )
 
 
@@ -79,12 +81,12 @@ def hash_password(password: str) -> str:
         raise InvalidInputError(
             "password", f"the password must be at least {MIN_PASSWORD_LENGTH} characters long"
         )
-    if len(_encode_password(password)) > _MAX_PASSWORD_BYTES:
+    if len(_password_to_utf8(password)) > _MAX_PASSWORD_BYTES:
         raise InvalidInputError(
             "password", f"the password must be at most {_MAX_PASSWORD_BYTES} bytes long"
         )
     with _hold_hashing_slot():
-        return _PASSWORD_HASHER.hash(_encode_password(password))
+        return _PASSWORD_HASHER.hash(_password_to_utf8(password))
 
 
 def hash_random_password() -> str:
@@ -99,8 +101,8 @@ def password_matches(password: str, password_hash: str | None) -> bool:
     """
     # Get the decoy hash for known accounts too, so that the slow first call reveals nothing.
     decoy = _decoy_password_hash()
-    too_long = len(_encode_password(password)) > _MAX_PASSWORD_BYTES
-    candidate = b"" if too_long else _encode_password(password)
+    too_long = len(_password_to_utf8(password)) > _MAX_PASSWORD_BYTES
+    candidate = b"" if too_long else _password_to_utf8(password)
     with _hold_hashing_slot():
         try:
             _PASSWORD_HASHER.verify(password_hash or decoy, candidate)
@@ -111,13 +113,13 @@ def password_matches(password: str, password_hash: str | None) -> bool:
 
 @contextmanager
 def _hold_hashing_slot() -> Iterator[None]:
-    if not _HASH_QUEUE_SEMAPHORE.acquire(blocking=False):
+    if not _HASHING_QUEUE_SLOTS.acquire(blocking=False):
         raise OverloadedError("Too many logins right now; try again in a few seconds.")
     try:
-        with _RUNNING_HASH_SEMAPHORE:
+        with _CONCURRENT_HASHING_SLOTS:
             yield
     finally:
-        _HASH_QUEUE_SEMAPHORE.release()
+        _HASHING_QUEUE_SLOTS.release()
 
 
 @cache
@@ -125,5 +127,5 @@ def _decoy_password_hash() -> str:
     return _PASSWORD_HASHER.hash(secrets.token_hex(16))
 
 
-def _encode_password(password: str) -> bytes:
+def _password_to_utf8(password: str) -> bytes:
     return password.encode("utf-8", "surrogatepass")

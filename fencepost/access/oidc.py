@@ -23,7 +23,7 @@ from authlib.integrations.requests_client import OAuth2Session
 from joserfc.errors import JoseError
 from joserfc.jwk import KeySet
 
-from fencepost.access.accounts import ROLES
+from fencepost.access.accounts import USER_ROLES
 from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.errors import FencepostError
 from fencepost.settings import Settings
@@ -35,10 +35,12 @@ _CLOCK_SKEW_SECONDS: Final = 60
 _ID_TOKEN_ALGORITHMS: Final = (
     "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512",
 )  # fmt: skip
-_REQUIRED_ENDPOINT_KEYS: Final = ("authorization_endpoint", "token_endpoint", "jwks_uri")
+_REQUIRED_DISCOVERY_FIELDS: Final = ("authorization_endpoint", "token_endpoint", "jwks_uri")
 _USER_NAME_CLAIMS: Final = ("preferred_username", "email", "name")
-_MAX_SUBJECT_LENGTH: Final = 255  # the limit on ``sub`` in OpenID Connect Core, section 2
-_BAD_CREDENTIALS_HINT: Final = "; check the client id and secret, and FENCEPOST_OIDC_AUTH_METHOD"
+_MAX_SUB_CLAIM_LENGTH: Final = 255  # the limit on ``sub`` in OpenID Connect Core, section 2
+_BAD_CLIENT_CREDENTIALS_HINT: Final = (
+    "; check the client id and secret, and FENCEPOST_OIDC_AUTH_METHOD"
+)
 _PROVIDER_CALL_SEMAPHORE: Final = threading.BoundedSemaphore(16)
 """Limits calls to the provider, so that anonymous logins cannot occupy all server threads."""
 
@@ -47,7 +49,7 @@ class ProviderError(FencepostError):
     """The provider is unreachable, misconfigured, or refused a request."""
 
 
-class InvalidTokenError(ProviderError):
+class InvalidIdTokenError(ProviderError):
     """The provider's ID token failed validation."""
 
 
@@ -61,7 +63,7 @@ class PendingLogin:
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
+class AuthenticatedUser:
     """A person as the provider describes them. ``role`` is None if they may not log in."""
 
     issuer: str
@@ -92,12 +94,14 @@ def begin_login(settings: Settings, redirect_uri: str) -> tuple[str, PendingLogi
 
 def finish_login(
     settings: Settings, redirect_uri: str, attempt: PendingLogin, code: str
-) -> Identity:
+) -> AuthenticatedUser:
     """Redeem an authorization code and validate the ID token, or raise ProviderError."""
     with _connect_to_provider(settings) as client:
         token = client.fetch_access_token(redirect_uri, code=code, code_verifier=attempt.verifier)
         claims = _validate_id_token(client, token, attempt.nonce)
-        lacks_role = settings.oidc_roles and not claim_values(claims, settings.oidc_role_claim)
+        lacks_role = settings.oidc_roles and not read_claim_as_strings(
+            claims, settings.oidc_role_claim
+        )
         needs_userinfo = lacks_role or not _name_from_claims(claims)
         if needs_userinfo and client.server_metadata.get("userinfo_endpoint"):
             # Omit the expiry, or Authlib would try to refresh a token with under a minute left.
@@ -105,10 +109,10 @@ def finish_login(
             # Pass the ID token's claims, so that Authlib checks that userinfo has the same subject.
             userinfo = client.userinfo(token=bearer | {"userinfo": claims})
             claims = {**userinfo, **claims}
-    values = claim_values(claims, settings.oidc_role_claim)
+    values = read_claim_as_strings(claims, settings.oidc_role_claim)
     roles = [role for value, role in settings.oidc_roles if value in values]
-    role = max(roles, key=ROLES.index, default=settings.oidc_default_role)
-    return Identity(
+    role = max(roles, key=USER_ROLES.index, default=settings.oidc_default_role)
+    return AuthenticatedUser(
         claims["iss"], claims["sub"], _name_from_claims(claims) or claims["sub"], role, values
     )
 
@@ -119,7 +123,7 @@ def check_provider(settings: Settings) -> None:
         KeySet.import_key_set(client.fetch_jwk_set())
 
 
-def claim_values(claims: Mapping[str, Any], name: str) -> tuple[str, ...]:
+def read_claim_as_strings(claims: Mapping[str, Any], name: str) -> tuple[str, ...]:
     """Return a claim's text, the texts in its list, or the keys of its object.
 
     A dot in ``name`` descends into an object, unless it is part of a key, as in a URL.
@@ -133,7 +137,7 @@ def claim_values(claims: Mapping[str, Any], name: str) -> tuple[str, ...]:
         return tuple(value for value in claim if isinstance(value, str))
     for key, inner in claims.items():
         if name.startswith(f"{key}.") and isinstance(inner, dict):
-            return claim_values(inner, name.removeprefix(f"{key}."))
+            return read_claim_as_strings(inner, name.removeprefix(f"{key}."))
     return ()
 
 
@@ -146,15 +150,15 @@ def _validate_id_token(client: _OidcClient, token: Mapping[str, Any], nonce: str
     try:
         claims = client.parse_id_token(token, nonce, leeway=_CLOCK_SKEW_SECONDS)
     except AuthlibBaseError as error:
-        raise InvalidTokenError(
+        raise InvalidIdTokenError(
             f"its ID token is not valid ({_describe_oauth_error(error)})"
         ) from None
     if claims is None:
-        raise InvalidTokenError("it sent no ID token; allow this client the scope openid")
+        raise InvalidIdTokenError("it sent no ID token; allow this client the scope openid")
     subject = claims["sub"]
-    is_short_text = isinstance(subject, str) and 0 < len(subject) <= _MAX_SUBJECT_LENGTH
+    is_short_text = isinstance(subject, str) and 0 < len(subject) <= _MAX_SUB_CLAIM_LENGTH
     if not (is_short_text and subject.isprintable()):
-        raise InvalidTokenError("its ID token is not valid (the subject is malformed)")
+        raise InvalidIdTokenError("its ID token is not valid (the subject is malformed)")
     return dict(claims)
 
 
@@ -166,7 +170,7 @@ def _connect_to_provider(settings: Settings) -> Iterator[_OidcClient]:
     try:
         yield _discover_provider(settings)
     except (AuthlibBaseError, JoseError) as error:
-        hint = _BAD_CREDENTIALS_HINT if "_client" in str(error.error) else ""
+        hint = _BAD_CLIENT_CREDENTIALS_HINT if "_client" in str(error.error) else ""
         message = f"it answered with an error ({_describe_oauth_error(error, settings)}){hint}"
         raise ProviderError(message) from None
     except (ValueError, LookupError, TypeError, AttributeError, OverflowError):
@@ -189,8 +193,8 @@ def _discover_provider(settings: Settings) -> _OidcClient:
         raise ProviderError(
             f"it calls itself {claimed_issuer}; FENCEPOST_OIDC_ISSUER must match that"
         )
-    for name in (*_REQUIRED_ENDPOINT_KEYS, "userinfo_endpoint"):
-        is_used = name in _REQUIRED_ENDPOINT_KEYS or metadata.get(name)
+    for name in (*_REQUIRED_DISCOVERY_FIELDS, "userinfo_endpoint"):
+        is_used = name in _REQUIRED_DISCOVERY_FIELDS or metadata.get(name)
         if is_used and not is_https_or_loopback(metadata[name]):
             raise ProviderError(f"its {name} is not an HTTPS URL")
     offered = metadata.get("id_token_signing_alg_values_supported") or ["RS256"]

@@ -16,32 +16,37 @@ from psycopg import Connection, sql
 
 from fencepost.bench import results
 from fencepost.bench.caller import ApiCaller
-from fencepost.bench.database import Database, Processes, running_workers_and_api
-from fencepost.bench.receivers import Receivers, WebhookCounter, free_port, is_listening
+from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, running_workers_and_api
+from fencepost.bench.receivers import (
+    RunningReceivers,
+    WebhookCounter,
+    find_unused_port,
+    is_listening,
+)
 from fencepost.bench.results import (
-    API_PARTS,
+    API_BENCHMARKS,
     HEALTHY_SUBSCRIPTION_PREFIX,
-    BenchmarkPart,
+    BenchmarkName,
     BenchmarkPlan,
     LatencyPercentiles,
-    PublishCallResults,
+    PublishBenchmarkResults,
 )
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
-_SQL: Final = load_sql_file("bench.sql")
+_SQL: Final = load_named_statements("bench.sql")
 _WARM_UP_FRACTION: Final = 0.25  # the warm-up's length, as a fraction of the measured time
 _DEFAULT_EVENTS_PER_SECOND: Final = 100.0
 
 
 def measure_api(
-    db: Database, plan: BenchmarkPlan, receivers: Receivers
-) -> dict[str, PublishCallResults]:
+    db: BenchmarkDatabase, plan: BenchmarkPlan, receivers: RunningReceivers
+) -> dict[str, PublishBenchmarkResults]:
     """Run the plan's HTTP parts. No worker may be running."""
-    parts = [part for part in API_PARTS if part in plan.parts]
+    parts = [part for part in API_BENCHMARKS if part in plan.parts]
     if not parts:
         return {}
-    port = free_port()
-    token = db.run_cli("token", "create", "bench", "--role", "admin")
+    port = find_unused_port()
+    token = db.run_fencepost_cli("token", "create", "bench", "--role", "admin")
     with (
         running_workers_and_api(db, plan.workers, port) as programs,
         closing(ApiCaller(port, token)) as caller,
@@ -56,23 +61,25 @@ def measure_api(
             fields = {"name": name, "url": url, "event_types": [f"bench.{name}"], **tenant}
             caller.post("subscriptions", json.dumps(fields).encode())
         run = _ApiBenchmark(plan, receivers, programs, caller, conn)
-        return {part: run.measure_part(part) for part in parts}
+        return {part: run.run_benchmark_part(part) for part in parts}
 
 
 @dataclass(frozen=True, slots=True)
 class _ApiBenchmark:
     plan: BenchmarkPlan
-    to: Receivers
-    programs: Processes
+    to: RunningReceivers
+    programs: RunningSubprocesses
     caller: ApiCaller
     conn: Connection[Any]
 
-    def measure_part(self, part: BenchmarkPart) -> PublishCallResults:
+    def run_benchmark_part(self, part: BenchmarkName) -> PublishBenchmarkResults:
         """Warm up, measure, and check that the database has every event and outcome."""
-        warm_up, _ = self._publish_and_wait(part, self.plan.seconds * _WARM_UP_FRACTION, start=0)
+        warm_up, _ = self._publish_and_await_workers(
+            part, self.plan.seconds * _WARM_UP_FRACTION, start=0
+        )
         before = self._cpu_seconds_by_program()
         began = time.monotonic()
-        count, latencies = self._publish_and_wait(part, self.plan.seconds, start=warm_up)
+        count, latencies = self._publish_and_await_workers(part, self.plan.seconds, start=warm_up)
         elapsed_seconds = time.monotonic() - began
         after = self._cpu_seconds_by_program()
         total = warm_up + count
@@ -88,17 +95,17 @@ class _ApiBenchmark:
             for parent in self.programs.pids.values()
             for pid in results.pid_and_child_pids(parent)
         ]
-        return PublishCallResults(
+        return PublishBenchmarkResults(
             events=count,
             per_second=count / elapsed_seconds,
-            latency_ms=LatencyPercentiles.of(latencies) if latencies else None,
-            cpu_seconds_per_1000=results.cpu_per_1000_events(before, after, count),
+            latency_ms=LatencyPercentiles.from_latencies(latencies) if latencies else None,
+            cpu_seconds_per_1000=results.cpu_seconds_per_1000_events(before, after, count),
             rss_mb=results.total_memory_mb(pids, "Rss"),
             pss_mb=results.total_memory_mb(pids, "Pss"),
         )
 
-    def _publish_and_wait(
-        self, part: BenchmarkPart, seconds: float, *, start: int
+    def _publish_and_await_workers(
+        self, part: BenchmarkName, seconds: float, *, start: int
     ) -> tuple[int, Sequence[float]]:
         """Publish and wait for the workers. Return the number of events, and any latencies."""
         plan = self.plan
@@ -112,7 +119,7 @@ class _ApiBenchmark:
             return len(bodies), self.caller.measure_webhook_latency(path, bodies, rate=rate)
         arrivals = WebhookCounter(self.to)
         body = plan.event_payload(0)
-        count = self.caller.repeat_at_full_speed(
+        count = self.caller.post_same_body_at_full_speed(
             path, body, connections=plan.connections, seconds=seconds
         )
         if part == "http":
@@ -132,7 +139,7 @@ class _ApiBenchmark:
 
 
 def cpu_seconds_by_program(
-    conn: Connection[Any], programs: Processes, others: Mapping[str, int]
+    conn: Connection[Any], programs: RunningSubprocesses, others: Mapping[str, int]
 ) -> dict[str, float]:
     """Return the CPU seconds that each program has used so far, including this process."""
     if not results.has_proc_filesystem():

@@ -45,7 +45,7 @@ def invoice_payload(number: int, size: int) -> dict[str, object]:
 
 
 @dataclass(frozen=True, slots=True)
-class DatabaseClient:
+class SimulatedAppConnection:
     """One database client. It passes plain SQL straight to libpq, to be as light as pgbench."""
 
     conn: psycopg.Connection[Any]
@@ -55,7 +55,7 @@ class DatabaseClient:
     size: int
     event_type: str
 
-    def run_round(self, order: dict[str, Any]) -> dict[int, float]:
+    def run_timed_transactions(self, order: dict[str, Any]) -> dict[int, float]:
         """Run this client's share of a round. Return the seconds from BEGIN to COMMIT by event."""
         invoice = invoice_payload(0, order.get("size", self.size))
         lines = json.dumps(invoice["lines"])
@@ -109,11 +109,11 @@ class DatabaseClient:
 
 def _run_client_process(pipe: Pipe, index: int, config: dict[str, Any]) -> None:
     with psycopg.connect(config["url"], autocommit=True) as conn:
-        client = DatabaseClient(
+        client = SimulatedAppConnection(
             conn, index, config["clients"], config["tenants"], config["size"], config["event_type"]
         )
         while order := pipe.recv():
-            pipe.send(client.run_round(order))
+            pipe.send(client.run_timed_transactions(order))
 
 
 def main() -> None:

@@ -17,7 +17,7 @@ from fencepost.bench.responder import build_response, split_http_messages
 from fencepost.errors import FencepostError
 
 _EVENT_NUMBER_PATTERN: Final = re.compile(rb'\r\n\r\n\{"number": (\d+)')
-_CONNECTION_CLOSE_PATTERN: Final = re.compile(rb"\r\n(?i:connection: *close)")
+_CONNECTION_CLOSE_HEADER_REGEX: Final = re.compile(rb"\r\n(?i:connection: *close)")
 _RESPONSE_TIMEOUT_SECONDS: Final = 60.0
 _MAX_CONNECTION_IDLE_SECONDS: Final = (
     1.0  # do not reuse a connection idle for longer: the API may close it
@@ -55,9 +55,9 @@ class ApiCaller:
     def post(self, path: str, body: bytes) -> None:
         """Make one call and wait for its success."""
         self._send_request(self.build_request(path, body))
-        self._wait_until(lambda: not self._busy_sockets)
+        self._poll_sockets_until(lambda: not self._busy_sockets)
 
-    def repeat_at_full_speed(
+    def post_same_body_at_full_speed(
         self, path: str, body: bytes, *, connections: int, seconds: float
     ) -> int:
         """Keep one call in flight per connection, and return the number of calls made."""
@@ -76,7 +76,7 @@ class ApiCaller:
                 self._send_request(next(calls))
                 count += 1
             self._poll_sockets(seconds)
-        self._wait_until(lambda: not self._busy_sockets)
+        self._poll_sockets_until(lambda: not self._busy_sockets)
         return count
 
     def call_at_rate(self, calls: Iterator[bytes], count: int, *, rate: float) -> int:
@@ -91,7 +91,7 @@ class ApiCaller:
             while (left := began + index / rate - time.perf_counter()) > 0:
                 self._poll_sockets(left)
             self._send_request(next(calls))
-        self._wait_until(lambda: not self._busy_sockets)
+        self._poll_sockets_until(lambda: not self._busy_sockets)
         return count
 
     def measure_webhook_latency(
@@ -100,13 +100,13 @@ class ApiCaller:
         """Publish numbered events, and return the milliseconds from each call to its webhook."""
         starts: dict[int, float] = {}
 
-        def timed_requests() -> Iterator[bytes]:
+        def requests_recording_start_time() -> Iterator[bytes]:
             for number, body in bodies.items():
                 starts[number] = time.perf_counter()
                 yield self.build_request(path, body)
 
-        self.call_at_rate(timed_requests(), len(bodies), rate=rate)
-        self._wait_until(lambda: starts.keys() <= self._arrival_times.keys())
+        self.call_at_rate(requests_recording_start_time(), len(bodies), rate=rate)
+        self._poll_sockets_until(lambda: starts.keys() <= self._arrival_times.keys())
         return [(self._arrival_times[number] - start) * 1000 for number, start in starts.items()]
 
     def build_request(self, path: str, body: bytes, *, key: str | None = None) -> bytes:
@@ -131,9 +131,11 @@ class ApiCaller:
             if time.perf_counter() - since < _MAX_CONNECTION_IDLE_SECONDS:
                 return sock
             self._close_connection(sock)
-        return self._register_socket(socket.create_connection(self._api_address), self._on_response)
+        return self._add_socket_to_selector(
+            socket.create_connection(self._api_address), self._on_response
+        )
 
-    def _register_socket(
+    def _add_socket_to_selector(
         self, sock: socket.socket, on_message: Callable[[socket.socket, bytes], None]
     ) -> socket.socket:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -149,7 +151,7 @@ class ApiCaller:
         del self._receive_buffers[sock]
         sock.close()
 
-    def _wait_until(self, is_done: Callable[[], bool]) -> None:
+    def _poll_sockets_until(self, is_done: Callable[[], bool]) -> None:
         while not is_done():
             if not self._poll_sockets(_RESPONSE_TIMEOUT_SECONDS):
                 raise ApiCallError(
@@ -162,7 +164,7 @@ class ApiCaller:
         for key, _ in ready:
             sock = cast("socket.socket", key.fileobj)
             if sock is self._listener:
-                self._register_socket(sock.accept()[0], self._on_webhook)
+                self._add_socket_to_selector(sock.accept()[0], self._on_webhook)
                 continue
             try:
                 data = sock.recv(65_536)
@@ -182,7 +184,7 @@ class ApiCaller:
             head, _, body = message.decode(errors="replace").partition("\r\n\r\n")
             raise ApiCallError(f"the API answered {head.splitlines()[0]}: {body[:300]}")
         self._busy_sockets.remove(sock)
-        if _CONNECTION_CLOSE_PATTERN.search(message):
+        if _CONNECTION_CLOSE_HEADER_REGEX.search(message):
             self._close_connection(sock)
         else:
             self._idle_since[sock] = time.perf_counter()

@@ -14,14 +14,14 @@ from typing import Any, Final
 
 from fencepost.bench import hosts
 from fencepost.bench.certificates import issue_certificate
-from fencepost.bench.database import Database, Processes
-from fencepost.bench.receivers import ReceiverError, free_port
+from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses
+from fencepost.bench.receivers import ReceiverError, find_unused_port
 from fencepost.bench.responder import RESPONSE_HEADERS
 from fencepost.local.processes import argv_exiting_with_parent
 
-_FIRST_HOST_ADDRESS: Final = IPv4Address("127.16.0.1")
+_FIRST_RECEIVER_IP: Final = IPv4Address("127.16.0.1")
 _ADDRESSES_PER_CERTIFICATE: Final = 100  # hosts share certificates, as they do behind a CDN
-_MIN_WEBHOOK_WAIT_SECONDS: Final = 180.0  # the shortest timeout when waiting for all webhooks
+_BASE_WEBHOOK_TIMEOUT_SECONDS: Final = 180.0  # the shortest timeout when waiting for all webhooks
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,9 +46,9 @@ class CustomerServers:
 
     process: subprocess.Popen[str]
     tenants: Sequence[str]
-    db: Database
+    db: BenchmarkDatabase
 
-    def send_command(self, value: object) -> str:
+    def exchange_json_line(self, value: object) -> str:
         """Send a line of JSON to the hosts process, and return its reply."""
         assert self.process.stdin  # noqa: S101 - stdin and stdout are pipes
         assert self.process.stdout  # noqa: S101
@@ -59,26 +59,28 @@ class CustomerServers:
 
     def read_counters(self, since: int | None = None) -> Any:  # noqa: ANN401
         """Return the hosts' counters, and the delay of each event from number ``since`` on."""
-        return json.loads(self.send_command(since))
+        return json.loads(self.exchange_json_line(since))
 
-    def wait_for_webhooks(self, events: int, programs: Processes, *, seconds: float) -> None:
+    def wait_for_webhooks(
+        self, events: int, programs: RunningSubprocesses, *, seconds: float
+    ) -> None:
         """Wait for a total of ``events``. The timeout grows with the ``seconds`` of publishing."""
         programs.wait_until(
             f"{events} webhooks",
             lambda: self.read_counters()["events"] >= events,
-            timeout=_MIN_WEBHOOK_WAIT_SECONDS + 20 * seconds,
+            timeout=_BASE_WEBHOOK_TIMEOUT_SECONDS + 20 * seconds,
         )
 
 
 @contextmanager
 def running_customer_servers(
-    db: Database, name: str, traffic: TrafficProfile
+    db: BenchmarkDatabase, name: str, traffic: TrafficProfile
 ) -> Iterator[CustomerServers]:
     """Start the hosts, and subscribe the tenants ``NAME-0``, ``NAME-1`` and so on."""
     if sys.platform != "linux":
         raise ReceiverError("this part needs Linux, which has a loopback address for every tenant")
-    port = free_port()
-    addresses = [str(_FIRST_HOST_ADDRESS + n) for n in range(traffic.tenants)]
+    port = find_unused_port()
+    addresses = [str(_FIRST_RECEIVER_IP + n) for n in range(traffic.tenants)]
     files: dict[str, str] = {}
     scheme = "http"
     if traffic.is_tls:
@@ -106,18 +108,18 @@ def running_customer_servers(
     pipe = subprocess.PIPE
     with subprocess.Popen(argv, stdin=pipe, stdout=pipe, text=True) as process:  # noqa: S603 - our own program
         servers = CustomerServers(process, list(urls), db)
-        servers.send_command(config)
+        servers.exchange_json_line(config)
         yield servers
 
 
-def _subscribe_tenants(db: Database, urls: dict[str, str]) -> None:
+def _subscribe_tenants(db: BenchmarkDatabase, urls: dict[str, str]) -> None:
     entries = [
         {"name": "receiver", "tenant": tenant, "url": url, "backoff_base_seconds": 1}
         for tenant, url in urls.items()
     ]
     path = db.folder / "subscriptions.yaml"
     path.write_text(json.dumps({"subscriptions": entries}, indent=0), encoding="utf-8")
-    db.run_cli("apply", "-f", str(path))
+    db.run_fencepost_cli("apply", "-f", str(path))
 
 
 def _write_certificates(addresses: Sequence[str], root_file: Path) -> dict[str, str]:

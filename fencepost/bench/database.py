@@ -31,7 +31,7 @@ from fencepost.store.connections import (
     connect_without_role,
     translate_database_errors,
 )
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 from fencepost.store.schema import migrate
 
 _INHERITED_ENV_SETTINGS: Final = (
@@ -41,13 +41,13 @@ _INHERITED_ENV_SETTINGS: Final = (
 """Settings inherited from the environment because they affect the results."""
 
 _PREALLOCATED_WAL_SEGMENTS: Final = 32  # enough WAL for about 100,000 deliveries
-_SQL: Final = load_sql_file("bench.sql")
+_SQL: Final = load_named_statements("bench.sql")
 _PROCESS_START_TIMEOUT_SECONDS: Final = 60.0
-_SHUTDOWN_MARGIN_SECONDS: Final = 30.0
+_EXTRA_STOP_TIMEOUT_SECONDS: Final = 30.0
 
 
 @dataclass(frozen=True, slots=True)
-class Database:
+class BenchmarkDatabase:
     """An empty, migrated database, and the environment for processes that use it."""
 
     settings: Settings
@@ -56,7 +56,7 @@ class Database:
     python: str = sys.executable  # the interpreter with the Fencepost release to measure
     admin_url: str = field(default="", repr=False)  # a login that may run CHECKPOINT
 
-    def run_cli(self, *arguments: str) -> str:
+    def run_fencepost_cli(self, *arguments: str) -> str:
         """Run a ``fencepost`` command on this database and return its output."""
         return run_fencepost_command(self.python, self.environ, *arguments)
 
@@ -71,7 +71,7 @@ class Database:
 @contextmanager
 def temporary_database(
     plan: BenchmarkPlan, *, say: Callable[[str], None], python: str = sys.executable
-) -> Iterator[Database]:
+) -> Iterator[BenchmarkDatabase]:
     """Create a temporary database on the configured server, or else on an embedded one."""
     configured = Settings.load()
     folder = Path(tempfile.mkdtemp(prefix="fencepost-bench-"))
@@ -81,7 +81,7 @@ def temporary_database(
         if url is not None and not _may_create_database(url):
             say("this login may not create databases; using an embedded server instead")
             url = None
-        server = _embedded_database(folder) if url is None else _temp_database_on_server(url)
+        server = _embedded_database(folder) if url is None else _temp_db_on_existing_server(url)
         with server as (database_url, admin_url):
             environ = benchmark_environ(plan, folder, database_url)
             settings = Settings.load(environ)
@@ -92,7 +92,7 @@ def temporary_database(
                     # Version 0.2.0 does not know TENANT_ALLOW_NETWORKS, and would refuse to start.
                     del environ["FENCEPOST_TENANT_ALLOW_NETWORKS"]
                 run_fencepost_command(python, environ, "migrate")
-            yield Database(settings, environ, folder, python, admin_url)
+            yield BenchmarkDatabase(settings, environ, folder, python, admin_url)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
 
@@ -117,7 +117,7 @@ def preallocate_wal(url: str) -> None:
 
 
 @contextmanager
-def _temp_database_on_server(url: str) -> Iterator[tuple[str, str]]:
+def _temp_db_on_existing_server(url: str) -> Iterator[tuple[str, str]]:
     name = f"fencepost_bench_{secrets.token_hex(4)}"
     _execute_sql(url, sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))
     separator = "&" if "?" in url else "?"
@@ -169,7 +169,7 @@ class ProcessError(FencepostError):
     """A process failed, or did not finish its work in time."""
 
 
-class Processes:
+class RunningSubprocesses:
     """Running processes, keyed by log file."""
 
     def __init__(self, processes: dict[Path, subprocess.Popen[bytes]]) -> None:
@@ -208,7 +208,7 @@ class Processes:
         """Raise ProcessError if a process has exited."""
         for log, process in self._processes.items():
             if (status := process.poll()) is not None:
-                raise ProcessError(f"{log.stem} {describe_exit(status)}: {_log_tail(log)}")
+                raise ProcessError(f"{log.stem} {describe_exit(status)}: {_read_log_tail(log)}")
 
     def cpu_seconds(self) -> float:
         """Return the total CPU time used so far."""
@@ -243,7 +243,9 @@ def run_fencepost_command(python: str, environ: Mapping[str, str], *arguments: s
     return result.stdout.strip()
 
 
-def running_workers(db: Database, count: int) -> AbstractContextManager[Processes]:
+def running_workers(
+    db: BenchmarkDatabase, count: int
+) -> AbstractContextManager[RunningSubprocesses]:
     """Start workers, wait until all are ready, and stop them when the block exits."""
     argv = [db.python, "-P", "-m", "fencepost.worker"]
     commands = {f"worker-{index + 1}": argv for index in range(count)}
@@ -251,8 +253,8 @@ def running_workers(db: Database, count: int) -> AbstractContextManager[Processe
 
 
 def running_workers_and_api(
-    db: Database, count: int, port: int
-) -> AbstractContextManager[Processes]:
+    db: BenchmarkDatabase, count: int, port: int
+) -> AbstractContextManager[RunningSubprocesses]:
     """Run ``count`` workers and the API with the commands that an operator uses."""
     commands = {
         "workers": _fencepost_argv(db.python, "worker", f"--processes={count}"),
@@ -269,10 +271,12 @@ def _fencepost_argv(python: str, *arguments: str) -> list[str]:
 
 @contextmanager
 def _running_processes(
-    db: Database, commands: Mapping[str, list[str]], environ: Mapping[str, str], count: int
-) -> Iterator[Processes]:
+    db: BenchmarkDatabase, commands: Mapping[str, list[str]], environ: Mapping[str, str], count: int
+) -> Iterator[RunningSubprocesses]:
     by_log = {db.folder / f"{name}.log": argv for name, argv in commands.items()}
-    pool = Processes({log: _start_process(argv, environ, log) for log, argv in by_log.items()})
+    pool = RunningSubprocesses(
+        {log: _start_process(argv, environ, log) for log, argv in by_log.items()}
+    )
     try:
         with db.connect("owner") as conn:
             pool.wait_until(
@@ -281,7 +285,7 @@ def _running_processes(
             )
         yield pool
     finally:
-        pool.stop(db.settings.deadline_seconds + _SHUTDOWN_MARGIN_SECONDS)
+        pool.stop(db.settings.deadline_seconds + _EXTRA_STOP_TIMEOUT_SECONDS)
 
 
 def _start_process(
@@ -291,6 +295,6 @@ def _start_process(
         return subprocess.Popen(argv_exiting_with_parent(argv), env=environ, stdout=out, stderr=out)  # noqa: S603 - our own program
 
 
-def _log_tail(log: Path) -> str:
+def _read_log_tail(log: Path) -> str:
     lines = log.read_text(encoding="utf-8", errors="replace").split("\n")
     return " / ".join(line for line in lines if line)[-500:]

@@ -20,19 +20,19 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-_EVENT_BODY_PATTERN: Final = re.compile(rb'\{"n": ?(\d+), ?"at": ?([\d.]+)')
+_EVENT_NUMBER_AND_TIME_PATTERN: Final = re.compile(rb'\{"n": ?(\d+), ?"at": ?([\d.]+)')
 _CONTENT_LENGTH_PATTERN: Final = re.compile(rb"(?i)\r\ncontent-length: *(\d+)")
 _SUCCESS_RESPONSE_HEAD: Final = "HTTP/1.1 204 No Content\r\n"
 _FAILURE_RESPONSE_HEAD: Final = "HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n"
-_IDLE_CONNECTION_SWEEP_SECONDS: Final = 0.25
+_IDLE_SWEEP_INTERVAL_SECONDS: Final = 0.25
 # An event's number times a multiplier, mod 1, is a repeatable stand-in for a random number. The
 # two multipliers give evenly spread sequences that are independent of each other.
-_LATENCY_HASH_MULTIPLIER = 0.7548776662466927
-_FAILURE_HASH_MULTIPLIER = 0.5698402909980532
+_LATENCY_PSEUDORANDOM_STEP = 0.7548776662466927
+_FAILURE_PSEUDORANDOM_STEP = 0.5698402909980532
 
 
 @dataclass(frozen=True, slots=True)
-class ReceiverHost:
+class HostConnectionSettings:
     """One address's TLS context and keep-alive timeout, which it does not announce to clients."""
 
     context: ssl.SSLContext | None
@@ -44,14 +44,14 @@ class ClientConnection:
     """An open connection from a worker to one of the hosts."""
 
     sock: socket.socket
-    host: ReceiverHost
+    host: HostConnectionSettings
     in_handshake: bool
     idle_since: float | None  # None while a response is pending
     unread: bytes = b""
 
 
 @dataclass(slots=True)
-class ReceiverServer:
+class MultiHostReceiver:
     """Responds to each request after a latency, and fails a share of the first attempts."""
 
     latency: Sequence[float]  # the minimum and maximum response time, in seconds
@@ -86,7 +86,7 @@ class ReceiverServer:
             while self.responses and self.responses[0][0] <= now:
                 self._send_response(*heapq.heappop(self.responses)[2:])
             if now >= sweeps_at:
-                sweeps_at = now + _IDLE_CONNECTION_SWEEP_SECONDS
+                sweeps_at = now + _IDLE_SWEEP_INTERVAL_SECONDS
                 for peer in [each for each in self.peers if _is_idle_too_long(each, now)]:
                     self._close_connection(peer)
 
@@ -100,7 +100,7 @@ class ReceiverServer:
             "delays_ms": {number: ms for number, ms in delays if number >= (since or 0)},
         }
 
-    def _accept_connection(self, listener: socket.socket, host: ReceiverHost) -> None:
+    def _accept_connection(self, listener: socket.socket, host: HostConnectionSettings) -> None:
         sock = listener.accept()[0]
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -130,7 +130,7 @@ class ReceiverServer:
         is_complete = length and len(body) >= int(length[1])
         if not is_complete:
             return
-        if event := _EVENT_BODY_PATTERN.match(body):
+        if event := _EVENT_NUMBER_AND_TIME_PATTERN.match(body):
             peer.unread = b""
             peer.idle_since = None
             self._handle_webhook(peer, int(event[1]), float(event[2]))
@@ -142,12 +142,12 @@ class ReceiverServer:
             self.delays_ms[number] = (now - sent_at) * 1000
             self.last_at = now
             self.first_at = self.first_at or now
-            if number * _FAILURE_HASH_MULTIPLIER % 1 < self.failing:
+            if number * _FAILURE_PSEUDORANDOM_STEP % 1 < self.failing:
                 status = _FAILURE_RESPONSE_HEAD
         response = (status + self.headers.replace("ID", f"{next(self.order):016x}")).encode()
         minimum, maximum = self.latency
         if maximum:
-            wait = minimum * (maximum / minimum) ** (number * _LATENCY_HASH_MULTIPLIER % 1)
+            wait = minimum * (maximum / minimum) ** (number * _LATENCY_PSEUDORANDOM_STEP % 1)
             heapq.heappush(self.responses, (now + wait, next(self.order), peer, response))
         else:
             self._send_response(peer, response)
@@ -182,13 +182,13 @@ def main() -> None:
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
     config = json.loads(sys.stdin.readline())
-    hosts = ReceiverServer(config["latency"], config["failing"], config["headers"])
+    hosts = MultiHostReceiver(config["latency"], config["failing"], config["headers"])
     contexts = {
         path: _server_tls_context(path) for path in {each[1] for each in config["hosts"]} if path
     }
     for address, certificate, idle_seconds in config["hosts"]:
         listener = socket.create_server((address, config["port"]), backlog=1024)
-        host = ReceiverHost(contexts.get(certificate), idle_seconds)
+        host = HostConnectionSettings(contexts.get(certificate), idle_seconds)
         hosts.selector.register(listener, selectors.EVENT_READ, host)
     print("listening", flush=True)  # noqa: T201
     hosts.serve()

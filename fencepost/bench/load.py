@@ -15,23 +15,23 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.bench.database import Database
-from fencepost.bench.receivers import Receivers
+from fencepost.bench.database import BenchmarkDatabase
+from fencepost.bench.receivers import RunningReceivers
 from fencepost.bench.results import BenchmarkPlan
 from fencepost.errors import FencepostError
 from fencepost.local.processes import argv_exiting_with_parent, module_argv
 from fencepost.store.configuration.subscriptions import add_subscription
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 from fencepost.store.sending import fanout
 from fencepost.subscriptions.spec import parse_subscription_spec
 
-_SQL: Final = load_sql_file("bench.sql")
+_SQL: Final = load_named_statements("bench.sql")
 _EVENTS_PER_BATCH: Final = 1000
 _OUTBOX_POLL_SECONDS: Final = 0.01
 
 
 def create_subscriptions(
-    db: Database, plan: BenchmarkPlan, receivers: Receivers
+    db: BenchmarkDatabase, plan: BenchmarkPlan, receivers: RunningReceivers
 ) -> dict[str, UUID]:
     """Create the plan's subscriptions and return their ids by name."""
     keyring = db.settings.endpoint_keyring()
@@ -43,13 +43,18 @@ def create_subscriptions(
                 "url": receivers.endpoint_url(name),
                 "event_types": [f"bench.{name}"],
             }
-            spec = parse_subscription_spec(fields, db.settings.endpoint_rules)
+            spec = parse_subscription_spec(fields, db.settings.endpoint_url_rules)
             ids[name] = add_subscription(conn, keyring, spec, actor="bench")[0].id
     return ids
 
 
 def add_due_deliveries(
-    db: Database, plan: BenchmarkPlan, count: int, *, start: int = 0, show: Callable[[int], None]
+    db: BenchmarkDatabase,
+    plan: BenchmarkPlan,
+    count: int,
+    *,
+    start: int = 0,
+    show: Callable[[int], None],
 ) -> None:
     """Publish and fan out ``count`` events, numbered from ``start``. No worker may be running."""
     done = 0
@@ -67,7 +72,9 @@ def add_due_deliveries(
             show(done)
 
 
-def add_future_deliveries(db: Database, count: int, *, show: Callable[[int], None]) -> None:
+def add_deliveries_due_tomorrow(
+    db: BenchmarkDatabase, count: int, *, show: Callable[[int], None]
+) -> None:
     """Add deliveries without payloads, due tomorrow and spread over all subscriptions."""
     due_in = timedelta(days=1)
     with db.connect("owner") as conn:
@@ -105,7 +112,7 @@ class ProducerProcess:
 
 @contextmanager
 def running_producer(
-    db: Database,
+    db: BenchmarkDatabase,
     plan: BenchmarkPlan,
     count: int,
     *,

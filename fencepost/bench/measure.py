@@ -17,41 +17,41 @@ from psycopg.rows import dict_row
 
 from fencepost.bench import load, results
 from fencepost.bench.api import measure_api
-from fencepost.bench.database import Database, Processes, running_workers
+from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, running_workers
 from fencepost.bench.load import ProducerProcess, running_producer
 from fencepost.bench.overload import measure_overload
-from fencepost.bench.receivers import Receivers, WebhookCounter
+from fencepost.bench.receivers import RunningReceivers, WebhookCounter
 from fencepost.bench.relay import measure_relay
 from fencepost.bench.results import (
-    DEFAULT_PARTS,
+    DEFAULT_BENCHMARKS,
     HEALTHY_SUBSCRIPTION_PREFIX,
     BenchmarkPlan,
     BenchmarkResults,
-    CounterSample,
     DrainResults,
+    ProgressAndCpuSample,
     SampleSeries,
     SteadyRateResults,
 )
-from fencepost.bench.traffic import measure_traffic
-from fencepost.bench.transaction import measure_transaction
+from fencepost.bench.traffic import run_tenant_traffic_benchmarks
+from fencepost.bench.transaction import measure_transactional_publish
 from fencepost.errors import FencepostError
 from fencepost.store.history.verify import verify_database
-from fencepost.store.queries import load_sql_file as load_sql
+from fencepost.store.queries import load_named_statements as load_sql
 
 _SQL: Final = load_sql("bench.sql")
 _SAMPLE_INTERVAL_SECONDS: Final = 0.1
 _STALL_TIMEOUT_SECONDS: Final = 90.0  # a run fails if no webhook arrives for this long
 
-WORKER_CPU_KEY: Final = "worker"
-POSTGRES_CPU_KEY: Final = "store"
-RECEIVER_CPU_KEY: Final = "receiver"
+WORKER_CPU_SAMPLE_KEY: Final = "worker"
+POSTGRES_CPU_SAMPLE_KEY: Final = "store"
+RECEIVER_CPU_SAMPLE_KEY: Final = "receiver"
 
 ProgressDisplay = Callable[[str, int], AbstractContextManager[Callable[[int], None]]]
 """A function that opens a progress display, given a label and a total."""
 
 
 def run_benchmark(
-    db: Database, plan: BenchmarkPlan, receivers: Receivers, watch: ProgressDisplay
+    db: BenchmarkDatabase, plan: BenchmarkPlan, receivers: RunningReceivers, watch: ProgressDisplay
 ) -> BenchmarkResults:
     """Run the plan on an empty database."""
     subscriptions = load.create_subscriptions(db, plan, receivers)
@@ -69,10 +69,10 @@ def run_benchmark(
         )
         run.create_backlog()
         # Verification starts here, to skip the --sleeping backlog, which has no payloads.
-        began = run.database_time()
-        drained, published, steady, peak_rss_mb = run.run_default_parts()
-        one_endpoint = run.drain_one_endpoint() if "one-endpoint" in plan.parts else None
-        call_results = measure_api(db, plan, receivers) | measure_traffic(db, plan)
+        began = run.read_database_clock()
+        drained, published, steady, peak_rss_mb = run.run_default_benchmarks()
+        one_endpoint = run.measure_one_endpoint_drain() if "one-endpoint" in plan.parts else None
+        call_results = measure_api(db, plan, receivers) | run_tenant_traffic_benchmarks(db, plan)
         overload = measure_overload(db, plan) if "overload" in plan.parts else None
         relayed = None
         if "relay" in plan.parts:
@@ -81,7 +81,7 @@ def run_benchmark(
         producers = None
         # The "transaction" part runs last, because it leaves events in the outbox.
         if "transaction" in plan.parts:
-            commit_results, producers = measure_transaction(db, plan)
+            commit_results, producers = measure_transactional_publish(db, plan)
             call_results |= commit_results
         return BenchmarkResults(
             plan=plan,
@@ -98,22 +98,22 @@ def run_benchmark(
             receiver_per_second=receivers.alone_per_second,
             server=server,
             broken=verify_database(conn, since=began).rows,
-            timeline=results.random_delivery_timeline(conn, plan, random.SystemRandom()),
+            timeline=results.read_timeline_for_spot_check(conn, plan, random.SystemRandom()),
         )
 
 
 @dataclass(frozen=True, slots=True)
 class _BenchmarkRun:
-    db: Database
+    db: BenchmarkDatabase
     plan: BenchmarkPlan
-    to: Receivers
+    to: RunningReceivers
     watch: ProgressDisplay
     subscriptions: dict[str, UUID]
     conn: Connection[Any]
     server: int | None
 
     @property
-    def _deliveries_to_drain(self) -> int:
+    def _drain_delivery_count(self) -> int:
         return self.plan.deliveries if "drain" in self.plan.parts else 0
 
     @property
@@ -122,36 +122,36 @@ class _BenchmarkRun:
 
     def create_backlog(self) -> None:
         """Create the backlog before any worker starts."""
-        if self._deliveries_to_drain:
-            with self.watch("Creating deliveries", self._deliveries_to_drain) as show:
-                load.add_due_deliveries(self.db, self.plan, self._deliveries_to_drain, show=show)
+        if self._drain_delivery_count:
+            with self.watch("Creating deliveries", self._drain_delivery_count) as show:
+                load.add_due_deliveries(self.db, self.plan, self._drain_delivery_count, show=show)
         if self.plan.backlog:
             with self.watch("Creating the extra backlog", self.plan.backlog) as show:
                 if self.plan.is_sleeping:
-                    load.add_future_deliveries(self.db, self.plan.backlog, show=show)
+                    load.add_deliveries_due_tomorrow(self.db, self.plan.backlog, show=show)
                 else:
-                    start = self._deliveries_to_drain
+                    start = self._drain_delivery_count
                     load.add_due_deliveries(
                         self.db, self.plan, self.plan.backlog, start=start, show=show
                     )
 
-    def drain_one_endpoint(self) -> DrainResults | None:
+    def measure_one_endpoint_drain(self) -> DrainResults | None:
         """Create a backlog for a single subscription, and drain it with new workers."""
         plan = replace(self.plan, parts=("drain",), subscriptions=1, backlog=0)
         run = replace(self, plan=plan)
         run.create_backlog()
-        return run.run_default_parts()[0]
+        return run.run_default_benchmarks()[0]
 
-    def run_default_parts(
+    def run_default_benchmarks(
         self,
     ) -> tuple[DrainResults | None, float | None, SteadyRateResults | None, float | None]:
         """Start the workers, run the parts in order, and stop the workers."""
-        if set(self.plan.parts).isdisjoint(DEFAULT_PARTS):
+        if set(self.plan.parts).isdisjoint(DEFAULT_BENCHMARKS):
             return None, None, None, None
         drained = None
         published = None
         steady = None
-        since = self.database_time()
+        since = self.read_database_clock()
         sampler = ResourceSampler(self.to, self.server)
         with running_workers(self.db, self.plan.workers) as pool:
             sampler.pool = pool
@@ -166,13 +166,13 @@ class _BenchmarkRun:
                 is_endless=self._has_due_backlog,
                 watch=self.watch,
             )
-            if self._deliveries_to_drain:
+            if self._drain_delivery_count:
                 series = waiter(
                     "Draining",
-                    self.plan.count_healthy_deliveries(self._deliveries_to_drain),
+                    self.plan.count_healthy_deliveries(self._drain_delivery_count),
                     sampler,
                 )
-                drained = self._drain_results(series, since)
+                drained = self._compute_drain_results(series, since)
             # Do not publish while a due backlog remains: new events would only queue behind it.
             if "published" in self.plan.parts and not self._has_due_backlog:
                 published = self._measure_end_to_end_rate(waiter)
@@ -182,43 +182,44 @@ class _BenchmarkRun:
                 steady = self._measure_steady_rate(waiter, self.plan.rate or best_rate / 2)
             return drained, published, steady, pool.largest_rss_mb(peak=True)
 
-    def _drain_results(self, series: SampleSeries, since: object) -> DrainResults:
-        steady_series = series.steady_state()
+    def _compute_drain_results(self, series: SampleSeries, since: object) -> DrainResults:
+        steady_series = series.without_warm_up_and_cool_down()
         return DrainResults(
-            per_second=results.drained_per_second(self.conn, since) or series.requests_per_second,
-            worker_cpu_us=steady_series.cpu_us_per_request(WORKER_CPU_KEY),
-            postgres_cpu_us=steady_series.cpu_us_per_request(POSTGRES_CPU_KEY),
-            receiver_cpu_us=steady_series.cpu_us_per_request(RECEIVER_CPU_KEY),
+            per_second=results.drain_deliveries_per_second(self.conn, since)
+            or series.requests_per_second,
+            worker_cpu_us=steady_series.cpu_us_per_request(WORKER_CPU_SAMPLE_KEY),
+            postgres_cpu_us=steady_series.cpu_us_per_request(POSTGRES_CPU_SAMPLE_KEY),
+            receiver_cpu_us=steady_series.cpu_us_per_request(RECEIVER_CPU_SAMPLE_KEY),
             memory_mb={
                 share: memory
                 for share in range(10, 101, 10)
-                if (memory := series.sample_at_fraction(share / 100).memory_mb) is not None
+                if (memory := series.first_sample_at_progress(share / 100).memory_mb) is not None
             },
         )
 
     def _measure_end_to_end_rate(self, waiter: DeliveryWaiter) -> float | None:
-        since = self.database_time()
+        since = self.read_database_clock()
         count = max(1, self.plan.deliveries // 2)
-        self._publish_and_wait("Publishing and delivering", count, None, waiter)
-        return results.end_to_end_per_second(self.conn, since)
+        self._publish_and_await_deliveries("Publishing and delivering", count, None, waiter)
+        return results.end_to_end_events_per_second(self.conn, since)
 
     def _measure_steady_rate(self, waiter: DeliveryWaiter, rate: float) -> SteadyRateResults:
-        since = self.database_time()
+        since = self.read_database_clock()
         count = max(1, int(rate * self.plan.seconds))
-        self._publish_and_wait("Delivering at a steady rate", count, rate, waiter)
+        self._publish_and_await_deliveries("Delivering at a steady rate", count, rate, waiter)
         latencies = results.queue_and_ingest_latency(self.conn, since, waiter.well)
         wait, ingest = latencies or (None, None)
         return SteadyRateResults(rate=rate, queue_wait_ms=wait, ingest_ms=ingest)
 
-    def _publish_and_wait(
+    def _publish_and_await_deliveries(
         self, label: str, count: int, rate: float | None, waiter: DeliveryWaiter
     ) -> None:
-        start = self._deliveries_to_drain
+        start = self._drain_delivery_count
         sampler = ResourceSampler(self.to, self.server, waiter.pool)
         with running_producer(self.db, self.plan, count, start=start, rate=rate) as producer:
             waiter(label, self.plan.count_healthy_deliveries(count, start=start), sampler, producer)
 
-    def database_time(self) -> datetime:
+    def read_database_clock(self) -> datetime:
         """Return the database's time."""
         moment: datetime = _read_postgres_info(self.conn)["now"]
         return moment
@@ -237,26 +238,28 @@ class StalledError(FencepostError):
 class ResourceSampler:
     """Samples CPU time, memory and the webhook count during one part of the benchmark."""
 
-    to: Receivers
+    to: RunningReceivers
     server: int | None  # the postmaster's pid, if it is local
-    pool: Processes | None = None  # the worker processes, or None until they start
-    samples: list[CounterSample] = field(init=False, default_factory=list)
+    pool: RunningSubprocesses | None = None  # the worker processes, or None until they start
+    samples: list[ProgressAndCpuSample] = field(init=False, default_factory=list)
     _arrivals: WebhookCounter = field(init=False)
 
     def __post_init__(self) -> None:
         self._arrivals = WebhookCounter(self.to)
         self.take_sample()
 
-    def take_sample(self) -> CounterSample:
+    def take_sample(self) -> ProgressAndCpuSample:
         """Record and return a sample."""
-        cpu = {RECEIVER_CPU_KEY: self.to.cpu_seconds()}
+        cpu = {RECEIVER_CPU_SAMPLE_KEY: self.to.cpu_seconds()}
         if self.server is not None:
-            cpu[POSTGRES_CPU_KEY] = results.cpu_seconds_with_children(self.server)
+            cpu[POSTGRES_CPU_SAMPLE_KEY] = results.cpu_seconds_with_children(self.server)
         if results.has_proc_filesystem():
-            cpu[WORKER_CPU_KEY] = 0.0 if self.pool is None else self.pool.cpu_seconds()
+            cpu[WORKER_CPU_SAMPLE_KEY] = 0.0 if self.pool is None else self.pool.cpu_seconds()
         memory = None if self.pool is None else self.pool.largest_rss_mb()
         now = time.monotonic()
-        self.samples.append(CounterSample(at=now, done=self._arrivals(), cpu=cpu, memory_mb=memory))
+        self.samples.append(
+            ProgressAndCpuSample(at=now, done=self._arrivals(), cpu=cpu, memory_mb=memory)
+        )
         return self.samples[-1]
 
 
@@ -265,7 +268,7 @@ class DeliveryWaiter:
     """Waits for each part of a run to finish."""
 
     conn: Connection[Any]
-    pool: Processes
+    pool: RunningSubprocesses
     well: list[UUID]  # the healthy subscriptions, whose deliveries must all finish
     is_endless: bool  # the backlog outlasts the run, so do not wait for outcomes
     watch: ProgressDisplay

@@ -18,36 +18,38 @@ from psycopg.rows import tuple_row
 
 from fencepost.bench.application import invoice_payload
 from fencepost.bench.customers import HTTPS_TRAFFIC, CustomerServers, running_customer_servers
-from fencepost.bench.database import Database, Processes, running_workers
+from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, running_workers
 from fencepost.bench.results import BenchmarkPlan, OverloadResults
 from fencepost.publish import NewEvent, Producer
 from fencepost.store.queries import (
     bigint_array,
     bytea_array,
-    fetch_rows_fast,
-    load_sql_file,
+    fetch_all_with_raw_cursor,
+    load_named_statements,
     text_array,
     uuid_array,
 )
 
-_SQL: Final = load_sql_file("bench.sql")
+_SQL: Final = load_named_statements("bench.sql")
 _EVENT_TYPE: Final = "bench.overload"
 _BATCHES_PER_SECOND: Final = 50
-_BACKLOG_BATCH_EVENTS: Final = 500
-_RATE_STEP_FACTOR: Final = 1.2  # factor between one offered rate and the next
-_KEEP_UP_FRACTION: Final = 0.95  # fraction of the offered rate that counts as keeping up
+_EVENTS_PER_BACKLOG_BATCH: Final = 500
+_OFFERED_RATE_GROWTH_FACTOR: Final = 1.2  # factor between one offered rate and the next
+_MIN_DELIVERED_TO_OFFERED_RATIO: Final = (
+    0.95  # fraction of the offered rate that counts as keeping up
+)
 
-_EventBatchParams = Mapping[str, object]
+_BatchInsertSqlParams = Mapping[str, object]
 
 
-def measure_overload(db: Database, plan: BenchmarkPlan) -> OverloadResults:
+def measure_overload(db: BenchmarkDatabase, plan: BenchmarkPlan) -> OverloadResults:
     """Deliver a backlog, find the best sustained rate, and offer twice that."""
     traffic = replace(HTTPS_TRAFFIC, tenants=plan.tenants or HTTPS_TRAFFIC.tenants)
     with running_customer_servers(db, "overload", traffic) as servers, db.connect("owner") as conn:
         generator = _LoadGenerator(plan, servers, conn, Producer.of(db.settings))
-        for first in range(0, plan.deliveries, _BACKLOG_BATCH_EVENTS):
+        for first in range(0, plan.deliveries, _EVENTS_PER_BACKLOG_BATCH):
             generator.insert_batch(
-                generator.seal_events(min(_BACKLOG_BATCH_EVENTS, plan.deliveries - first))
+                generator.seal_events(min(_EVENTS_PER_BACKLOG_BATCH, plan.deliveries - first))
             )
         with running_workers(servers.db, plan.workers) as programs:
             backlog = generator.measure_drain_rate(programs)
@@ -56,12 +58,12 @@ def measure_overload(db: Database, plan: BenchmarkPlan) -> OverloadResults:
             while True:
                 delivered = generator.measure_at_offered_rate(offered, programs)
                 best = max(best, delivered)
-                if delivered < _KEEP_UP_FRACTION * offered:
+                if delivered < _MIN_DELIVERED_TO_OFFERED_RATIO * offered:
                     break
-                offered *= _RATE_STEP_FACTOR
+                offered *= _OFFERED_RATE_GROWTH_FACTOR
             overloaded = generator.measure_at_offered_rate(2 * best, programs)
             # If overload delivers far more than ``best``, a stall ended the search early: retry.
-            while overloaded > _RATE_STEP_FACTOR * best:
+            while overloaded > _OFFERED_RATE_GROWTH_FACTOR * best:
                 best = overloaded
                 overloaded = generator.measure_at_offered_rate(2 * best, programs)
             programs.wait_until_delivered(conn, _EVENT_TYPE, generator.sealed)
@@ -76,7 +78,7 @@ class _LoadGenerator:
     producer: Producer
     sealed: int = 0  # number of events encrypted so far
 
-    def seal_events(self, count: int) -> _EventBatchParams:
+    def seal_events(self, count: int) -> _BatchInsertSqlParams:
         """Encrypt the next ``count`` events, and return the parameters for ``insert_batch``."""
         numbers = range(self.sealed, self.sealed + count)
         self.sealed += count
@@ -94,17 +96,17 @@ class _LoadGenerator:
             "tenants": text_array(tenants[number % len(tenants)] for number in numbers),
         }
 
-    def insert_batch(self, batch: _EventBatchParams) -> None:
+    def insert_batch(self, batch: _BatchInsertSqlParams) -> None:
         """Publish a batch of encrypted events."""
-        fetch_rows_fast(self.conn, _SQL.publish_batch, batch, tuple_row)
+        fetch_all_with_raw_cursor(self.conn, _SQL.publish_batch, batch, tuple_row)
 
-    def measure_drain_rate(self, programs: Processes) -> float:
+    def measure_drain_rate(self, programs: RunningSubprocesses) -> float:
         """Wait for the backlog, and return deliveries per second from first to last arrival."""
         self.to.wait_for_webhooks(self.sealed, programs, seconds=self.sealed / 1000)
         report = self.to.read_counters()
         return float(self.sealed / max(report["last_at"] - report["first_at"], 0.001))
 
-    def measure_at_offered_rate(self, rate: float, programs: Processes) -> float:
+    def measure_at_offered_rate(self, rate: float, programs: RunningSubprocesses) -> float:
         """Publish at a rate, and return the deliveries per second in the last three quarters."""
         size = max(1, round(rate / _BATCHES_PER_SECOND))
         count = max(4, int(self.plan.seconds * rate / size))

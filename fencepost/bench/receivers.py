@@ -19,13 +19,17 @@ from pathlib import Path
 from typing import Final, cast
 
 from fencepost.bench import responder, results
-from fencepost.bench.results import FAILING_SUBSCRIPTION, HANGING_SUBSCRIPTION, BenchmarkPlan
+from fencepost.bench.results import (
+    FAILING_SUBSCRIPTION_NAME,
+    HANGING_SUBSCRIPTION_NAME,
+    BenchmarkPlan,
+)
 from fencepost.errors import FencepostError
 from fencepost.local.processes import argv_exiting_with_parent
 
-_RECEIVER_TIMEOUT_SECONDS: Final = 10.0
-_LOAD_TEST_CONNECTIONS: Final = 64
-_SUCCESS_STATUS_PREFIX: Final = b"HTTP/1.1 2"
+_START_AND_IO_TIMEOUT_SECONDS: Final = 10.0
+_MAX_RATE_TEST_CONNECTION_COUNT: Final = 64
+_HTTP_2XX_STATUS_LINE_PREFIX: Final = b"HTTP/1.1 2"
 _HEADERS_SENT_BY_NGINX: Final = ("Date", "Server", "Connection")
 
 _NGINX_CONFIG: Final = """
@@ -51,7 +55,7 @@ class ReceiverError(FencepostError):
 
 
 @dataclass(frozen=True, slots=True)
-class Receivers:
+class RunningReceivers:
     """The running receivers. ``kind``, ``port`` and ``pid`` describe the healthy receiver."""
 
     kind: str
@@ -64,8 +68,8 @@ class Receivers:
     def endpoint_url(self, name: str) -> str:
         """Return a subscription's endpoint."""
         port = {
-            HANGING_SUBSCRIPTION: self.hanging_port,
-            FAILING_SUBSCRIPTION: self.failing_port,
+            HANGING_SUBSCRIPTION_NAME: self.hanging_port,
+            FAILING_SUBSCRIPTION_NAME: self.failing_port,
         }.get(name, self.port)
         return f"http://127.0.0.1:{port}/webhooks"
 
@@ -76,7 +80,7 @@ class Receivers:
     def request_count(self) -> int:
         """Return the healthy receiver's request count, including this request."""
         with socket.create_connection(
-            ("127.0.0.1", self.port), timeout=_RECEIVER_TIMEOUT_SECONDS
+            ("127.0.0.1", self.port), timeout=_START_AND_IO_TIMEOUT_SECONDS
         ) as sock:
             sock.sendall(b"GET /-/count HTTP/1.1\r\nHost: receiver\r\nConnection: close\r\n\r\n")
             output = b"".join(iter(lambda: sock.recv(4096), b""))
@@ -87,9 +91,9 @@ class Receivers:
 
 
 class WebhookCounter:
-    """Counts webhooks from now on. Nothing else may call ``Receivers.request_count`` meanwhile."""
+    """Counts webhooks from now on. Nothing else may call the receivers' ``request_count``."""
 
-    def __init__(self, receivers: Receivers) -> None:
+    def __init__(self, receivers: RunningReceivers) -> None:
         self._receivers = receivers
         self._other_requests = receivers.request_count()
 
@@ -100,11 +104,11 @@ class WebhookCounter:
 
 
 @contextmanager
-def running_receivers(plan: BenchmarkPlan, folder: Path) -> Iterator[Receivers]:
+def running_receivers(plan: BenchmarkPlan, folder: Path) -> Iterator[RunningReceivers]:
     """Run the receivers for the duration of the block, with their files in ``folder``."""
-    port = free_port()
-    hanging_port = free_port()
-    failing_port = free_port()
+    port = find_unused_port()
+    hanging_port = find_unused_port()
+    failing_port = find_unused_port()
     nginx = shutil.which("nginx", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/usr/local/sbin")
     with ExitStack() as stack:
         if nginx is None:
@@ -121,7 +125,7 @@ def running_receivers(plan: BenchmarkPlan, folder: Path) -> Iterator[Receivers]:
             argv = _responder_argv(failing_port, "--fail")
             stack.enter_context(_run_receiver(argv, folder / "failing.log", failing_port))
         max_rate = measure_max_request_rate(port, payload=plan.payload)
-        yield Receivers(kind, port, hanging_port, max_rate, failing_port, pid)
+        yield RunningReceivers(kind, port, hanging_port, max_rate, failing_port, pid)
 
 
 def _responder_argv(port: int, *options: str) -> list[str]:
@@ -160,7 +164,7 @@ def _run_receiver(argv: list[str], log: Path, port: int) -> Iterator[int]:
 
 
 def _wait_until_listening(process: subprocess.Popen[bytes], log: Path, port: int) -> None:
-    until = time.monotonic() + _RECEIVER_TIMEOUT_SECONDS
+    until = time.monotonic() + _START_AND_IO_TIMEOUT_SECONDS
     tick = threading.Event()
     while not is_listening(port):
         if process.poll() is not None or time.monotonic() > until:
@@ -178,7 +182,7 @@ def is_listening(port: int) -> bool:
     return True
 
 
-def free_port() -> int:
+def find_unused_port() -> int:
     """Return an unused loopback port."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
@@ -201,7 +205,7 @@ def _measure_rate_once(port: int, payload: int, seconds: float) -> float:
     ) + b"x" * payload
     response_count = 0
     with selectors.DefaultSelector() as selector:
-        for _ in range(_LOAD_TEST_CONNECTIONS):
+        for _ in range(_MAX_RATE_TEST_CONNECTION_COUNT):
             sock = socket.create_connection(("127.0.0.1", port))
             selector.register(sock, selectors.EVENT_READ)
             sock.sendall(request)
@@ -210,7 +214,7 @@ def _measure_rate_once(port: int, payload: int, seconds: float) -> float:
             for key, _ in selector.select(timeout=seconds):
                 sock = cast("socket.socket", key.fileobj)
                 # A large response takes several reads; only the first has the status line.
-                if sock.recv(262_144).startswith(_SUCCESS_STATUS_PREFIX):
+                if sock.recv(262_144).startswith(_HTTP_2XX_STATUS_LINE_PREFIX):
                     response_count += 1
                     sock.sendall(request)
         for key in list(selector.get_map().values()):

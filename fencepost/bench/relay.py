@@ -15,10 +15,15 @@ from typing import Any, Final
 from psycopg import Connection
 
 from fencepost.bench.customers import HTTPS_TRAFFIC, running_customer_servers
-from fencepost.bench.database import Database, Processes, preallocate_wal, running_workers
+from fencepost.bench.database import (
+    BenchmarkDatabase,
+    RunningSubprocesses,
+    preallocate_wal,
+    running_workers,
+)
 from fencepost.bench.results import (
     BenchmarkPlan,
-    PublishCallResults,
+    PublishBenchmarkResults,
     RelayResults,
     SourceBacklogResults,
 )
@@ -31,20 +36,20 @@ from fencepost.bench.transaction import (
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.store.connections import connect_without_role
 from fencepost.store.lists import fetch_value
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 from fencepost.store.relay.outbox import create_table_sql
 
-_SQL: Final = load_sql_file("bench.sql")
+_SQL: Final = load_named_statements("bench.sql")
 _EVENT_TYPE: Final = "bench.relay"
 _PUBLISH_METHODS: Final[tuple[PublishMethod, ...]] = ("insert", "python")
 _SMALL_PAYLOAD_BYTES: Final = 500
-_IDLE_GAP_SECONDS: Final = 2.5  # idle time after which the relay polls at its slowest
-_BACKLOG_SLICE_COUNT: Final = 4
+_RELAY_GOES_IDLE_AFTER_SECONDS: Final = 2.5  # idle time after which the relay polls at its slowest
+_DRAIN_TIMING_INTERVAL_COUNT: Final = 4
 
 
 def measure_relay(
-    db: Database, plan: BenchmarkPlan
-) -> tuple[dict[str, PublishCallResults], RelayResults]:
+    db: BenchmarkDatabase, plan: BenchmarkPlan
+) -> tuple[dict[str, PublishBenchmarkResults], RelayResults]:
     """Measure publishing with workers, a backlog, then publishing alone. No worker may run yet."""
     traffic = replace(HTTPS_TRAFFIC, tenants=plan.tenants or HTTPS_TRAFFIC.tenants)
     with (
@@ -52,7 +57,7 @@ def measure_relay(
         running_customer_servers(db, "relay", traffic) as servers,
         db.connect("owner") as conn,
     ):
-        db.run_cli("source", "add", "bench", url)
+        db.run_fencepost_cli("source", "add", "bench", url)
         environ = {**db.environ, "FENCEPOST_DATABASE_URL": url, "FENCEPOST_OUTBOX": "1"}
         with running_application(servers, plan, environ=environ, event_type=_EVENT_TYPE) as app:
             with running_workers(servers.db, plan.workers) as programs:
@@ -67,15 +72,15 @@ def measure_relay(
                     f"relay-{way}": run.measure_at_full_speed(way) for way in _PUBLISH_METHODS
                 }
                 wal_kb = _measure_wal_per_event(run)
-                after_silence_ms = _measure_delay_after_idle(run)
-                idle = _measure_idle_activity(source)
-                backlog = _drain_backlog(db, plan, url, source, programs)
+                after_silence_ms = _max_latency_after_idle_ms(run)
+                idle = _idle_relay_writes_and_sessions(source)
+                backlog = _measure_source_backlog_drain(db, plan, url, source, programs)
                 programs.wait_until(
                     "the fan-out",
                     lambda: not fetch_value(conn, _SQL.has_waiting_events),
                     timeout=60 + plan.deliveries / 100,
                 )
-            db.run_cli("source", "remove", "bench", "--yes")
+            db.run_fencepost_cli("source", "remove", "bench", "--yes")
             producers = measure_publish_methods(app, plan.seconds, _PUBLISH_METHODS)
     return call_results, RelayResults(
         producers=producers,
@@ -88,7 +93,7 @@ def measure_relay(
 
 
 @contextmanager
-def _running_source_database(db: Database) -> Iterator[tuple[str, Connection[Any]]]:
+def _running_source_database(db: BenchmarkDatabase) -> Iterator[tuple[str, Connection[Any]]]:
     """Start the application's server, and yield its URL and a superuser's connection."""
     with EmbeddedServer(db.folder / "source") as server:
         preallocate_wal(server.superuser_url())
@@ -105,8 +110,8 @@ def _measure_wal_per_event(run: TransactionBenchmark) -> float:
     def wal_bytes_per_commit(way: PublishMethod) -> float:
         before = run.wal_position()
         count = len(
-            run.publish_and_wait(
-                way, run.plan.seconds, run.fixed_publish_rate, size=_SMALL_PAYLOAD_BYTES
+            run.publish_and_await_webhooks(
+                way, run.plan.seconds, run.target_events_per_second, size=_SMALL_PAYLOAD_BYTES
             )
         )
         run.admin.execute(_SQL.vacuum_source)
@@ -116,46 +121,52 @@ def _measure_wal_per_event(run: TransactionBenchmark) -> float:
     return (wal_bytes_per_commit("insert") - wal_bytes_per_commit("invoice")) / 1000
 
 
-def _measure_delay_after_idle(run: TransactionBenchmark) -> float:
+def _max_latency_after_idle_ms(run: TransactionBenchmark) -> float:
     """Publish a few events after idle gaps, and return the longest delay to a webhook, in ms."""
     rng = random.Random(0)  # noqa: S311 - the same moments in every run
     count = max(1, round(run.plan.seconds))
-    gaps = (_IDLE_GAP_SECONDS + rng.random() / 2 for _ in range(count))
+    gaps = (_RELAY_GOES_IDLE_AFTER_SECONDS + rng.random() / 2 for _ in range(count))
     first = run.app.next_number
-    run.app.run_commit_round("insert", moments=[*accumulate(gaps, initial=time.monotonic())][1:])
+    run.app.run_timed_transactions(
+        "insert", moments=[*accumulate(gaps, initial=time.monotonic())][1:]
+    )
     run.published += count
     run.to.wait_for_webhooks(run.published, run.programs, seconds=run.plan.seconds)
     return float(max(run.to.read_counters(since=first)["delays_ms"].values()))
 
 
-def _measure_idle_activity(source: Connection[Any]) -> tuple[int, list[str]]:
+def _idle_relay_writes_and_sessions(source: Connection[Any]) -> tuple[int, list[str]]:
     """Return the number of write transactions while idle, and the relay's session states."""
     before = fetch_value(source, _SQL.read_next_transaction) or 0
-    threading.Event().wait(_IDLE_GAP_SECONDS)
+    threading.Event().wait(_RELAY_GOES_IDLE_AFTER_SECONDS)
     writes = (fetch_value(source, _SQL.read_next_transaction) or 0) - before
     return writes, fetch_value(source, _SQL.list_relay_sessions) or []
 
 
-def _drain_backlog(
-    db: Database, plan: BenchmarkPlan, url: str, source: Connection[Any], programs: Processes
+def _measure_source_backlog_drain(
+    db: BenchmarkDatabase,
+    plan: BenchmarkPlan,
+    url: str,
+    source: Connection[Any],
+    programs: RunningSubprocesses,
 ) -> SourceBacklogResults:
     """Relay a backlog without subscribers, while a transaction that has published stays open."""
-    rows = max(plan.deliveries, _BACKLOG_SLICE_COUNT)
-    db.run_cli("source", "pause", "bench")
+    rows = max(plan.deliveries, _DRAIN_TIMING_INTERVAL_COUNT)
+    db.run_fencepost_cli("source", "pause", "bench")
     with connect_without_role(url) as open_conn, open_conn.transaction(force_rollback=True):
         open_conn.execute(_SQL.fill_source, {"rows": 1, "size": _SMALL_PAYLOAD_BYTES})
         first = (fetch_value(open_conn, _SQL.read_last_row) or 0) + 1
         source.execute(_SQL.fill_source, {"rows": rows, "size": _SMALL_PAYLOAD_BYTES})
-        db.run_cli("source", "resume", "bench")
+        db.run_fencepost_cli("source", "resume", "bench")
         moments = []
         memory = []
-        for quarter in range(_BACKLOG_SLICE_COUNT + 1):
+        for quarter in range(_DRAIN_TIMING_INTERVAL_COUNT + 1):
             programs.wait_until(
                 "the backlog",
                 partial(
                     _is_outbox_row_relayed,
                     source,
-                    first + (rows - 1) * quarter // _BACKLOG_SLICE_COUNT,
+                    first + (rows - 1) * quarter // _DRAIN_TIMING_INTERVAL_COUNT,
                 ),
                 timeout=60 + rows / 100,
             )
@@ -164,7 +175,7 @@ def _drain_backlog(
     seconds = [later - earlier for earlier, later in pairwise(moments)]
     return SourceBacklogResults(
         rows=rows,
-        per_second=[rows / _BACKLOG_SLICE_COUNT / max(each, 0.001) for each in seconds],
+        per_second=[rows / _DRAIN_TIMING_INTERVAL_COUNT / max(each, 0.001) for each in seconds],
         worker_mb=memory[1:],
     )
 

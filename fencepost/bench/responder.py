@@ -34,12 +34,16 @@ RESPONSE_HEADERS: Final = (
 """Every receiver's response headers. "ID" is replaced per request, so no two responses match."""
 
 _ENCODED_RESPONSE_HEADERS: Final = RESPONSE_HEADERS.encode()
-_request_ids: Final = itertools.count()
+_request_id_counter: Final = itertools.count()
 
 
 def build_response(status: bytes = _SUCCESS_RESPONSE_HEAD, body: bytes = b"") -> bytes:
     """Return a response with a new request id. ``status`` is the status line and first headers."""
-    return status + _ENCODED_RESPONSE_HEADERS.replace(b"ID", b"%016x" % next(_request_ids)) + body
+    return (
+        status
+        + _ENCODED_RESPONSE_HEADERS.replace(b"ID", b"%016x" % next(_request_id_counter))
+        + body
+    )
 
 
 def split_http_messages(buffer: bytes) -> tuple[list[bytes], bytes]:
@@ -56,7 +60,7 @@ def split_http_messages(buffer: bytes) -> tuple[list[bytes], bytes]:
     return messages, buffer
 
 
-class Responder(asyncio.Protocol):
+class FixedResponseProtocol(asyncio.Protocol):
     """Replies to each request on a connection with ``status``, or hangs if that is None."""
 
     requests = 0  # the number of requests received, across all connections
@@ -78,9 +82,9 @@ class Responder(asyncio.Protocol):
         self._transport.write(b"".join(map(self._response_to, requests)))
 
     def _response_to(self, request: bytes) -> bytes:
-        Responder.requests += 1
+        FixedResponseProtocol.requests += 1
         if request.startswith(b"GET /-/count "):
-            body = b" 1 1 %d \n" % Responder.requests
+            body = b" 1 1 %d \n" % FixedResponseProtocol.requests
             self._transport.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % len(body))
             asyncio.get_running_loop().call_soon(self._transport.close)
             return body
@@ -90,7 +94,7 @@ class Responder(asyncio.Protocol):
 async def serve(port: int, status: bytes | None, body: bytes) -> None:
     """Serve forever."""
     server = await asyncio.get_running_loop().create_server(
-        lambda: Responder(status, body), "127.0.0.1", port, backlog=8192
+        lambda: FixedResponseProtocol(status, body), "127.0.0.1", port, backlog=8192
     )
     await server.serve_forever()
 

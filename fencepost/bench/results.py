@@ -23,52 +23,52 @@ from fencepost.deliveries.explanation import format_trail
 from fencepost.deliveries.timeline import build_timeline
 from fencepost.store.history.deliveries import get_delivery, read_fenced_writes, read_trail
 from fencepost.store.lists import read_database_time
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
 _PACKAGES_IN_VERSION_REPORT: Final = ("psycopg", "requests", "urllib3", "cryptography")
-_SQL: Final = load_sql_file("bench.sql")
+_SQL: Final = load_named_statements("bench.sql")
 # The receiver must be this many times faster than the measured rate, or it may be the bottleneck.
 _RECEIVER_HEADROOM_FACTOR: Final = 2.0
 _WARM_UP_END_FRACTION: Final = 0.1  # the warm-up ends when this share of requests has arrived
 _COOL_DOWN_START_FRACTION: Final = 0.9  # the cool-down begins at this share of requests
 _PROC_DIR: Final = Path("/proc")
 # Indexes of fields in /proc/PID/stat, counted from after the process name.
-_PROC_STAT_PARENT_PID: Final = 1
-_PROC_STAT_OWN_CPU: Final = slice(11, 13)
-_PROC_STAT_CHILDREN_CPU: Final = slice(13, 15)
+_PROC_STAT_PPID_INDEX: Final = 1
+_PROC_STAT_OWN_CPU_SLICE: Final = slice(11, 13)
+_PROC_STAT_CHILD_CPU_SLICE: Final = slice(13, 15)
 
 _GOLDEN_RATIO_CONJUGATE: Final = 0.6180339887498949
 """This number's multiples spread evenly mod 1, so failures spread evenly over the events."""
 
-BenchmarkPart = Literal[
+BenchmarkName = Literal[
     "drain", "published", "steady", "one-endpoint", "latency", "http", "unsubscribed",
     "https", "long-tail", "tenants", "tenants-latency", "overload", "transaction", "relay",
 ]  # fmt: skip
-DEFAULT_PARTS: Final[tuple[BenchmarkPart, ...]] = ("drain", "published", "steady")
-API_PARTS: Final[tuple[BenchmarkPart, ...]] = ("latency", "http", "unsubscribed")
-TENANT_TRAFFIC_PARTS: Final[tuple[BenchmarkPart, ...]] = (
+DEFAULT_BENCHMARKS: Final[tuple[BenchmarkName, ...]] = ("drain", "published", "steady")
+API_BENCHMARKS: Final[tuple[BenchmarkName, ...]] = ("latency", "http", "unsubscribed")
+TENANT_TRAFFIC_BENCHMARKS: Final[tuple[BenchmarkName, ...]] = (
     "https",
     "long-tail",
     "tenants",
     "tenants-latency",
 )
-PARTS_WITH_CUSTOMER_SERVERS: Final[tuple[BenchmarkPart, ...]] = (
-    *TENANT_TRAFFIC_PARTS,
+CUSTOMER_SERVER_BENCHMARKS: Final[tuple[BenchmarkName, ...]] = (
+    *TENANT_TRAFFIC_BENCHMARKS,
     "overload",
     "transaction",
     "relay",
 )
-ALL_BENCHMARK_PARTS: Final[tuple[BenchmarkPart, ...]] = (
-    *DEFAULT_PARTS,
+ALL_BENCHMARK_NAMES: Final[tuple[BenchmarkName, ...]] = (
+    *DEFAULT_BENCHMARKS,
     "one-endpoint",
-    *API_PARTS,
-    *PARTS_WITH_CUSTOMER_SERVERS,
+    *API_BENCHMARKS,
+    *CUSTOMER_SERVER_BENCHMARKS,
 )
 AGED_DATABASE_EVENT_COUNT: Final = 2_000_000
 
 HEALTHY_SUBSCRIPTION_PREFIX: Final = "well"
-FAILING_SUBSCRIPTION: Final = "failing"
-HANGING_SUBSCRIPTION: Final = "hanging"
+FAILING_SUBSCRIPTION_NAME: Final = "failing"
+HANGING_SUBSCRIPTION_NAME: Final = "hanging"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,7 +77,7 @@ class BenchmarkPlan:
 
     transport: str = "curl"  # an alias of "native" that earlier releases accept too
     workers: int = 1
-    parts: tuple[BenchmarkPart, ...] = DEFAULT_PARTS
+    parts: tuple[BenchmarkName, ...] = DEFAULT_BENCHMARKS
     deliveries: int = 20_000
     seconds: float = 5.0
     rate: float | None = None
@@ -98,7 +98,9 @@ class BenchmarkPlan:
     def subscription_names(self) -> list[str]:
         """The subscription names. Each subscribes to the event type ``bench.<name>``."""
         troubled = [
-            name for name in (FAILING_SUBSCRIPTION, HANGING_SUBSCRIPTION) if getattr(self, name)
+            name
+            for name in (FAILING_SUBSCRIPTION_NAME, HANGING_SUBSCRIPTION_NAME)
+            if getattr(self, name)
         ]
         return [
             *(f"{HEALTHY_SUBSCRIPTION_PREFIX}_{n}" for n in range(self.subscriptions)),
@@ -109,15 +111,16 @@ class BenchmarkPlan:
         """Return the subscription that receives the event with this number."""
         position = (number * _GOLDEN_RATIO_CONJUGATE) % 1
         if position < self.hanging:
-            return HANGING_SUBSCRIPTION
+            return HANGING_SUBSCRIPTION_NAME
         if position < self.hanging + self.failing:
-            return FAILING_SUBSCRIPTION
+            return FAILING_SUBSCRIPTION_NAME
         return f"{HEALTHY_SUBSCRIPTION_PREFIX}_{number % self.subscriptions}"
 
     def count_healthy_deliveries(self, count: int, *, start: int = 0) -> int:
         """Count the events in this range that go to healthy subscriptions."""
         return sum(
-            self.subscription_for_event(n) not in {HANGING_SUBSCRIPTION, FAILING_SUBSCRIPTION}
+            self.subscription_for_event(n)
+            not in {HANGING_SUBSCRIPTION_NAME, FAILING_SUBSCRIPTION_NAME}
             for n in range(start, start + count)
         )
 
@@ -158,7 +161,7 @@ class DrainResults:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PublishCallResults:
+class PublishBenchmarkResults:
     """Results of a part that publishes one event per HTTP call or transaction."""
 
     events: int
@@ -192,7 +195,7 @@ class SourceBacklogResults:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RelayResults:
-    """Results of ``relay`` that do not fit into ``PublishCallResults``."""
+    """Results of ``relay`` that do not fit into ``PublishBenchmarkResults``."""
 
     producers: PublishMethodResults
     wal_kb: float  # WAL written at the source for an event of 500 bytes
@@ -229,7 +232,7 @@ class BenchmarkResults:
     published_to_delivered_per_second: float | None  # from the first commit to the last outcome
     steady: SteadyRateResults | None
     one_endpoint: DrainResults | None
-    called: Mapping[str, PublishCallResults]
+    called: Mapping[str, PublishBenchmarkResults]
     producers: PublishMethodResults | None = None
     relayed: RelayResults | None = None
     overload: OverloadResults | None = None
@@ -241,7 +244,7 @@ class BenchmarkResults:
     timeline: Sequence[str] = ()  # the timeline of a random delivery
 
     @property
-    def results_by_part(self) -> dict[str, DrainResults | PublishCallResults]:
+    def cpu_results_by_benchmark(self) -> dict[str, DrainResults | PublishBenchmarkResults]:
         """The results of the parts that measure CPU time."""
         drains: dict[str, DrainResults | None] = {
             "drain": self.drained,
@@ -255,7 +258,7 @@ class BenchmarkResults:
         parts_using_receiver = {"drain", "one-endpoint", "latency", "http"}
         rates = (
             result.per_second
-            for part, result in self.results_by_part.items()
+            for part, result in self.cpu_results_by_benchmark.items()
             if part in parts_using_receiver
         )
         best_rate = max(rate or 0.0 for rate in (*rates, self.published_to_delivered_per_second))
@@ -275,7 +278,7 @@ class BenchmarkResults:
             "ingest_ms": _rounded_percentiles(ingest_ms),
             "parts": {
                 part: asdict(result) | {"cpu_seconds_per_1000": result.cpu_seconds_per_1000}
-                for part, result in self.results_by_part.items()
+                for part, result in self.cpu_results_by_benchmark.items()
             },
             "producers": self.producers and asdict(self.producers),
             "relay": self.relayed and asdict(self.relayed),
@@ -306,10 +309,10 @@ class BenchmarkResults:
 
 def describe_machine() -> dict[str, Any]:
     """Describe the hardware and operating system."""
-    total_memory = _read_proc_field("/proc/meminfo", "MemTotal") or "0 kB"
+    total_memory = _read_proc_value_by_key("/proc/meminfo", "MemTotal") or "0 kB"
     return {
         "system": platform.platform(terse=True),
-        "processor": _read_proc_field("/proc/cpuinfo", "model name") or platform.processor(),
+        "processor": _read_proc_value_by_key("/proc/cpuinfo", "model name") or platform.processor(),
         "cores": os.cpu_count(),
         "memory_mb": int(total_memory.split()[0]) // 1024,
     }
@@ -328,7 +331,7 @@ def software_versions() -> dict[str, str]:
     return values
 
 
-def _read_proc_field(path: str, name: str) -> str | None:
+def _read_proc_value_by_key(path: str, name: str) -> str | None:
     try:
         lines = Path(path).read_text(encoding="utf-8").splitlines()
     except OSError:
@@ -351,7 +354,7 @@ def _round_to_tenth(value: float | None) -> float | None:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CounterSample:
+class ProgressAndCpuSample:
     """Cumulative counters at one point in a run."""
 
     at: float  # when the sample was taken, by time.monotonic()
@@ -364,20 +367,20 @@ class CounterSample:
 class SampleSeries:
     """One or more samples, in order, from a run of ``total`` requests."""
 
-    samples: Sequence[CounterSample]
+    samples: Sequence[ProgressAndCpuSample]
     total: int
 
-    def sample_at_fraction(self, share: float) -> CounterSample:
+    def first_sample_at_progress(self, share: float) -> ProgressAndCpuSample:
         """Return the first sample with this fraction done, or else the last."""
         target_count = share * self.total
         return next(
             (sample for sample in self.samples if sample.done >= target_count), self.samples[-1]
         )
 
-    def steady_state(self) -> Self:
+    def without_warm_up_and_cool_down(self) -> Self:
         """Return the series without its warm-up and cool-down, unless the run is too short."""
-        begins = self.sample_at_fraction(_WARM_UP_END_FRACTION)
-        ends = self.sample_at_fraction(_COOL_DOWN_START_FRACTION)
+        begins = self.first_sample_at_progress(_WARM_UP_END_FRACTION)
+        ends = self.first_sample_at_progress(_COOL_DOWN_START_FRACTION)
         # Less than a second is too short to measure, because CPU time comes in 10 ms ticks.
         if begins.done >= ends.done or ends.at - begins.at < 1:
             return self
@@ -410,7 +413,7 @@ def cpu_seconds(pid: int) -> float:
     stat = _read_proc_stat(pid)
     if stat is None:
         return 0.0
-    ticks = (*stat[_PROC_STAT_OWN_CPU], *stat[_PROC_STAT_CHILDREN_CPU])
+    ticks = (*stat[_PROC_STAT_OWN_CPU_SLICE], *stat[_PROC_STAT_CHILD_CPU_SLICE])
     return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
 
 
@@ -419,7 +422,7 @@ def cpu_seconds_with_children(parent: int) -> float:
     return sum(map(cpu_seconds, pid_and_child_pids(parent)))
 
 
-def cpu_per_1000_events(
+def cpu_seconds_per_1000_events(
     before: Mapping[str, float], after: Mapping[str, float], events: int
 ) -> dict[str, float]:
     """Return each program's CPU seconds for 1,000 events, given two readings."""
@@ -429,13 +432,13 @@ def cpu_per_1000_events(
 def largest_rss_mb(pids: Iterable[int], *, peak: bool = False) -> float | None:
     """Return the largest current or peak RSS among these processes, or None if unknown."""
     field_name = "VmHWM:" if peak else "VmRSS:"
-    sizes = (_read_proc_field(f"/proc/{pid}/status", field_name) for pid in pids)
+    sizes = (_read_proc_value_by_key(f"/proc/{pid}/status", field_name) for pid in pids)
     return max((int(size.split()[0]) / 1024 for size in sizes if size), default=None)
 
 
 def total_memory_mb(pids: Iterable[int], kind: Literal["Rss", "Pss"]) -> float | None:
     """Return the combined memory of these processes, or None if unknown."""
-    sizes = (_read_proc_field(f"/proc/{pid}/smaps_rollup", f"{kind}:") for pid in pids)
+    sizes = (_read_proc_value_by_key(f"/proc/{pid}/smaps_rollup", f"{kind}:") for pid in pids)
     return sum(int(size.split()[0]) / 1024 for size in sizes if size) or None
 
 
@@ -462,7 +465,7 @@ def postmaster_pid(backend: int) -> int | None:
     stat = _read_proc_stat(backend)
     if stat is None or not title.startswith(b"postgres:"):
         return None
-    return int(stat[_PROC_STAT_PARENT_PID])
+    return int(stat[_PROC_STAT_PPID_INDEX])
 
 
 def has_proc_filesystem() -> bool:
@@ -481,7 +484,7 @@ def _read_proc_stat(pid: int) -> list[str] | None:
 # Measurements from the trail. ``since`` is in database time.
 
 
-def random_delivery_timeline(
+def read_timeline_for_spot_check(
     conn: Connection[Any], plan: BenchmarkPlan, rng: random.Random
 ) -> Sequence[str]:
     """Return the timeline of a random successful delivery, as a sanity check on the run."""
@@ -508,19 +511,19 @@ class LatencyPercentiles:
     p99: float
 
     @classmethod
-    def of(cls, waits: Iterable[float]) -> Self:
+    def from_latencies(cls, waits: Iterable[float]) -> Self:
         """Return the nearest-rank percentiles of one or more waits."""
         ranked = sorted(waits)
         p50, p95, p99 = (ranked[math.ceil(len(ranked) * p / 100) - 1] for p in (50, 95, 99))
         return cls(p50=p50, p95=p95, p99=p99)
 
 
-def drained_per_second(conn: Connection[Any], since: object) -> float | None:
+def drain_deliveries_per_second(conn: Connection[Any], since: object) -> float | None:
     """Return deliveries per second between 10% and 90% done, or None if there were too few."""
     return _first_column(conn.execute(_SQL.measure_drain, {"since": since}).fetchone())
 
 
-def end_to_end_per_second(conn: Connection[Any], since: object) -> float | None:
+def end_to_end_events_per_second(conn: Connection[Any], since: object) -> float | None:
     """Return events per second from the first publish to the last outcome."""
     return _first_column(conn.execute(_SQL.measure_arrival, {"since": since}).fetchone())
 

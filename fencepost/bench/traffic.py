@@ -22,19 +22,19 @@ from fencepost.bench.customers import (
     TrafficProfile,
     running_customer_servers,
 )
-from fencepost.bench.database import Database, Processes, running_workers_and_api
-from fencepost.bench.receivers import free_port, is_listening
+from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, running_workers_and_api
+from fencepost.bench.receivers import find_unused_port, is_listening
 from fencepost.bench.results import (
-    TENANT_TRAFFIC_PARTS,
-    BenchmarkPart,
+    TENANT_TRAFFIC_BENCHMARKS,
+    BenchmarkName,
     BenchmarkPlan,
     LatencyPercentiles,
-    PublishCallResults,
+    PublishBenchmarkResults,
 )
 
 _WARM_UP_FRACTION: Final = 0.25  # the warm-up's length, as a fraction of the measured time
 
-TRAFFIC_BY_PART: Final[Mapping[BenchmarkPart, TrafficProfile]] = {
+TRAFFIC_PROFILE_BY_BENCHMARK: Final[Mapping[BenchmarkName, TrafficProfile]] = {
     "https": HTTPS_TRAFFIC,
     "long-tail": TrafficProfile(
         tenants=10_000,
@@ -51,25 +51,27 @@ TRAFFIC_BY_PART: Final[Mapping[BenchmarkPart, TrafficProfile]] = {
 }
 
 
-def measure_traffic(db: Database, plan: BenchmarkPlan) -> dict[str, PublishCallResults]:
+def run_tenant_traffic_benchmarks(
+    db: BenchmarkDatabase, plan: BenchmarkPlan
+) -> dict[str, PublishBenchmarkResults]:
     """Run the plan's parts with tenants, each with new processes. No worker may be running."""
     return {
-        part: _measure_traffic_part(db, plan, part)
-        for part in TENANT_TRAFFIC_PARTS
+        part: _run_one_traffic_benchmark(db, plan, part)
+        for part in TENANT_TRAFFIC_BENCHMARKS
         if part in plan.parts
     }
 
 
-def _measure_traffic_part(
-    db: Database, plan: BenchmarkPlan, part: BenchmarkPart
-) -> PublishCallResults:
-    default_profile = TRAFFIC_BY_PART[part]
+def _run_one_traffic_benchmark(
+    db: BenchmarkDatabase, plan: BenchmarkPlan, part: BenchmarkName
+) -> PublishBenchmarkResults:
+    default_profile = TRAFFIC_PROFILE_BY_BENCHMARK[part]
     rate = default_profile.rate
     if rate and plan.rate:
         rate = plan.rate
     traffic = replace(default_profile, tenants=plan.tenants or default_profile.tenants, rate=rate)
-    port = free_port()
-    token = db.run_cli("token", "create", part, "--role", "admin")
+    port = find_unused_port()
+    token = db.run_fencepost_cli("token", "create", part, "--role", "admin")
     with (
         running_customer_servers(db, part, traffic) as servers,
         running_workers_and_api(servers.db, plan.workers, port) as programs,
@@ -81,24 +83,26 @@ def _measure_traffic_part(
 
 @dataclass(frozen=True, slots=True)
 class _TrafficBenchmark:
-    db: Database
+    db: BenchmarkDatabase
     plan: BenchmarkPlan
-    part: BenchmarkPart
+    part: BenchmarkName
     traffic: TrafficProfile
     to: CustomerServers
-    programs: Processes
+    programs: RunningSubprocesses
     caller: ApiCaller
 
-    def measure(self) -> PublishCallResults:
+    def measure(self) -> PublishBenchmarkResults:
         """Warm up, measure, and check that the database has every event and outcome."""
         calls = self._generate_api_requests()
         receiver = {"receiver": self.to.process.pid}
         with self.db.connect("owner") as conn:
-            warm_up = self._publish_and_wait(calls, self.plan.seconds * _WARM_UP_FRACTION, done=0)
+            warm_up = self._publish_and_await_webhooks(
+                calls, self.plan.seconds * _WARM_UP_FRACTION, done=0
+            )
             start = self.to.read_counters()
             began = time.monotonic()
             before = cpu_seconds_by_program(conn, self.programs, receiver)
-            events = self._publish_and_wait(calls, self.plan.seconds, done=warm_up)
+            events = self._publish_and_await_webhooks(calls, self.plan.seconds, done=warm_up)
             after = cpu_seconds_by_program(conn, self.programs, receiver)
             end = self.to.read_counters(since=warm_up)
             self.programs.wait_until_delivered(conn, f"bench.{self.part}", warm_up + events)
@@ -106,11 +110,11 @@ class _TrafficBenchmark:
             name: results.pid_and_child_pids(pid) for name, pid in self.programs.pids.items()
         }
         pids = [pid for family in pids_by_program.values() for pid in family]
-        return PublishCallResults(
+        return PublishBenchmarkResults(
             events=events,
             per_second=events / (end["last_at"] - began),
-            latency_ms=LatencyPercentiles.of(end["delays_ms"].values()),
-            cpu_seconds_per_1000=results.cpu_per_1000_events(before, after, events),
+            latency_ms=LatencyPercentiles.from_latencies(end["delays_ms"].values()),
+            cpu_seconds_per_1000=results.cpu_seconds_per_1000_events(before, after, events),
             rss_mb=results.total_memory_mb(pids, "Rss"),
             pss_mb=results.total_memory_mb(pids, "Pss"),
             worker_mb=results.largest_rss_mb(pids_by_program["workers"], peak=True),
@@ -130,7 +134,9 @@ class _TrafficBenchmark:
             path = f"events/bench.{self.part}?tenant={self.part}-{tenant}"
             yield self.caller.build_request(path, body.encode(), key=f"{self.part}-{number}")
 
-    def _publish_and_wait(self, calls: Iterator[bytes], seconds: float, *, done: int) -> int:
+    def _publish_and_await_webhooks(
+        self, calls: Iterator[bytes], seconds: float, *, done: int
+    ) -> int:
         """Publish for ``seconds``, wait for all the webhooks, and return the number of events."""
         if rate := self.traffic.rate:
             call_count = self.caller.call_at_rate(calls, max(1, int(rate * seconds)), rate=rate)

@@ -22,23 +22,28 @@ from psycopg import Connection
 from fencepost.bench import application, results
 from fencepost.bench.api import cpu_seconds_by_program
 from fencepost.bench.customers import HTTPS_TRAFFIC, CustomerServers, running_customer_servers
-from fencepost.bench.database import Database, ProcessError, Processes, running_workers
+from fencepost.bench.database import (
+    BenchmarkDatabase,
+    ProcessError,
+    RunningSubprocesses,
+    running_workers,
+)
 from fencepost.bench.results import (
     BenchmarkPlan,
     LatencyPercentiles,
-    PublishCallResults,
+    PublishBenchmarkResults,
     PublishMethodResults,
 )
 from fencepost.local.processes import argv_exiting_with_parent
 from fencepost.store.connections import connect_without_role
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
-_SQL: Final = load_sql_file("bench.sql")
+_SQL: Final = load_named_statements("bench.sql")
 _WARM_UP_FRACTION: Final = 0.25  # the warm-up's length, as a fraction of the measured time
 _DEFAULT_EVENTS_PER_SECOND: Final = 100.0
 _DATABASE_CLIENT_COUNT: Final = 16
 _MEASUREMENT_ROUNDS: Final = 5
-_OLD_EVENTS_PER_BATCH: Final = 100_000
+_PREFILL_EVENTS_PER_BATCH: Final = 100_000
 
 PublishMethod = Literal["invoice", "outbox", "sql", "python", "insert"]
 """What a transaction writes besides its invoice.
@@ -49,9 +54,9 @@ SQL function, by ``publish()``, or by an ``insert`` into ``fencepost_outbox``.""
 _PUBLISH_METHODS: Final[tuple[PublishMethod, ...]] = ("sql", "python")
 
 
-def measure_transaction(
-    db: Database, plan: BenchmarkPlan
-) -> tuple[dict[str, PublishCallResults], PublishMethodResults]:
+def measure_transactional_publish(
+    db: BenchmarkDatabase, plan: BenchmarkPlan
+) -> tuple[dict[str, PublishBenchmarkResults], PublishMethodResults]:
     """Measure publishing with workers, then without, which leaves events in the outbox.
 
     No worker may be running.
@@ -64,8 +69,8 @@ def measure_transaction(
     ):
         conn.execute(_SQL.create_application)
         conn.execute(_SQL.grant_application)
-        for first in range(0, plan.aged, _OLD_EVENTS_PER_BATCH):
-            last = min(first + _OLD_EVENTS_PER_BATCH, plan.aged) - 1
+        for first in range(0, plan.aged, _PREFILL_EVENTS_PER_BATCH):
+            last = min(first + _PREFILL_EVENTS_PER_BATCH, plan.aged) - 1
             conn.execute(
                 _SQL.add_old_events, {"first": first, "last": last, "tenants": servers.tenants}
             )
@@ -97,7 +102,7 @@ class ApplicationProcess:
         """Send the application a line of JSON."""
         print(json.dumps(value), file=self.process.stdin, flush=True)
 
-    def run_commit_round(self, way: PublishMethod, **order: object) -> dict[int, float]:
+    def run_timed_transactions(self, way: PublishMethod, **order: object) -> dict[int, float]:
         """Run a round, and return the seconds that each transaction took before its COMMIT."""
         assert self.process.stdout  # noqa: S101 - stdout is a pipe
         self.send_json_line({"way": way, "first": self.next_number, **order})
@@ -110,8 +115,8 @@ class ApplicationProcess:
     def commit_at_full_speed(
         self, way: PublishMethod, seconds: float, *, clients: int = _DATABASE_CLIENT_COUNT
     ) -> dict[int, float]:
-        """Run ``run_commit_round`` at full speed for ``seconds``, and return its result."""
-        return self.run_commit_round(way, until=time.monotonic() + seconds, clients=clients)
+        """Run ``run_timed_transactions`` at full speed for ``seconds``, and return its result."""
+        return self.run_timed_transactions(way, until=time.monotonic() + seconds, clients=clients)
 
 
 @contextmanager
@@ -171,53 +176,55 @@ class TransactionBenchmark:
     plan: BenchmarkPlan
     app: ApplicationProcess
     to: CustomerServers
-    programs: Processes
+    programs: RunningSubprocesses
     conn: Connection[Any]
     admin: Connection[Any]
     published: int = 0
 
     @property
-    def fixed_publish_rate(self) -> float:
+    def target_events_per_second(self) -> float:
         """The events per second that ``measure_at_fixed_rate`` publishes."""
         return self.plan.rate or _DEFAULT_EVENTS_PER_SECOND
 
-    def measure_at_fixed_rate(self, way: PublishMethod) -> PublishCallResults:
+    def measure_at_fixed_rate(self, way: PublishMethod) -> PublishBenchmarkResults:
         """Measure at the fixed rate, with events at random moments."""
-        return self._measure_publish_method(way, self.fixed_publish_rate)
+        return self._measure_publish_method(way, self.target_events_per_second)
 
-    def measure_at_full_speed(self, way: PublishMethod) -> PublishCallResults:
+    def measure_at_full_speed(self, way: PublishMethod) -> PublishBenchmarkResults:
         """Measure with all connections at full speed."""
         return self._measure_publish_method(way, None)
 
-    def _measure_publish_method(self, way: PublishMethod, rate: float | None) -> PublishCallResults:
+    def _measure_publish_method(
+        self, way: PublishMethod, rate: float | None
+    ) -> PublishBenchmarkResults:
         if self.plan.aged:
             self.admin.execute("CHECKPOINT")
-        self.publish_and_wait(way, self.plan.seconds * _WARM_UP_FRACTION, rate)
+        self.publish_and_await_webhooks(way, self.plan.seconds * _WARM_UP_FRACTION, rate)
         self._wait_until_delivered()
         first = self.app.next_number
         start = self.to.read_counters()
         wal_before = self.wal_position()
         cpu_before = self._cpu_seconds_by_program()
         began = time.monotonic()
-        before_commit = self.publish_and_wait(way, self.plan.seconds, rate)
+        before_commit = self.publish_and_await_webhooks(way, self.plan.seconds, rate)
         cpu = self._cpu_seconds_by_program()
         self._wait_until_delivered()
         end = self.to.read_counters(since=first)
         events = len(before_commit)
         delays = end["delays_ms"].items()
-        return PublishCallResults(
+        return PublishBenchmarkResults(
             events=events,
             per_second=events / (end["last_at"] - began),
-            latency_ms=LatencyPercentiles.of(
+            latency_ms=LatencyPercentiles.from_latencies(
                 ms - 1000 * before_commit[int(number)] for number, ms in delays
             ),
-            cpu_seconds_per_1000=results.cpu_per_1000_events(cpu_before, cpu, events),
+            cpu_seconds_per_1000=results.cpu_seconds_per_1000_events(cpu_before, cpu, events),
             worker_mb=self.programs.largest_rss_mb(peak=True),
             connections_per_1000=(end["connections"] - start["connections"]) / events * 1000,
             wal_kb=(self.wal_position() - wal_before) / events / 1000,
         )
 
-    def publish_and_wait(
+    def publish_and_await_webhooks(
         self, way: PublishMethod, seconds: float, rate: float | None, **order: object
     ) -> dict[int, float]:
         """Commit for ``seconds``, wait for the webhooks, and return what ``commit`` returns."""
@@ -227,7 +234,7 @@ class TransactionBenchmark:
             rng = random.Random(0)  # noqa: S311 - the same moments in every run
             gaps = (rng.expovariate(rate) for _ in range(int(rate * seconds)))
             moments = [*accumulate(gaps, initial=time.monotonic())]
-            committed = self.app.run_commit_round(way, moments=moments, **order)
+            committed = self.app.run_timed_transactions(way, moments=moments, **order)
         if way != "invoice":
             self.published += len(committed)
         self.to.wait_for_webhooks(self.published, self.programs, seconds=seconds)

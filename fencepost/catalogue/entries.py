@@ -22,7 +22,7 @@ VALIDATION_MODES: Final = get_args(ValidationMode)
 MAX_DESCRIPTION_LENGTH: Final = 20_000
 MAX_GROUP_OR_LABEL_LENGTH: Final = 100
 MAX_SCHEMA_MISMATCHES_COUNTED: Final = 1000
-FEATURE_NAME_PATTERN: Final = r"^[A-Za-z0-9_.:-]{1,64}$"
+FEATURE_FLAG_NAME_PATTERN: Final = r"^[A-Za-z0-9_.:-]{1,64}$"
 
 _MAX_JSON_BYTES: Final = 500_000  # the size limit of an event type's example, and of its schema
 _SURROGATE_PATTERN: Final = re.compile("[\ud800-\udfff]")
@@ -34,7 +34,7 @@ _JSON_SCHEMA_KEYWORDS: Final = frozenset({
     "minLength", "maxLength", "pattern", "format", "minimum", "maximum", "multipleOf",
     "exclusiveMinimum", "exclusiveMaximum", "dependencies", "unevaluatedItems",
 })  # fmt: skip
-_ANNOTATION_KEY_PREFIXES: Final = (
+_SCHEMA_ANNOTATION_PREFIXES: Final = (
     "title",
     "description",
     "example",
@@ -67,17 +67,17 @@ class EventType:
     label: str = ""
 
     @property
-    def example_or_generated(self) -> object:
+    def stored_or_generated_example(self) -> object:
         """The stored example, or else one generated from the schema, or None."""
         return make_example(self.schema) if self.example is None else self.example
 
     @property
-    def is_private(self) -> bool:
+    def is_hidden_from_some_tenants(self) -> bool:
         """Whether the type is hidden from some or all tenants."""
         return self.internal or self.feature is not None
 
     @property
-    def summary(self) -> str:
+    def short_description(self) -> str:
         """The description's first paragraph, on one line."""
         return " ".join(self.description.partition("\n\n")[0].split())
 
@@ -129,9 +129,9 @@ def check_event_type_fields(fields: Mapping[str, object]) -> dict[str, Any]:
     return {name: _VALIDATOR_BY_FIELD[name](value) for name, value in fields.items()}
 
 
-def check_feature_name(value: object, *, field: str = "feature") -> str:
+def check_feature_flag_name(value: object, *, field: str = "feature") -> str:
     """Validate the name of a feature."""
-    if not isinstance(value, str) or not re.fullmatch(FEATURE_NAME_PATTERN, value):
+    if not isinstance(value, str) or not re.fullmatch(FEATURE_FLAG_NAME_PATTERN, value):
         raise InvalidInputError(
             field, f"{field}: a name has up to 64 letters, digits and _ . : -, as in beta-exports"
         )
@@ -178,7 +178,7 @@ def _check_group(value: object) -> str:
     )
 
 
-def _check_label(value: object) -> str:
+def _check_header_label(value: object) -> str:
     if value == "":
         return ""
     label = check_single_line_text(value, field="label", max_length=MAX_GROUP_OR_LABEL_LENGTH)
@@ -188,7 +188,7 @@ def _check_label(value: object) -> str:
 
 
 def _check_schema(value: object) -> object:
-    if _check_json("schema", value) is None:
+    if _check_storable_json("schema", value) is None:
         return None
     value = repair_schema(value)
     compile_schema(value)
@@ -196,7 +196,7 @@ def _check_schema(value: object) -> object:
     # schema that checks nothing.
     if isinstance(value, dict) and _JSON_SCHEMA_KEYWORDS.isdisjoint(value):
         for key in value:
-            if not key.startswith(_ANNOTATION_KEY_PREFIXES):
+            if not key.startswith(_SCHEMA_ANNOTATION_PREFIXES):
                 raise InvalidInputError(
                     "schema",
                     f"schema does not look like a JSON Schema: it has {key[:60]!r}, but no keyword"
@@ -205,7 +205,7 @@ def _check_schema(value: object) -> object:
     return value
 
 
-def _check_json(field: str, document: object) -> object:
+def _check_storable_json(field: str, document: object) -> object:
     def check_value(value: object, path: tuple[str, ...]) -> None:
         problem = None
         if len(path) > MAX_JSON_DEPTH:
@@ -246,11 +246,11 @@ _VALIDATOR_BY_FIELD: Final[Mapping[str, Callable[[object], object]]] = {
     "name": _check_name,
     "description": _check_description,
     "group": _check_group,
-    "label": _check_label,
-    "example": lambda value: _check_json("example", value),
+    "label": _check_header_label,
+    "example": lambda value: _check_storable_json("example", value),
     "schema": _check_schema,
     "validation": _check_validation_mode,
     "deprecated": lambda value: _check_boolean("deprecated", value),
     "internal": lambda value: _check_boolean("internal", value),
-    "feature": lambda value: None if value is None else check_feature_name(value),
+    "feature": lambda value: None if value is None else check_feature_flag_name(value),
 }

@@ -18,7 +18,7 @@ _MAX_OPTIONAL_FIELD_DEPTH: Final = (
     8  # in objects nested deeper than this, only required fields are generated
 )
 _MAX_GENERATION_STEPS: Final = 20_000  # limit on schemas visited plus characters generated
-_SCHEMA_VARIANTS_TO_TRY: Final = 3  # alternatives tried in each anyOf and oneOf
+_MAX_UNION_BRANCHES_TRIED: Final = 3  # alternatives tried in each anyOf and oneOf
 _EXAMPLE_BY_FORMAT: Final = {
     "date-time": "2026-01-02T09:30:00Z", "date": "2026-01-02", "time": "09:30:00Z",
     "duration": "PT1H", "email": "name@example.com", "hostname": "example.com",
@@ -32,7 +32,7 @@ def make_example(schema: object) -> object:
     """Return a payload that matches a schema, or None if none was found."""
     if not isinstance(schema, dict):
         return None
-    for variant in range(_SCHEMA_VARIANTS_TO_TRY):
+    for variant in range(_MAX_UNION_BRANCHES_TRIED):
         for depth in (_MAX_OPTIONAL_FIELD_DEPTH, 2, 0):
             # Skip a failed try: a schema may be contradictory, endless or use unsupported keywords.
             with suppress(
@@ -67,7 +67,7 @@ class _ExampleGenerator:
             raise ValueError("too large")
         return steps
 
-    def _flatten_schema(self, schema: object) -> dict[str, Any]:
+    def _merge_refs_and_subschemas(self, schema: object) -> dict[str, Any]:
         """Merge a schema with those that it includes, and with one of its alternatives."""
         self._spend_step_budget()
         merged = dict(schema) if isinstance(schema, dict) else {}
@@ -77,7 +77,7 @@ class _ExampleGenerator:
         for keyword in ("anyOf", "oneOf"):
             options = sorted(merged.pop(keyword, ()), key=lambda option: option == {"type": "null"})
             parts += options[: self._variant + 1][-1:]
-        for part in map(self._flatten_schema, parts):
+        for part in map(self._merge_refs_and_subschemas, parts):
             own_properties = merged.get("properties", {})
             part_properties = part.get("properties", {})
             shared_properties = {
@@ -97,7 +97,7 @@ class _ExampleGenerator:
         return merged
 
     def make_value(self, raw_schema: object, depth: int, name: str = "text") -> object:
-        schema = self._flatten_schema(raw_schema)
+        schema = self._merge_refs_and_subschemas(raw_schema)
         single_examples = [
             schema[keyword] for keyword in ("example", "default") if keyword in schema
         ]
@@ -157,7 +157,7 @@ class _ExampleGenerator:
                 case "ANY" | "NOT_LITERAL":
                     text += "x"
                 case "IN":
-                    text += _pick_char_from_class(value)
+                    text += _pick_char_from_regex_class(value)
                 case "BRANCH":
                     text += self._make_regex_match(value[1][0], repeats)
                 case "SUBPATTERN":
@@ -201,7 +201,7 @@ def _make_number(schema: dict[str, Any], *, is_whole: bool) -> float:
     return float(low + high) / 2
 
 
-def _pick_char_from_class(parts: list[tuple[object, Any]]) -> str:
+def _pick_char_from_regex_class(parts: list[tuple[object, Any]]) -> str:
     operator, value = parts[0]
     if str(operator) == "NEGATE":
         excluded = {chr(each) for _, each in parts if type(each) is int}

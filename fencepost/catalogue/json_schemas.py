@@ -17,7 +17,9 @@ if TYPE_CHECKING:
 _REGEX_BACKTRACK_LIMIT: Final = (
     100_000  # only patterns with look-around or back references backtrack
 )
-_MAX_ERROR_PART_CHARS: Final = 120  # characters of the JSON path or the reason in an error message
+_MAX_ERROR_EXCERPT_CHARS: Final = (
+    120  # characters of the JSON path or the reason in an error message
+)
 _ERRORS_NAMING_PAYLOAD_KEYS: Final = frozenset(
     {"additionalProperties", "unevaluatedProperties", "propertyNames"}
 )
@@ -42,7 +44,7 @@ def compile_schema(schema: object) -> Validator:
             reason = f"{_format_json_path(error.instance_path)}: {reason}"
     except (ValueError, jsonschema_rs.ReferencingError) as error:
         reason = str(error)
-    reason = _truncate_as_ascii(reason, 2 * _MAX_ERROR_PART_CHARS)
+    reason = _truncate_as_ascii(reason, 2 * _MAX_ERROR_EXCERPT_CHARS)
     raise InvalidInputError("schema", f"schema is not a valid JSON Schema: {reason}")
 
 
@@ -98,6 +100,6 @@ def _format_json_path(steps: Iterable[str | int]) -> str:
     return "$" + "".join(segments)
 
 
-def _truncate_as_ascii(text: str, max_chars: int = _MAX_ERROR_PART_CHARS) -> str:
+def _truncate_as_ascii(text: str, max_chars: int = _MAX_ERROR_EXCERPT_CHARS) -> str:
     text = escape_to_one_line(text).encode("ascii", "backslashreplace").decode()
     return text if len(text) <= max_chars else f"{text[: max_chars - 3]}..."

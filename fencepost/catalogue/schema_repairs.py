@@ -34,7 +34,7 @@ _CLASS_SHORTHAND_PATTERN: Final = re.compile(r"\\[dDsSwWpP].*")
 _COUNTED_REPEAT_PATTERN: Final = re.compile(
     rf"\^({_CHAR_CLASS_PATTERN}|{_REGEX_ESCAPE_PATTERN}|\.)\{{(\d{{1,9}})(?:(,)(\d{{0,9}}))?\}}\$"
 )
-_REGEX_TOKEN_REWRITES: Final = {
+_JS_REGEX_REPLACEMENTS: Final = {
     "{": r"\{", "}": r"\}", "[^]": r"[\s\S]", r"\0": r"\x00", r"\A": "^", r"\Z": "$", r"\z": "$",
 }  # fmt: skip
 
@@ -54,10 +54,10 @@ def repair_schema(schema: object, on_dropped: Callable[[str], None] | None = Non
             part["$schema"] = _DRAFT_2020_URI  # OpenAPI's dialect only adds annotations to 2020-12
         if isinstance(pattern_properties := part.get("patternProperties"), dict):
             part["patternProperties"] = {
-                _escape_regex_literals(key): value for key, value in pattern_properties.items()
+                _translate_js_regex(key): value for key, value in pattern_properties.items()
             }
         pattern = part.get("pattern")
-        if isinstance(pattern, str) and not _repair_pattern(part):
+        if isinstance(pattern, str) and not _try_repair_regex_in_place(part):
             if on_dropped is None:
                 raise InvalidInputError(
                     "schema",
@@ -84,9 +84,9 @@ def _walk_schemas(schema: object) -> Iterator[dict[str, Any]]:
                     pending += value.values()
 
 
-def _repair_pattern(schema: dict[str, Any]) -> bool:
+def _try_repair_regex_in_place(schema: dict[str, Any]) -> bool:
     """Rewrite the schema's pattern in place, and return whether it now compiles."""
-    pattern = schema["pattern"] = _escape_regex_literals(schema["pattern"])
+    pattern = schema["pattern"] = _translate_js_regex(schema["pattern"])
     # The validator expands a counted repetition such as [a-z]{1,5000} and hits its size limit, so
     # move the counts to minLength and maxLength.
     repetition = None if _pattern_compiles(pattern) else _COUNTED_REPEAT_PATTERN.fullmatch(pattern)
@@ -104,12 +104,12 @@ def _repair_pattern(schema: dict[str, Any]) -> bool:
     return _pattern_compiles(schema["pattern"])
 
 
-def _escape_regex_literals(pattern: str) -> str:
+def _translate_js_regex(pattern: str) -> str:
     r"""Escape what JavaScript takes literally, such as the hyphen in ``[\w-.]``."""
     if _pattern_compiles(pattern):
         return pattern
     return _REGEX_TOKEN_PATTERN.sub(
-        lambda token: _REGEX_TOKEN_REWRITES.get(token[0]) or _repair_char_class(token[0]), pattern
+        lambda token: _JS_REGEX_REPLACEMENTS.get(token[0]) or _repair_char_class(token[0]), pattern
     )
 
 

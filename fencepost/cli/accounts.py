@@ -11,20 +11,20 @@ import click
 
 from fencepost.access.accounts import (
     MIN_PASSWORD_LENGTH,
-    ROLES,
     TOKEN_ROLES,
     TOKEN_SCOPES,
+    USER_ROLES,
     hash_password,
 )
-from fencepost.cli.root import Group
+from fencepost.cli.root import GroupWithExamples
 from fencepost.cli.session import open_session
 from fencepost.cli.terminal import (
     json_option,
     print_json,
     print_name_value_lines,
-    print_status,
     print_table,
-    print_table_with_tenants,
+    print_table_with_tenant_column,
+    print_to_stderr,
     tenant_option,
 )
 from fencepost.deliveries.filters import parse_id
@@ -37,19 +37,21 @@ from fencepost.store.access.accounts import create_token, list_tokens, revoke_to
 from fencepost.store.access.duplicate_tokens import refuse_duplicate_token
 from fencepost.store.access.logins import end_sessions, list_sessions
 
-_NAME_ARGUMENT = click.argument("name")
+_USERNAME_ARGUMENT = click.argument("name")
 _ROLES_HELP = (
     "A viewer can read, an operator can also publish, replay and discard, and an admin can also"
     " change the configuration."
 )
-_ROLE_OPTION = click.option("--role", type=click.Choice(ROLES), required=True, help=_ROLES_HELP)
+_ROLE_OPTION = click.option(
+    "--role", type=click.Choice(USER_ROLES), required=True, help=_ROLES_HELP
+)
 _TENANT_OPTION = tenant_option("Only this tenant's tokens.")
 _PASSWORD_OPTION = click.option(
     "--password-stdin", is_flag=True, help="Read the password from standard input."
 )
 
 
-@click.group("user", cls=Group)
+@click.group("user", cls=GroupWithExamples)
 def user_command() -> None:
     """Manage dashboard users.
 
@@ -64,7 +66,7 @@ def user_command() -> None:
         "pass show fencepost/dana | fencepost user add dana --role admin --password-stdin",
     ),
 )
-@_NAME_ARGUMENT
+@_USERNAME_ARGUMENT
 @_ROLE_OPTION
 @_PASSWORD_OPTION
 def add(name: str, role: str, *, password_stdin: bool) -> None:
@@ -100,7 +102,7 @@ def user_list(*, as_json: bool) -> None:
 
 
 @user_command.command("show", examples=("fencepost user show dana",))
-@_NAME_ARGUMENT
+@_USERNAME_ARGUMENT
 @json_option
 def show(name: str, *, as_json: bool) -> None:
     """Show a user and their active sessions."""
@@ -118,7 +120,7 @@ def show(name: str, *, as_json: bool) -> None:
 
 
 @user_command.command("set-role", examples=("fencepost user set-role dana --role admin",))
-@_NAME_ARGUMENT
+@_USERNAME_ARGUMENT
 @_ROLE_OPTION
 def set_role(name: str, role: str) -> None:
     """Change a user's role."""
@@ -130,7 +132,7 @@ def set_role(name: str, role: str) -> None:
 
 
 @user_command.command("set-password", examples=("fencepost user set-password dana",))
-@_NAME_ARGUMENT
+@_USERNAME_ARGUMENT
 @_PASSWORD_OPTION
 def set_password(name: str, *, password_stdin: bool) -> None:
     """Change a user's password."""
@@ -149,7 +151,7 @@ def set_password(name: str, *, password_stdin: bool) -> None:
         "fencepost user link dana --base-url https://webhooks.example.com",
     ),
 )
-@_NAME_ARGUMENT
+@_USERNAME_ARGUMENT
 @click.option(
     "--base-url",
     type=values.parse_base_url,
@@ -169,11 +171,11 @@ def link(name: str, base_url: str) -> None:
             secret = accounts.issue_login_link(conn, user.id, actor=actor)
     click.echo(f"{base_url}/login/{secret}")
     if not base_url:
-        print_status(f"Append this path to the dashboard's URL, {db.settings.base_url}")
+        print_to_stderr(f"Append this path to the dashboard's URL, {db.settings.base_url}")
 
 
 @user_command.command("disable", examples=("fencepost user disable dana",))
-@_NAME_ARGUMENT
+@_USERNAME_ARGUMENT
 def disable(name: str) -> None:
     """Disable a user immediately, keeping their audit history."""
     with open_session() as db:
@@ -184,7 +186,7 @@ def disable(name: str) -> None:
 
 
 @user_command.command("enable", examples=("fencepost user enable dana",))
-@_NAME_ARGUMENT
+@_USERNAME_ARGUMENT
 def enable(name: str) -> None:
     """Re-enable a disabled user."""
     with open_session() as db:
@@ -195,7 +197,7 @@ def enable(name: str) -> None:
 
 
 @user_command.command("logout", examples=("fencepost user logout dana",))
-@_NAME_ARGUMENT
+@_USERNAME_ARGUMENT
 def logout(name: str) -> None:
     """End all of a user's sessions."""
     with open_session() as db:
@@ -216,7 +218,7 @@ def _read_password(*, from_stdin: bool) -> str:
     return str(click.prompt(prompt, hide_input=True, confirmation_prompt=True, err=True))
 
 
-@click.group("token", cls=Group)
+@click.group("token", cls=GroupWithExamples)
 def token_command() -> None:
     """Manage API tokens."""
 
@@ -229,7 +231,7 @@ def token_command() -> None:
         "fencepost token create acme-api --role customer --tenant acme",
     ),
 )
-@_NAME_ARGUMENT
+@_USERNAME_ARGUMENT
 @click.option(
     "--role",
     type=click.Choice(TOKEN_ROLES),
@@ -291,7 +293,7 @@ def _print_tokens(tokens: list[ApiToken]) -> None:
     fields = attrgetter("name", "role", "scopes", "last_used_at", "expires_at", "revoked_at", "id")
     columns = ("name", "role", "scopes", "last used", "expires", "revoked", "id")
     rows = [fields(token) for token in tokens]
-    print_table_with_tenants(columns, rows, [token.tenant for token in tokens])
+    print_table_with_tenant_column(columns, rows, [token.tenant for token in tokens])
 
 
 @token_command.command("revoke", examples=("fencepost token revoke ci",))

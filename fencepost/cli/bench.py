@@ -12,39 +12,39 @@ from fencepost.bench.measure import run_benchmark
 from fencepost.bench.receivers import running_receivers
 from fencepost.bench.results import (
     AGED_DATABASE_EVENT_COUNT,
-    ALL_BENCHMARK_PARTS,
-    API_PARTS,
-    DEFAULT_PARTS,
-    PARTS_WITH_CUSTOMER_SERVERS,
+    ALL_BENCHMARK_NAMES,
+    API_BENCHMARKS,
+    CUSTOMER_SERVER_BENCHMARKS,
+    DEFAULT_BENCHMARKS,
     BenchmarkPlan,
     BenchmarkResults,
     DrainResults,
     LatencyPercentiles,
     OverloadResults,
-    PublishCallResults,
+    PublishBenchmarkResults,
     PublishMethodResults,
     RelayResults,
     describe_machine,
     software_versions,
 )
-from fencepost.cli.root import Command
+from fencepost.cli.root import CommandWithExamples
 from fencepost.cli.terminal import (
     json_option,
     print_json,
     print_name_value_lines,
-    print_status,
+    print_to_stderr,
     show_progress,
 )
 
 _MAX_FAILING_EVENT_FRACTION: Final = 0.9
 _FRACTION_OPTION_TYPE: Final = click.FloatRange(0, _MAX_FAILING_EVENT_FRACTION)
 # The number of deliveries that each HTTP transport sends in about ten seconds.
-_DEFAULT_DELIVERY_COUNTS: Final = {"native": 80_000, "requests": 20_000, "curl": 80_000}
+_DELIVERY_COUNT_BY_TRANSPORT: Final = {"native": 80_000, "requests": 20_000, "curl": 80_000}
 
 
 @click.command(
     "bench",
-    cls=Command,
+    cls=CommandWithExamples,
     examples=(
         "fencepost bench --part transaction --seconds 12",
         "fencepost bench --part https --seconds 12",
@@ -65,9 +65,9 @@ _DEFAULT_DELIVERY_COUNTS: Final = {"native": 80_000, "requests": 20_000, "curl":
 @click.option(
     "--part",
     "parts",
-    type=click.Choice(ALL_BENCHMARK_PARTS),
+    type=click.Choice(ALL_BENCHMARK_NAMES),
     multiple=True,
-    default=DEFAULT_PARTS,
+    default=DEFAULT_BENCHMARKS,
     help="Part to run. Repeatable.",
 )
 @click.option(
@@ -162,30 +162,32 @@ def bench_command(
 
     Exits with 1 if the run violates an invariant.
     """
-    count = deliveries or _DEFAULT_DELIVERY_COUNTS[options["transport"]]
+    count = deliveries or _DELIVERY_COUNT_BY_TRANSPORT[options["transport"]]
     if click.get_current_context().get_parameter_source("payload") is not ParameterSource.DEFAULT:
         options["tenant_payload"] = options["payload"]
     aged_events = AGED_DATABASE_EVENT_COUNT if aged else 0
     plan = BenchmarkPlan(is_sleeping=sleeping, deliveries=count, aged=aged_events, **options)
     _check_option_conflicts(plan)
     with (
-        temporary_database(plan, say=print_status) as db,
+        temporary_database(plan, say=print_to_stderr) as db,
         running_receivers(plan, db.folder) as receivers,
     ):
-        print_status(
+        print_to_stderr(
             f"The receiver ({receivers.kind}) answers {receivers.alone_per_second:,.0f} requests/s"
             " when alone."
         )
         figures = run_benchmark(db, plan, receivers, show_progress)
     if figures.is_limited_by_receiver:
-        print_status("The receiver is the bottleneck, so these results understate the throughput.")
+        print_to_stderr(
+            "The receiver is the bottleneck, so these results understate the throughput."
+        )
     if as_json:
         print_json(figures.to_json())
     else:
         _print_results(figures)
     if figures.broken:
         for rule, rows in figures.broken.items():
-            print_status(f"{rule}: {len(rows)} rows, such as {rows[0]}")
+            print_to_stderr(f"{rule}: {len(rows)} rows, such as {rows[0]}")
         raise click.ClickException("the run violated an invariant; its results are invalid")
 
 
@@ -193,28 +195,28 @@ def _check_option_conflicts(plan: BenchmarkPlan) -> None:
     parts = set(plan.parts)
     if plan.failing + plan.hanging > _MAX_FAILING_EVENT_FRACTION:
         raise click.UsageError("--failing and --hanging: they add up to more than 0.9")
-    if parts.intersection(DEFAULT_PARTS) == {"steady"} and plan.rate is None:
+    if parts.intersection(DEFAULT_BENCHMARKS) == {"steady"} and plan.rate is None:
         raise click.UsageError("--part steady: needs --rate without `drain` or `published`")
     if plan.is_sleeping and not plan.backlog:
         raise click.UsageError("--sleeping: needs --backlog")
     has_other_work = plan.failing or plan.hanging or (plan.backlog and not plan.is_sleeping)
-    extra_parts = parts.difference(DEFAULT_PARTS)
+    extra_parts = parts.difference(DEFAULT_BENCHMARKS)
     if has_other_work and extra_parts:
         raise click.UsageError(
             f"--part {min(extra_parts)}: cannot run with --failing, --hanging or a due --backlog"
         )
-    _check_options_match_parts(plan)
+    _check_options_fit_benchmarks(plan)
 
 
-def _check_options_match_parts(plan: BenchmarkPlan) -> None:
+def _check_options_fit_benchmarks(plan: BenchmarkPlan) -> None:
     parts = set(plan.parts)
     if plan.aged and "transaction" not in parts:
         raise click.UsageError("--aged: needs --part transaction")
-    if plan.has_tenant and parts.isdisjoint(API_PARTS):
+    if plan.has_tenant and parts.isdisjoint(API_BENCHMARKS):
         raise click.UsageError("--for-tenant: needs --part http, unsubscribed or latency")
-    if plan.tenants and parts.isdisjoint(PARTS_WITH_CUSTOMER_SERVERS):
+    if plan.tenants and parts.isdisjoint(CUSTOMER_SERVER_BENCHMARKS):
         raise click.UsageError(
-            f"--tenants: needs one of the parts {', '.join(PARTS_WITH_CUSTOMER_SERVERS)}"
+            f"--tenants: needs one of the parts {', '.join(CUSTOMER_SERVER_BENCHMARKS)}"
         )
 
 
@@ -223,8 +225,8 @@ def _print_results(figures: BenchmarkResults) -> None:
     packages = software_versions()
     limit_note = " (the receiver is the limit)" if figures.is_limited_by_receiver else ""
     facts: dict[str, str | None] = {}
-    for part, part_results in figures.results_by_part.items():
-        facts |= _format_part_results(part, part_results, limit_note)
+    for part, part_results in figures.cpu_results_by_benchmark.items():
+        facts |= _format_throughput_results(part, part_results, limit_note)
     if figures.producers:
         facts |= _format_producer_results(figures.producers)
     if figures.relayed:
@@ -253,17 +255,17 @@ def _print_results(figures: BenchmarkResults) -> None:
         click.echo("\n".join(("\nTimeline of a random delivery:", *figures.timeline)))
 
 
-def _format_part_results(
-    part: str, results: DrainResults | PublishCallResults, limit_note: str
+def _format_throughput_results(
+    part: str, results: DrainResults | PublishBenchmarkResults, limit_note: str
 ) -> dict[str, str | None]:
-    unit = "events" if isinstance(results, PublishCallResults) else "deliveries"
+    unit = "events" if isinstance(results, PublishBenchmarkResults) else "deliveries"
     is_paced = part.endswith("latency") or part == "long-tail"
     pace = "at a fixed rate" if is_paced else "at full speed"
     facts = {part: _format_with_unit(results.per_second, f"{unit}/s {pace}{limit_note}")}
     if cpu := results.cpu_seconds_per_1000:
         shares = ", ".join(f"{name} {seconds:.3f}" for name, seconds in cpu.items())
         facts[f"{part}, CPU"] = f"{sum(cpu.values()):.3f} s per 1,000 {unit} ({shares})"
-    if isinstance(results, PublishCallResults):
+    if isinstance(results, PublishBenchmarkResults):
         facts[f"{part}, publishing to arrival"] = _format_percentiles(results.latency_ms)
         facts[f"{part}, new connections"] = _format_with_unit(
             results.connections_per_1000, "per 1,000 events"

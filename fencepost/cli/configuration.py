@@ -10,17 +10,17 @@ from typing import Final
 
 import click
 
-from fencepost.cli.root import Command
+from fencepost.cli.root import CommandWithExamples
 from fencepost.cli.session import (
-    RollbackError,
+    DeliberateRollbackError,
     open_session,
     open_snapshot_session,
-    require_same_header_prefix,
+    require_workers_header_prefix,
 )
 from fencepost.cli.subscription_fields import warn_of_bad_types_or_filters
-from fencepost.cli.terminal import json_option, print_json, print_status, tenant_option
+from fencepost.cli.terminal import json_option, print_json, print_to_stderr, tenant_option
 from fencepost.encryption.transfer import RecipientPublicKey, unseal
-from fencepost.operations.configuration.applying import Plan, precheck_expressions
+from fencepost.operations.configuration.applying import Plan, precheck_filters_and_transforms
 from fencepost.operations.configuration.exporting import dump_yaml, export_sections
 from fencepost.operations.configuration.reading import MAX_CONFIG_FILE_BYTES, ConfigFile
 from fencepost.subscriptions.spec import parse_tenant
@@ -32,7 +32,7 @@ _DIFF_SIGN_BY_ACTION: Final = {"add": "+", "update": "~", "remove": "-"}
 
 @click.command(
     "apply",
-    cls=Command,
+    cls=CommandWithExamples,
     examples=(
         "fencepost apply -f webhooks.yaml --dry-run",
         "fencepost apply -f webhooks.yaml --prune",
@@ -84,28 +84,28 @@ def apply_command(
     with click.open_file(path, "rb") as stream:
         data = stream.read(MAX_CONFIG_FILE_BYTES + 1)
     with open_session(require=("endpoint_keys",)) as db:
-        require_same_header_prefix(db)
+        require_workers_header_prefix(db)
         name = "stdin" if path == "-" else path
         file = ConfigFile(data, name, Path(path).parent, partial(unseal, db.endpoint_keyring))
-        precheck_expressions(file)
+        precheck_filters_and_transforms(file)
         # A dry run makes the changes and rolls them back, so it hits the same errors as a real run.
-        with suppress(RollbackError), db.audited_action("configuration.apply"):
+        with suppress(DeliberateRollbackError), db.audited_action("configuration.apply"):
             plan = Plan(db, file, prune=prune, tenant=tenant)
-            plan.run()
+            plan.apply_changes()
             warn_of_bad_types_or_filters(db, plan.changed_options)
             if dry_run:
-                raise RollbackError
+                raise DeliberateRollbackError
     print_plan = _print_plan_json if as_json else _print_plan
     print_plan(plan, dry_run=dry_run)
     for added, twin in plan.likely_renames:
-        print_status(
+        print_to_stderr(
             escape_to_one_line(
                 f"Warning: {added!r} has the URL of {twin.name!r} ({twin.id}), so events may arrive"
                 " twice. If that one was renamed, use its name in the file."
             )
         )
     if plan.generated_secret_count and not dry_run:
-        print_status(
+        print_to_stderr(
             "Get each generated signing secret with: fencepost subscription reveal-secret NAME"
         )
     if exit_code and plan.changes:
@@ -135,7 +135,7 @@ def _print_plan_json(plan: Plan, *, dry_run: bool) -> None:
 
 @click.command(
     "export",
-    cls=Command,
+    cls=CommandWithExamples,
     examples=(
         "fencepost export > webhooks.yaml",
         "fencepost export --seal-for fppk:k1:… > moved.yaml",

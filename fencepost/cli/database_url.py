@@ -7,16 +7,16 @@ from urllib.parse import quote, urlencode
 import click
 from psycopg.conninfo import conninfo_to_dict
 
-from fencepost.cli.root import Command
-from fencepost.cli.session import require_database
-from fencepost.cli.terminal import print_status
+from fencepost.cli.root import CommandWithExamples
+from fencepost.cli.session import require_embedded_db_exists
+from fencepost.cli.terminal import print_to_stderr
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.settings import Settings
 
 
 @click.command(
     "database-url",
-    cls=Command,
+    cls=CommandWithExamples,
     examples=(
         'psql "$(fencepost database-url)"',
         'DATABASE_URL="$(fencepost database-url --jdbc)" java Publish.java',
@@ -30,12 +30,12 @@ def database_url_command(*, jdbc: bool) -> None:
     you can read its password.
     """
     settings = Settings.load(program="command")
-    require_database(settings)
+    require_embedded_db_exists(settings)
     if (url := settings.database_url) is None:
         with EmbeddedServer(settings.home, listens=True) as server:
             url = server.tcp_url()
         if not server.was_running:
-            print_status("The database is not running; start it with: fencepost up")
+            print_to_stderr("The database is not running; start it with: fencepost up")
     click.echo(_to_jdbc_url(url) if jdbc else url)
 
 

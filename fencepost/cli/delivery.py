@@ -13,21 +13,21 @@ from fencepost import operations as ops
 from fencepost import shapes
 from fencepost.cli.filtering import (
     all_nodes_option,
+    build_filter_and_limit_nodes,
     choose_nodes_to_query,
-    filter_options,
+    delivery_filter_options,
     pagination_options,
     print_deliveries,
-    read_delivery_filter,
 )
-from fencepost.cli.root import Command, Group
+from fencepost.cli.root import CommandWithExamples, GroupWithExamples
 from fencepost.cli.session import Session, open_session
 from fencepost.cli.terminal import (
     format_cell,
     json_option,
     print_json,
     print_name_value_lines,
-    print_status,
-    print_table_with_tenants,
+    print_table_with_tenant_column,
+    print_to_stderr,
     tenant_option,
 )
 from fencepost.deliveries.explanation import format_duration, format_trail
@@ -35,7 +35,7 @@ from fencepost.deliveries.timeline import SegmentKind, Timeline
 from fencepost.errors import ConflictError
 from fencepost.events import check_tenant
 from fencepost.models import Delivery
-from fencepost.shapes.convert import delivery_json, timeline_json, to_shape
+from fencepost.shapes.convert import delivery_json, json_from_attributes, timeline_json
 from fencepost.store.history.deliveries import get_delivery, list_event_deliveries
 from fencepost.store.history.timelines import read_detailed_delivery
 
@@ -45,7 +45,7 @@ _ID_ARGUMENT = click.argument("delivery_id", metavar="ID", type=click.UUID)
 
 @click.command(
     "search",
-    cls=Command,
+    cls=CommandWithExamples,
     examples=("fencepost search order:4711", "fencepost search 4711 --tenant acme --json"),
 )
 @click.argument("text")
@@ -61,17 +61,19 @@ def search_command(text: str, tenant: str | None, *, all_nodes: bool, as_json: b
         tenants = [] if tenant is None else [check_tenant(tenant)]
         choose_nodes_to_query(db, tenants, all_nodes=all_nodes)
         hits = ops.deliveries.search(db, text, tenant=tenant).hits
-        explanation = None if hits else ops.sources.explain_missing_event(db, text)
+        explanation = None if hits else ops.sources.explain_refused_event(db, text)
         if explanation:
-            print_status(explanation)
+            print_to_stderr(explanation)
     if as_json:
-        print_json({"data": [to_shape(shapes.Found, hit) for hit in hits]})
+        print_json({"data": [json_from_attributes(shapes.Found, hit) for hit in hits]})
         return
     rows = [(hit.kind, hit.id, hit.label, hit.at) for hit in hits]
-    print_table_with_tenants(("kind", "id", "label", "created"), rows, [hit.tenant for hit in hits])
+    print_table_with_tenant_column(
+        ("kind", "id", "label", "created"), rows, [hit.tenant for hit in hits]
+    )
 
 
-@click.group("delivery", cls=Group)
+@click.group("delivery", cls=GroupWithExamples)
 def delivery_command() -> None:
     """Inspect, replay and discard deliveries.
 
@@ -88,13 +90,13 @@ def delivery_command() -> None:
         "fencepost delivery list --event-type 'invoice.*' --from -1h --error timeout --json",
     ),
 )
-@filter_options
+@delivery_filter_options
 @pagination_options
 @json_option
 def list_(**options: object) -> None:
     """List deliveries, newest first."""
     with open_session() as db:
-        print_deliveries(db, read_delivery_filter(db, options), options)
+        print_deliveries(db, build_filter_and_limit_nodes(db, options), options)
 
 
 @delivery_command.command(
@@ -125,7 +127,7 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
             "event": f"{delivery.event_id} ({delivery.event_type})",
             "tenant": delivery.tenant or None,
             "to": f"{subscription.name} ({subscription.endpoint_masked})",
-            "state": _describe_state(delivery),
+            "state": _describe_state_and_attempts(delivery),
             "received": next(
                 (row.created_at for row in timeline.rows if row.state == "RECEIVED"),
                 delivery.created_at,
@@ -162,7 +164,7 @@ def _resolve_to_delivery_id(conn: Connection[Any], id_: UUID) -> UUID:
     return deliveries[0].id if deliveries else id_
 
 
-def _describe_state(delivery: Delivery) -> str:
+def _describe_state_and_attempts(delivery: Delivery) -> str:
     noun = "attempt" if delivery.attempt_count == 1 else "attempts"
     reason = f", {delivery.dead_reason}" if delivery.dead_reason else ""
     return f"{delivery.current_state} after {delivery.attempt_count} {noun}{reason}"
@@ -198,7 +200,7 @@ def replay(delivery_id: UUID, reason: str | None, *, as_json: bool) -> None:
         delivery = ops.deliveries.replay(
             db, _switch_to_delivery_node(db, delivery_id), reason=reason
         )
-    _print_action_result(delivery, "is due now; a worker will send it", as_json=as_json)
+    _print_replayed_or_discarded(delivery, "is due now; a worker will send it", as_json=as_json)
 
 
 @delivery_command.command(
@@ -217,10 +219,10 @@ def discard(delivery_id: UUID, reason: str | None, *, as_json: bool) -> None:
         delivery = ops.deliveries.discard(
             db, _switch_to_delivery_node(db, delivery_id), reason=reason
         )
-    _print_action_result(delivery, "is discarded; it stays in the DLQ", as_json=as_json)
+    _print_replayed_or_discarded(delivery, "is discarded; it stays in the DLQ", as_json=as_json)
 
 
-def _print_action_result(delivery: Delivery, outcome_text: str, *, as_json: bool) -> None:
+def _print_replayed_or_discarded(delivery: Delivery, outcome_text: str, *, as_json: bool) -> None:
     if as_json:
         print_json(delivery_json(delivery))
     else:

@@ -18,27 +18,27 @@ from uuid import UUID
 import click
 from psycopg import Connection
 
-from fencepost.cli.root import Command
+from fencepost.cli.root import CommandWithExamples
 from fencepost.cli.run import (
     RunningServices,
     dashboard_url,
+    env_vars_for_metrics_port,
     format_shell_command,
-    metrics_port_environ,
-    print_login_details,
+    issue_and_print_credentials,
     run_services,
     supervise_services,
 )
 from fencepost.cli.session import audit_actor_name, open_connection
-from fencepost.cli.terminal import print_status
+from fencepost.cli.terminal import print_to_stderr
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.demo import customers, setup, shop, takeover
 from fencepost.demo.customers import DOWN_ENDPOINT, SLOW_ENDPOINT, TENANTS_WITH_PORTAL_LINKS, Event
-from fencepost.demo.history import DemoInstallation, write_history
+from fencepost.demo.history import HistoryInputs, write_history
 from fencepost.demo.receivers import ReceiverServer, run_receivers
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.local.ports import PortFile
-from fencepost.local.processes import Program, module_argv
+from fencepost.local.ports import LastUsedPortFile
+from fencepost.local.processes import ProcessSpec, module_argv
 from fencepost.models import Delivery
 from fencepost.publish import Producer, publish
 from fencepost.settings import Settings
@@ -61,7 +61,9 @@ _DEFAULT_ENV_VARS: Final = {
 }
 
 
-@click.command("demo", cls=Command, examples=("fencepost demo", "fencepost demo --seconds 30"))
+@click.command(
+    "demo", cls=CommandWithExamples, examples=("fencepost demo", "fencepost demo --seconds 30")
+)
 @click.option(
     "--seconds",
     type=click.FloatRange(1),
@@ -79,10 +81,10 @@ def demo_command(seconds: float | None) -> None:
 
     Ctrl-C stops everything. The data stays in FENCEPOST_HOME.
     """
-    print_status("Starting; the first run takes a few seconds longer.")
+    print_to_stderr("Starting; the first run takes a few seconds longer.")
     home = Settings.load(os.environ).home
     with run_receivers(home / "demo.json") as receivers:
-        port = PortFile(home / "shop_port").choose_free_port(_find_free_port())
+        port = LastUsedPortFile(home / "shop_port").choose_free_port(_find_free_port())
         # The example shop embeds the portal in a frame. Both must be on the same host, since
         # WebKit stores no cookies in cross-site frames.
         environ = _child_process_environ(
@@ -94,7 +96,11 @@ def demo_command(seconds: float | None) -> None:
         ) as services:
             if services is None:
                 return
-            print_login_details(services, token_name="demo", landing_path="/overview?from=-1d")  # noqa: S106 - a name
+            issue_and_print_credentials(
+                services,
+                token_name="demo",  # noqa: S106 - a name
+                landing_path="/overview?from=-1d",
+            )
             _print_portal_links(services)
             _start_example_shop(services, environ, port)
             state = "is down; repair" if receivers.is_down else "is up; break"
@@ -112,7 +118,7 @@ def demo_command(seconds: float | None) -> None:
                 )
             services.drain()  # wait for requests in flight
             saw_retry_and_dead_letter = demo.print_summary()
-    _print_events_received(receivers)
+    _print_event_counts_by_tenant(receivers)
     if seconds is not None and not saw_retry_and_dead_letter:
         raise click.ClickException("not everything has happened yet; give it more --seconds")
 
@@ -150,10 +156,10 @@ def _find_free_port() -> int:
 def _start_example_shop(services: RunningServices, environ: dict[str, str], port: int) -> None:
     with open_connection(services.settings, "dashboard") as conn, conn.transaction():
         token = shop.create_shop_api_token(conn, actor=audit_actor_name())
-    shop_environ = {"FENCEPOST_URL": services.url, "FENCEPOST_TOKEN": token}
+    shop_environ = {"FENCEPOST_URL": services.dashboard_browser_url, "FENCEPOST_TOKEN": token}
     shop_environ["SHOP_DATABASE_URL"] = services.settings.database_url or ""
     log = services.logs and services.logs / "shop.log"
-    services.supervisor.add_program(shop.build_shop_program(environ | shop_environ, port, log))
+    services.supervisor.add_program(shop.shop_process_spec(environ | shop_environ, port, log))
     click.echo(f"Embedded   http://127.0.0.1:{port}  (the portal inside examples/portal/shop.py)")
 
 
@@ -162,19 +168,19 @@ def _seed_database(receivers: ReceiverServer, settings: Settings) -> None:
     keys = DatabaseKeyStore(settings, "dashboard")
     actor = audit_actor_name()
     keyring = settings.endpoint_keyring(keys)
-    specs = setup.build_subscription_specs(settings.endpoint_rules, receivers.url)
+    specs = setup.build_subscription_specs(settings.endpoint_url_rules, receivers.url)
     with open_connection(settings, "dashboard") as conn, conn.transaction():
         ids = setup.subscribe_receivers(
-            conn, keyring, settings.endpoint_rules, receivers.url, specs, actor=actor
+            conn, keyring, settings.endpoint_url_rules, receivers.url, specs, actor=actor
         )
         setup.seed_event_catalogue(conn, actor=actor)
         is_fleet = bool(read_fleet(conn))
     receivers.back_url = f"{dashboard_url(settings)}/incidents/latest?sub={ids[DOWN_ENDPOINT]}"
-    receivers.save_state()
+    receivers.save_port_and_down_flag()
     if is_fleet:
-        print_status("A fleet gets no generated history.")
+        print_to_stderr("A fleet gets no generated history.")
         return
-    installation = DemoInstallation(
+    installation = HistoryInputs(
         ids,
         receivers.url,
         settings.keyring(keys),
@@ -190,7 +196,11 @@ def _print_portal_links(services: RunningServices) -> None:
     with open_connection(services.settings, "dashboard") as conn, conn.transaction():
         links = {
             tenant: make_portal_link(
-                conn, tenant, base_url=services.url, expires_in=86_400, actor=audit_actor_name()
+                conn,
+                tenant,
+                base_url=services.dashboard_browser_url,
+                expires_in=86_400,
+                actor=audit_actor_name(),
             )
             for tenant in TENANTS_WITH_PORTAL_LINKS
         }
@@ -198,7 +208,7 @@ def _print_portal_links(services: RunningServices) -> None:
         click.echo(f"Portal     {link.url}  (as {tenant}; once, within a day)")
 
 
-def _print_events_received(receivers: ReceiverServer) -> None:
+def _print_event_counts_by_tenant(receivers: ReceiverServer) -> None:
     for tenant in TENANTS_WITH_PORTAL_LINKS:
         counts = receivers.count_events_by_customer(tenant)
         summary = f"{counts.pop(tenant, 0)} of its own, {counts.total()} of others"
@@ -223,12 +233,12 @@ class LiveDemo:
         self._published_count = 0
         self._first_worker_ids: set[str] | None = None  # set when the second worker is started
         self._connections: dict[DatabaseRole, Connection[Any]] = {}
-        self._started_at = read_database_time(self._connection_for_role())
+        self._started_at = read_database_time(self._connection_for_db_role())
         self._scenario_factories: list[Callable[[], Generator[None, None, None]]] = [
             self._publish_traffic,
-            self._show_first_retry,
-            lambda: self._show_lease_takeover(environ),
-            lambda: self._publish_when_outage_flips(receivers),
+            self._announce_successful_retry,
+            lambda: self._demonstrate_lease_takeover(environ),
+            lambda: self._publish_on_outage_toggle(receivers),
         ]
         self._scenarios = [start() for start in self._scenario_factories]
 
@@ -242,8 +252,8 @@ class LiveDemo:
                 with translate_database_errors():
                     next(scenario, None)
             except DatabaseUnavailableError as error:
-                print_status(f"{error} Trying again.")
-                self._disconnect()
+                print_to_stderr(f"{error} Trying again.")
+                self._close_db_connections()
                 # A generator that has raised cannot be resumed.
                 self._scenarios[position] = self._scenario_factories[position]()
 
@@ -251,11 +261,11 @@ class LiveDemo:
         """Close the demo's generators and connections. A worker that is still frozen is resumed."""
         for scenario in self._scenarios:
             scenario.close()
-        self._disconnect()
+        self._close_db_connections()
 
     def print_summary(self) -> bool:
         """Print delivery counts, and return whether this run had a retry and a dead letter."""
-        with translate_database_errors(), closing(self._connection_for_role()) as conn:
+        with translate_database_errors(), closing(self._connection_for_db_role()) as conn:
             states = count_by_state(conn).items()
             counts = ", ".join(f"{count} {state}" for state, count in states if count)
             click.echo(f"Published {self._published_count} events; deliveries: {counts or 'none'}.")
@@ -277,7 +287,7 @@ class LiveDemo:
             )
             self._publish_event(tenant)
 
-    def _publish_when_outage_flips(self, receivers: ReceiverServer) -> Generator[None, None, None]:
+    def _publish_on_outage_toggle(self, receivers: ReceiverServer) -> Generator[None, None, None]:
         """Publish an event whenever the user repairs or breaks the server, to show the effect."""
         while True:
             was_down = receivers.is_down
@@ -285,7 +295,7 @@ class LiveDemo:
                 yield
             self._publish_event(DOWN_ENDPOINT.tenant)
 
-    def _show_first_retry(self) -> Generator[None, None, None]:
+    def _announce_successful_retry(self) -> Generator[None, None, None]:
         while True:
             delivery = self._find_recent_delivery(State.DELIVERED, 2)
             if delivery and delivery.tenant != SLOW_ENDPOINT.tenant:
@@ -293,7 +303,7 @@ class LiveDemo:
             yield
         self._print_delivery_link("A delivery failed, waited and then arrived:", delivery)
 
-    def _show_lease_takeover(self, environ: dict[str, str]) -> Generator[None, None, None]:
+    def _demonstrate_lease_takeover(self, environ: dict[str, str]) -> Generator[None, None, None]:
         if self._first_worker_ids is None:
             self._first_worker_ids = self._read_worker_ids()
             self._start_second_worker(environ)
@@ -307,7 +317,7 @@ class LiveDemo:
         delivery = None
         while delivery is None:
             delivery = yield from takeover.run_takeover_scenario(
-                self._connection_for_role,
+                self._connection_for_db_role,
                 publish=partial(self._publish_event, SLOW_ENDPOINT.tenant),
                 pid_of=pid_of_worker,
                 tell=lambda text: click.echo(f"\n{text}"),
@@ -319,16 +329,18 @@ class LiveDemo:
     def _start_second_worker(self, environ: dict[str, str]) -> None:
         logs = self._services.logs
         argv = module_argv("fencepost.worker", "--name", _SECOND_WORKER_NAME)
-        environ = environ | metrics_port_environ(self._services.settings, 1)
+        environ = environ | env_vars_for_metrics_port(self._services.settings, 1)
         log = logs and logs / f"{_SECOND_WORKER_NAME}-worker.log"
-        self._services.supervisor.add_program(Program(_SECOND_WORKER_NAME, argv, environ, log))
+        self._services.supervisor.add_program(ProcessSpec(_SECOND_WORKER_NAME, argv, environ, log))
 
     def _read_worker_ids(self) -> set[str]:
-        return {worker.worker_id for worker in read_worker_heartbeats(self._connection_for_role())}
+        return {
+            worker.worker_id for worker in read_worker_heartbeats(self._connection_for_db_role())
+        }
 
     def _publish_event(self, tenant: str) -> UUID:
-        event = Event.random_at_time(datetime.now(UTC), tenant, self._random)
-        conn = self._connection_for_role("producer")
+        event = Event.make_random(datetime.now(UTC), tenant, self._random)
+        conn = self._connection_for_db_role("producer")
         with conn.transaction():
             event_id = publish(
                 conn, event.type, event.payload, tenant=tenant, refs=event.refs,
@@ -340,20 +352,20 @@ class LiveDemo:
     def _find_recent_delivery(self, state: State, attempts: int) -> Delivery | None:
         """Find a delivery that has reached a state since the demo began."""
         scope = DeliveryFilter(state=(state,), min_attempts=attempts)
-        rows = list_deliveries(self._connection_for_role(), scope, limit=1).rows
+        rows = list_deliveries(self._connection_for_db_role(), scope, limit=1).rows
         return next((row for row in rows if row.updated_at > self._started_at), None)
 
     def _print_delivery_link(self, caption: str, delivery: Delivery) -> None:
         click.echo(
-            f"\n{caption}\n  {self._services.url}/deliveries/{delivery.id}\n"
+            f"\n{caption}\n  {self._services.dashboard_browser_url}/deliveries/{delivery.id}\n"
             f"  {format_shell_command(f'delivery show {delivery.id}', os.environ)}"
         )
 
-    def _connection_for_role(self, role: DatabaseRole = "dashboard") -> Connection[Any]:
+    def _connection_for_db_role(self, role: DatabaseRole = "dashboard") -> Connection[Any]:
         if role not in self._connections:
             self._connections[role] = open_connection(self._services.settings, role)
         return self._connections[role]
 
-    def _disconnect(self) -> None:
+    def _close_db_connections(self) -> None:
         while self._connections:
             self._connections.popitem()[1].close()

@@ -13,20 +13,20 @@ import click
 
 from fencepost import operations as ops
 from fencepost.cli.filtering import (
+    build_filter_and_limit_nodes,
     dlq_filter_options,
     pagination_options,
     print_deliveries,
-    read_delivery_filter,
 )
 from fencepost.cli.replay import explain_auto_pause
-from fencepost.cli.root import Command, Group
-from fencepost.cli.session import RollbackError, Session, open_session
+from fencepost.cli.root import CommandWithExamples, GroupWithExamples
+from fencepost.cli.session import DeliberateRollbackError, Session, open_session
 from fencepost.cli.terminal import (
     ProgressCallback,
     combine_options,
     json_option,
     print_json,
-    print_status,
+    print_to_stderr,
     require_typed_confirmation,
     show_progress,
     tenant_option,
@@ -37,16 +37,16 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError, NodeUnreachableError
 from fencepost.models import BulkAction, Discard, Replay
-from fencepost.shapes.convert import discard_json, replay_json
+from fencepost.shapes.convert import bulk_discard_json, bulk_replay_json
 from fencepost.store.configuration.subscriptions import find_subscription
 from fencepost.store.sending import bulk
 
-B = TypeVar("B", bound=BulkAction)
+BulkActionT = TypeVar("BulkActionT", bound=BulkAction)
 _DEFAULT_AUDIT_REASON: Final = "from the command line"
 _UNIX_EPOCH: Final = "1970-01-01T00:00Z"
 _PROGRESS_POLL_SECONDS: Final = 0.25
 _MAX_LISTED_BULK_ACTIONS: Final = 3
-_DRAFT_COUNT_FIELDS: Final = ("matched", "eligible", "not_eligible", "discarded")
+_COUNTS_SHOWN_FOR_DRAFT: Final = ("matched", "eligible", "not_eligible", "discarded")
 
 _bulk_action_options = combine_options(
     dlq_filter_options,
@@ -58,25 +58,31 @@ _bulk_action_options = combine_options(
 
 
 def _confirm_and_start_action(
-    db: Session, draft: Callable[[], B], describe: Callable[[B], str], *, dry_run: bool, yes: bool
-) -> B:
+    db: Session,
+    draft: Callable[[], BulkActionT],
+    describe: Callable[[BulkActionT], str],
+    *,
+    dry_run: bool,
+    yes: bool,
+) -> BulkActionT:
     """Draft a bulk action, have the user confirm its count, and start it.
 
     On a dry run, or if nothing is eligible, the draft is rolled back and returned.
     """
-    with db.transaction_on_nodes():
+    with db.transaction_on_each_node():
         action = draft()
         if dry_run or not action.eligible:
-            raise RollbackError
+            raise DeliberateRollbackError
     note = " This is a dry run, so nothing is changed." if dry_run else ""
-    print_status(describe(action) + note)
+    print_to_stderr(describe(action) + note)
     if dry_run or not action.eligible:
         return action
     kind = type(action)
     count = action.eligible
     for other in ops.bulk.list_running_actions(db, kind, _MAX_LISTED_BULK_ACTIONS):
-        print_status(
-            f"{_bulk_action_label(other)} is not finished yet; it has {other.remaining} to go."
+        print_to_stderr(
+            f"{_format_action_kind_and_id(other)} is not finished yet; it has"
+            f" {other.remaining_count} to go."
         )
     try:
         require_typed_confirmation(
@@ -89,7 +95,7 @@ def _confirm_and_start_action(
     return ops.bulk.start_action(db, kind, action.id, begin, asked={"confirm": count})
 
 
-@click.group("dlq", cls=Group)
+@click.group("dlq", cls=GroupWithExamples)
 def dlq_command() -> None:
     """List, replay and discard dead letters.
 
@@ -121,7 +127,9 @@ def _dead_letter_filter(
     db: Session, filters: Mapping[str, Any], *, is_strict: bool = False
 ) -> DeliveryFilter:
     return replace(
-        read_delivery_filter(db, filters, is_strict=is_strict), state=(State.DLQ,), discarded=False
+        build_filter_and_limit_nodes(db, filters, is_strict=is_strict),
+        state=(State.DLQ,),
+        discarded=False,
     )
 
 
@@ -158,7 +166,7 @@ def replay(*, with_retrying: bool, dry_run: bool, yes: bool, as_json: bool, **op
             failed_since = bulk.parse_past_time(db.conn, "from", options["since"] or _UNIX_EPOCH)
             scope = replace(scope, since=None)
         elif ops.deliveries.list_page(db, retrying, limit=1).rows:
-            print_status(
+            print_to_stderr(
                 "Other deliveries still wait for a retry. To send them now, add --with-retrying."
             )
         draft = partial(
@@ -173,12 +181,12 @@ def replay(*, with_retrying: bool, dry_run: bool, yes: bool, as_json: bool, **op
         action = _confirm_and_start_action(
             db, draft, _describe_replay_draft, dry_run=dry_run, yes=yes
         )
-        _watch_and_print_replay(db, action, as_json=as_json)
+        _await_replay_and_summarize(db, action, as_json=as_json)
 
 
 @click.command(
     "backfill",
-    cls=Command,
+    cls=CommandWithExamples,
     examples=(
         "fencepost subscription backfill shop --from -7d --dry-run",
         "fencepost subscription backfill billing --tenant acme --from -24h --yes",
@@ -214,22 +222,22 @@ def backfill(*, dry_run: bool, yes: bool, as_json: bool, **options: Any) -> None
         action = _confirm_and_start_action(
             db, draft, _describe_replay_draft, dry_run=dry_run, yes=yes
         )
-        _watch_and_print_replay(db, action, as_json=as_json)
+        _await_replay_and_summarize(db, action, as_json=as_json)
 
 
-def _watch_and_print_replay(db: Session, action: Replay, *, as_json: bool) -> None:
+def _await_replay_and_summarize(db: Session, action: Replay, *, as_json: bool) -> None:
     if action.state != "DRAFT":
-        action = _watch_replay(db, action)
+        action = _show_replay_progress(db, action)
     if as_json:
-        _print_bulk_action_json(replay_json(action))
+        _print_bulk_action_json(bulk_replay_json(action))
     elif action.state == "DRAFT":
-        click.echo(f"0 sent{_again_suffix_for_replay(action)}")
+        click.echo(f"0 sent{_word_again_unless_backfill(action)}")
     else:
         remaining_label = "not sent" if action.state == "CANCELLED" else "to go"
         click.echo(
             f"replay {action.id}: {action.state}, {action.requeued}"
-            f" sent{_again_suffix_for_replay(action)},"
-            f" {action.skipped} skipped, {action.remaining} {remaining_label}"
+            f" sent{_word_again_unless_backfill(action)},"
+            f" {action.skipped} skipped, {action.remaining_count} {remaining_label}"
         )
 
 
@@ -240,12 +248,12 @@ def _print_bulk_action_json(action: Mapping[str, object]) -> None:
         {
             name: value
             for name, value in action.items()
-            if name in _DRAFT_COUNT_FIELDS or not is_draft
+            if name in _COUNTS_SHOWN_FOR_DRAFT or not is_draft
         }
     )
 
 
-def _bulk_action_label(action: BulkAction) -> str:
+def _format_action_kind_and_id(action: BulkAction) -> str:
     return f"{action.thing.capitalize()} {action.id}"
 
 
@@ -267,20 +275,19 @@ def _show_action_progress(action: BulkAction, label: str) -> Iterator[ProgressCa
                 f"cancel it on the dashboard's page /discards/{action.id}, or with"
                 f" POST /api/v1/discards/{action.id}/cancel."
             )
-        message = (
-            f"{_bulk_action_label(action)} continues on the workers. To stop it, {cancel_hint}"
-        )
+        name = _format_action_kind_and_id(action)
+        message = f"{name} continues on the workers. To stop it, {cancel_hint}"
         raise click.ClickException(message) from None
 
 
-def _again_suffix_for_replay(action: Replay) -> str:
-    return "" if bulk.MISSED_SINCE_KEY in action.filter else " again"
+def _word_again_unless_backfill(action: Replay) -> str:
+    return "" if bulk.MISSED_SINCE_FILTER_KEY in action.filter else " again"
 
 
 def _describe_replay_draft(draft: Replay) -> str:
-    if bulk.MISSED_SINCE_KEY in draft.filter:
+    if bulk.MISSED_SINCE_FILTER_KEY in draft.filter:
         return f"Missed events: {draft.eligible}."
-    if bulk.FAILED_SINCE_KEY in draft.filter:
+    if bulk.FAILED_SINCE_FILTER_KEY in draft.filter:
         return f"Failed deliveries: {draft.matched}, of which {draft.eligible} can be sent again."
     not_eligible = draft.matched - draft.eligible
     skip_reasons = summarize_skip_reasons(draft.not_eligible)
@@ -290,11 +297,11 @@ def _describe_replay_draft(draft: Replay) -> str:
     return f"{_describe_match_count(draft)}{skipped_note}."
 
 
-def _watch_replay(db: Session, started: Replay) -> Replay:
+def _show_replay_progress(db: Session, started: Replay) -> Replay:
     """Show progress until the replay ends. Return early if no worker is running."""
     sleeper = threading.Event()
     last_state = started.state
-    with _show_action_progress(started, f"Sending{_again_suffix_for_replay(started)}") as show:
+    with _show_action_progress(started, f"Sending{_word_again_unless_backfill(started)}") as show:
         while True:
             action = ops.bulk.find_action(db, Replay, started.id)
             if action.state not in ("RUNNING", "PAUSED"):
@@ -305,9 +312,9 @@ def _watch_replay(db: Session, started: Replay) -> Replay:
             if action.state != last_state:
                 last_state = action.state
                 verb = "paused" if last_state == "PAUSED" else "resumed"
-                print_status(f"Replay {action.id} was {verb}.")
+                print_to_stderr(f"Replay {action.id} was {verb}.")
             if ops.bulk.is_replay_awaiting_worker(db, action):
-                print_status(
+                print_to_stderr(
                     f"No worker is alive: replay {action.id} will continue when one starts."
                 )
                 break
@@ -316,9 +323,9 @@ def _watch_replay(db: Session, started: Replay) -> Replay:
     return _raise_if_action_failed(action)
 
 
-def _raise_if_action_failed(action: B) -> B:
+def _raise_if_action_failed(action: BulkActionT) -> BulkActionT:
     """Return the bulk action, or raise if it failed or one of its nodes is unreachable."""
-    name = _bulk_action_label(action)
+    name = _format_action_kind_and_id(action)
     if action.state == "FAILED":
         raise ConflictError(f"{name} failed: {action.failure}")
     if action.unreachable_nodes:
@@ -375,7 +382,7 @@ def _run_discard_to_end(db: Session, started: Discard) -> Discard:
 
 def _print_discard_result(action: Discard, *, as_json: bool) -> None:
     if as_json:
-        _print_bulk_action_json(discard_json(action))
+        _print_bulk_action_json(bulk_discard_json(action))
     else:
         skipped = f", {action.skipped} skipped" if action.skipped else ""
         click.echo(f"{action.discarded} discarded{skipped}")

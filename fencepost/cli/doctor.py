@@ -20,11 +20,11 @@ from fencepost import __version__
 from fencepost.cli.doctor_rights import check_owners_and_grants
 from fencepost.cli.doctor_sources import check_sources
 from fencepost.cli.findings import DoctorFinding
-from fencepost.cli.root import EXIT_CODE_FAILURE, Command
+from fencepost.cli.root import EXIT_CODE_FAILURE, CommandWithExamples
 from fencepost.cli.session import Session, open_connection, settings_for_node
 from fencepost.cli.terminal import json_option, print_json
 from fencepost.deliveries.explanation import format_duration
-from fencepost.deliveries.reasons import REASONS, ResponsibleParty
+from fencepost.deliveries.reasons import REASON_BY_CODE, ResponsibleParty
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import SETTING_NAME_BY_PURPOSE, KeyPurpose
 from fencepost.errors import (
@@ -43,7 +43,7 @@ from fencepost.store.access import accounts
 from fencepost.store.configuration.keys import DatabaseKeyStore, count_newest_payloads_by_key
 from fencepost.store.connections import is_through_pooler
 from fencepost.store.fleet import (
-    REPLICATION_WAIT_SECONDS,
+    REPLICATION_TIMEOUT_SECONDS,
     Fleet,
     Node,
     nodes,
@@ -57,30 +57,32 @@ from fencepost.store.health import diagnoses, mail
 from fencepost.store.installation import checks as database_checks
 from fencepost.store.installation import environment
 from fencepost.store.publishing import publish
-from fencepost.store.schema import check_revision, current_revision, head_revision
-from fencepost.store.sending.refused_rows import read_refused_groups
-from fencepost.store.sending.settlements import read_missing_keys
+from fencepost.store.schema import check_schema_compatible, current_revision, head_revision
+from fencepost.store.sending.refused_rows import read_refused_row_groups
+from fencepost.store.sending.settlements import read_missing_encryption_keys
 from fencepost.store.sending.workers import (
     find_settings_mismatches,
-    find_workers_without_key,
-    keyring_with_shared_key,
+    find_workers_lacking_seal_key,
+    keyring_workers_can_decrypt,
     list_failing_jobs,
 )
 from fencepost.subscriptions.urls import check_url
 from fencepost.text import format_timestamp
 
-_MAX_CLOCK_SKEW_SECONDS: Final = 5.0
+_MAX_HOST_DB_SKEW_SECONDS: Final = 5.0
 _QUEUE_STUCK_AFTER_SECONDS: Final = 60.0
 _LONG_TRANSACTION_SECONDS: Final = 600.0
 _MAX_NODE_CLOCK_SKEW_SECONDS: Final = 1.0
-_KEY_CHECK_SAMPLE_SIZE: Final = 1000  # check the encryption keys of this many URLs and payloads
+_MAX_ROWS_PER_KEY_CHECK: Final = 1000  # check the encryption keys of this many URLs and payloads
 _MIN_POSTGRES_VERSION: Final = 150000
 _MAX_NAMES_PER_FINDING: Final = 3
-_REQUIRED_SECRETS: Final = ("keys", "endpoint_keys", "secret_key")
+_REQUIRED_KEY_SETTINGS: Final = ("keys", "endpoint_keys", "secret_key")
 _MEGABYTE: Final = 1024**2
 
 
-@click.command("doctor", cls=Command, examples=("fencepost doctor", "fencepost doctor --json"))
+@click.command(
+    "doctor", cls=CommandWithExamples, examples=("fencepost doctor", "fencepost doctor --json")
+)
 @json_option
 @click.pass_context
 def doctor_command(ctx: click.Context, *, as_json: bool) -> None:
@@ -95,7 +97,7 @@ def doctor_command(ctx: click.Context, *, as_json: bool) -> None:
     """
     findings = list(_run_all_checks())
     if as_json:
-        print_json({"data": [finding.json for finding in findings]})
+        print_json({"data": [finding.as_json for finding in findings]})
     else:
         for finding in findings:
             fix = "" if finding.mend is None else f". Fix: {finding.mend}"
@@ -107,7 +109,7 @@ def doctor_command(ctx: click.Context, *, as_json: bool) -> None:
 
 def _run_all_checks() -> Iterator[DoctorFinding]:
     try:
-        settings = Settings.load(require=_REQUIRED_SECRETS)
+        settings = Settings.load(require=_REQUIRED_KEY_SETTINGS)
     except SettingsError as error:
         for fault in str(error).splitlines():
             yield DoctorFinding("problem", "settings", fault)
@@ -194,12 +196,12 @@ def _run_database_checks(
     yield from check_database_tls(conn)
     yield from check_postgres_server(conn)
     yield from check_listen_notify(conn)
-    yield from check_replication(conn, our_slots)
-    yield from check_export_replica(settings)
+    yield from check_primary_and_standbys(conn, our_slots)
+    yield from check_replica_for_exports(settings)
     yield from check_owners_and_grants(conn, settings.schema)
-    check_revision(conn)
-    yield from check_schema(conn)
-    yield from check_publishing_limits(conn, settings)
+    check_schema_compatible(conn)
+    yield from check_revision_and_triggers(conn)
+    yield from check_publish_limits_match(conn, settings)
     environments = environment.read_accepted_environments(conn, settings.environment)
     yield from check_environment_name(environments)
     if environments is None or (environments.mismatch_message and not environments.is_sending):
@@ -210,17 +212,17 @@ def _run_database_checks(
     yield from check_workers_and_queue(conn)
     yield from check_background_jobs(conn)
     yield from check_sources(conn)
-    yield from check_header_conventions(conn, settings)
-    yield from check_set_aside_rows(conn)
-    yield from check_egress(conn)
+    yield from check_worker_headers_match(conn, settings)
+    yield from check_rows_database_refused(conn)
+    yield from check_outbound_connectivity(conn)
     yield from check_unsent_mail(conn)
     yield from check_delivery_health(conn, with_pauses=with_configuration, owner=owner)
     if with_configuration:  # the configuration is the same on every node, so check it once
-        yield from check_tenant_endpoints(conn, settings)
+        yield from check_tenant_urls_allowed(conn, settings)
         yield from check_client_cert_expiry(conn)
-        yield from check_recent_mail_attempt(owner or conn, settings)
-        yield from check_admin_password_login(conn, settings)
-    yield from check_table_storage(conn)
+        yield from check_mail_tried_recently(owner or conn, settings)
+        yield from check_an_admin_has_password(conn, settings)
+    yield from check_schema_encoding_bloat(conn)
 
 
 # Settings, server, schema and workers
@@ -272,7 +274,7 @@ def is_loopback(host: str) -> bool:
 def check_secret_file_modes(home: Path) -> Iterator[DoctorFinding]:
     """Check the file permissions of the generated secrets."""
     exposed = False
-    for path in (home / name for name in _REQUIRED_SECRETS):
+    for path in (home / name for name in _REQUIRED_KEY_SETTINGS):
         with suppress(FileNotFoundError):
             if path.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):
                 exposed = True
@@ -299,7 +301,7 @@ def check_postgres_server(conn: Connection[Any]) -> Iterator[DoctorFinding]:
             fix = f"set {name} = on in postgresql.conf"
             yield DoctorFinding("problem", "database", f"{name} is off: {risk}", fix)
     skew = max(before - server.clock, server.clock - after, 0.0)
-    if skew > _MAX_CLOCK_SKEW_SECONDS:
+    if skew > _MAX_HOST_DB_SKEW_SECONDS:
         yield DoctorFinding(
             "warning",
             "clock",
@@ -340,9 +342,11 @@ def check_listen_notify(conn: Connection[Any]) -> Iterator[DoctorFinding]:
         )
 
 
-def check_publishing_limits(conn: Connection[Any], settings: Settings) -> Iterator[DoctorFinding]:
+def check_publish_limits_match(
+    conn: Connection[Any], settings: Settings
+) -> Iterator[DoctorFinding]:
     """Compare the publishing limits stored in the database with the local settings."""
-    stored = publish.read_settings(conn)
+    stored = publish.read_publish_settings(conn)
     for name, value in stored._asdict().items():
         if getattr(settings, name) != value:
             yield DoctorFinding(
@@ -354,7 +358,7 @@ def check_publishing_limits(conn: Connection[Any], settings: Settings) -> Iterat
             )
 
 
-def check_schema(conn: Connection[Any]) -> Iterator[DoctorFinding]:
+def check_revision_and_triggers(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Report disabled triggers, and a schema that is compatible but newer than this version."""
     current = current_revision(conn) or ""
     needed = head_revision()
@@ -386,7 +390,7 @@ def check_environment_name(
         yield DoctorFinding("problem", "environment", "it is not recorded", "fencepost migrate")
         return
     names = environments.names or [environments.name]
-    message = f"this database belongs to {environment.format_names(*names)}"
+    message = f"this database belongs to {environment.format_environment_names(*names)}"
     if environments.mismatch_message:
         yield DoctorFinding(
             "problem", "environment", environments.mismatch_message, environment.MISMATCH_ADVICE
@@ -411,10 +415,10 @@ def check_background_jobs(conn: Connection[Any]) -> Iterator[DoctorFinding]:
         )
 
 
-def check_set_aside_rows(conn: Connection[Any]) -> Iterator[DoctorFinding]:
+def check_rows_database_refused(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Report the deliveries and events that were set aside because the database refused them."""
-    for group in read_refused_groups(conn):
-        message = f"{group.summary} (see: fencepost {group.row_kind} show {group.example})"
+    for group in read_refused_row_groups(conn):
+        message = f"{group.summary} (see: fencepost {group.event_or_delivery} show {group.example})"
         yield DoctorFinding("problem", "set aside", message, group.advice)
 
 
@@ -425,7 +429,7 @@ def check_delivery_health(
     survey = diagnoses.survey_subscription_health(conn, maximum=None)
     totals = diagnoses.count_subscriptions(conn)
     if owner is not None and owner is not conn:
-        survey = diagnoses.apply_owner_edits_to_survey(owner, survey)
+        survey = diagnoses.refresh_survey_from_owner(owner, survey)
     for reason, affected in survey.problems_by_reason().items():
         _, problem = affected[0]
         names = ", ".join(
@@ -439,12 +443,12 @@ def check_delivery_health(
         )
         is_ours = reason.whose is ResponsibleParty.SENDER and reason.stops
         message = f"{names}{others}: {problem.detail}{example_hint}"
-        advice = reason.operators_advice
+        advice = reason.advice_for_operator
         yield DoctorFinding("problem" if is_ours else "warning", "subscriptions", message, advice)
     if with_pauses:
         for code in ("paused", "tenant_paused"):
             if count := getattr(totals, code):
-                reason = REASONS[code]
+                reason = REASON_BY_CODE[code]
                 verb = "is" if count == 1 else "are"
                 message = f"{count:,} {verb} paused: {reason.detail}"
                 yield DoctorFinding("warning", "subscriptions", message, reason.advice)
@@ -452,7 +456,9 @@ def check_delivery_health(
         yield DoctorFinding("ok", "subscriptions", "none is failing or late")
 
 
-def check_header_conventions(conn: Connection[Any], settings: Settings) -> Iterator[DoctorFinding]:
+def check_worker_headers_match(
+    conn: Connection[Any], settings: Settings
+) -> Iterator[DoctorFinding]:
     """Check that all workers use the same header names and conventions as this command."""
     for worker, names in find_settings_mismatches(conn, settings.conventions).items():
         yield DoctorFinding(
@@ -486,7 +492,7 @@ def check_workers_and_queue(conn: Connection[Any]) -> Iterator[DoctorFinding]:
                 f"{worker.worker_id} runs {worker.version}, this is {__version__}",
                 "restart it once the upgrade is done",
             )
-        if abs(worker.clock_ahead or 0) > _MAX_CLOCK_SKEW_SECONDS:
+        if abs(worker.clock_ahead or 0) > _MAX_HOST_DB_SKEW_SECONDS:
             yield DoctorFinding(
                 "warning",
                 "clock",
@@ -497,8 +503,8 @@ def check_workers_and_queue(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     outbox_age = database_checks.oldest_outbox_event_age(conn)
     if outbox_age is not None and outbox_age > _QUEUE_STUCK_AFTER_SECONDS:
         message = f"an event has waited {format_duration(outbox_age * 1000)} for its fan-out"
-        if diagnoses.is_awaiting_replication(conn):
-            fix = REASONS["node_behind"].advice
+        if diagnoses.is_holding_work_for_edits(conn):
+            fix = REASON_BY_CODE["node_behind"].advice
         else:
             fix = "start a worker, or check the log of the running one"
         yield DoctorFinding("problem", "outbox", message, fix)
@@ -530,14 +536,18 @@ def check_encryption_keys(
         yield DoctorFinding("problem", "keys", str(error))
         return
     rings = {"FENCEPOST_KEYS": keyring, "FENCEPOST_ENDPOINT_KEYS": endpoint_keyring}
-    problems = [problem for name, ring in rings.items() if (problem := _kms_problem(name, ring))]
+    problems = [
+        problem for name, ring in rings.items() if (problem := _kms_failure_finding(name, ring))
+    ]
     if not problems:
         # After `fencepost environment detach`, a cloned database lacks the original's payload keys.
         if not is_detached:
             problems += _check_payload_keys(conn, keyring)
-        problems += _check_endpoint_keys(conn, endpoint_keyring)
-    problems += _check_worker_keys(conn, {"payloads": keyring, "endpoints": endpoint_keyring})
-    for waiting in read_missing_keys(conn):
+        problems += _check_endpoints_decryptable(conn, endpoint_keyring)
+    problems += _check_workers_can_decrypt(
+        conn, {"payloads": keyring, "endpoints": endpoint_keyring}
+    )
+    for waiting in read_missing_encryption_keys(conn):
         about = "about " if waiting.count > MAX_ROWS_COUNTED else ""
         since = format_timestamp(waiting.since)
         message = f"{about}{waiting.count:,} deliveries wait for a key since {since}"
@@ -552,25 +562,25 @@ def check_encryption_keys(
             yield DoctorFinding("ok", "keys", f"{name}: {ring.sealing_key_id} seals{opens}")
 
 
-def _kms_problem(name: str, ring: Keyring) -> DoctorFinding | None:
+def _kms_failure_finding(name: str, ring: Keyring) -> DoctorFinding | None:
     if ring.can_seal:
         return None
     message = f"{name}: {ring.kms_error}. New processes will wait; running ones keep their keys"
     return DoctorFinding("problem", "keys", message)
 
 
-def _check_worker_keys(
+def _check_workers_can_decrypt(
     conn: Connection[Any], rings: Mapping[KeyPurpose, Keyring]
 ) -> Iterator[DoctorFinding]:
     """Check that workers can decrypt what the local keys encrypt."""
     for purpose, ring in rings.items():
         try:
-            keyring_with_shared_key(conn, ring, purpose)
+            keyring_workers_can_decrypt(conn, ring, purpose)
         except KeyUnavailableError as error:
             message, _, fix = str(error).rpartition(": ")
             yield DoctorFinding("problem", "keys", message, fix)
         else:
-            if lacking := find_workers_without_key(conn, ring, purpose):
+            if lacking := find_workers_lacking_seal_key(conn, ring, purpose):
                 yield DoctorFinding(
                     "warning",
                     "keys",
@@ -581,7 +591,11 @@ def _check_worker_keys(
 
 
 def _check_payload_keys(conn: Connection[Any], keyring: Keyring) -> Iterator[DoctorFinding]:
-    missing = [key for key in database_checks.list_needed_key_ids(conn) if not keyring.has_key(key)]
+    missing = [
+        key
+        for key in database_checks.list_waiting_payload_key_ids(conn)
+        if not keyring.has_key(key)
+    ]
     if missing:
         yield DoctorFinding(
             "problem",
@@ -589,7 +603,7 @@ def _check_payload_keys(conn: Connection[Any], keyring: Keyring) -> Iterator[Doc
             f"waiting payloads are sealed with keys that are not set: {', '.join(missing)}",
             "append them to FENCEPOST_KEYS",
         )
-    newest = count_newest_payloads_by_key(conn, keyring, _KEY_CHECK_SAMPLE_SIZE).keys() - missing
+    newest = count_newest_payloads_by_key(conn, keyring, _MAX_ROWS_PER_KEY_CHECK).keys() - missing
     if recent_missing := sorted(key for key in newest if key and not keyring.has_key(key)):
         yield DoctorFinding(
             "warning",
@@ -599,11 +613,11 @@ def _check_payload_keys(conn: Connection[Any], keyring: Keyring) -> Iterator[Doc
         )
 
 
-def _check_endpoint_keys(
+def _check_endpoints_decryptable(
     conn: Connection[Any], endpoint_keyring: Keyring
 ) -> Iterator[DoctorFinding]:
     unreadable = []
-    endpoints = database_checks.read_sealed_endpoints(conn, maximum=_KEY_CHECK_SAMPLE_SIZE)
+    endpoints = database_checks.read_sealed_urls(conn, maximum=_MAX_ROWS_PER_KEY_CHECK)
     for endpoint in endpoints:
         try:
             endpoint_keyring.unseal(
@@ -613,8 +627,8 @@ def _check_endpoint_keys(
             unreadable.append(endpoint.name)
     if unreadable:
         more = f" and {len(unreadable) - 1} more" if len(unreadable) > 1 else ""
-        if len(endpoints) == _KEY_CHECK_SAMPLE_SIZE:
-            more += f" of the oldest {_KEY_CHECK_SAMPLE_SIZE:,}"
+        if len(endpoints) == _MAX_ROWS_PER_KEY_CHECK:
+            more += f" of the oldest {_MAX_ROWS_PER_KEY_CHECK:,}"
         yield DoctorFinding(
             "problem",
             "keys",
@@ -648,7 +662,7 @@ def check_openid_provider(settings: Settings) -> Iterator[DoctorFinding]:
         )
 
 
-def check_admin_password_login(
+def check_an_admin_has_password(
     conn: Connection[Any], settings: Settings
 ) -> Iterator[DoctorFinding]:
     """Check that an admin can log in while the OpenID provider is down."""
@@ -684,9 +698,9 @@ def check_database_tls(conn: Connection[Any]) -> Iterator[DoctorFinding]:
         yield DoctorFinding("ok", "database", f"the connection to {host} is encrypted and verified")
 
 
-def check_table_storage(conn: Connection[Any]) -> Iterator[DoctorFinding]:
+def check_schema_encoding_bloat(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Check how the tables are stored: their schema, their encoding and their bloat."""
-    if others := database_checks.list_unrelated_tables(conn):
+    if others := database_checks.list_non_fencepost_tables(conn):
         yield DoctorFinding(
             "warning",
             "schema",
@@ -731,7 +745,7 @@ def _check_bloat(conn: Connection[Any]) -> Iterator[DoctorFinding]:
         yield DoctorFinding("ok", "bloat", "tables and indexes are not bloated")
 
 
-def check_replication(
+def check_primary_and_standbys(
     conn: Connection[Any], our_slots: Collection[str] = ()
 ) -> Iterator[DoctorFinding]:
     """Check that the server is a primary, and that no absent standby blocks commits or pins WAL."""
@@ -762,7 +776,7 @@ def check_replication(
         )
 
 
-def check_export_replica(settings: Settings) -> Iterator[DoctorFinding]:
+def check_replica_for_exports(settings: Settings) -> Iterator[DoctorFinding]:
     """Check that the replica used for exports is a reachable standby."""
     if settings.replica_url is None:
         return
@@ -783,11 +797,11 @@ def check_export_replica(settings: Settings) -> Iterator[DoctorFinding]:
         )
 
 
-def check_tenant_endpoints(conn: Connection[Any], settings: Settings) -> Iterator[DoctorFinding]:
+def check_tenant_urls_allowed(conn: Connection[Any], settings: Settings) -> Iterator[DoctorFinding]:
     """Check tenants' endpoints against the URL rules, as far as possible without DNS lookups."""
-    rules = settings.endpoint_rules.for_tenant_endpoints()
+    rules = settings.endpoint_url_rules.with_tenant_allowlist()
     refusals = []
-    for origin in database_checks.list_tenant_ip_origins(conn):
+    for origin in database_checks.list_tenant_ip_url_origins(conn):
         try:
             check_url(origin, rules)
         except InvalidInputError as error:
@@ -816,7 +830,7 @@ def check_client_cert_expiry(conn: Connection[Any]) -> Iterator[DoctorFinding]:
 
 def check_unsent_mail(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Warn of e-mail that the mail server has not accepted."""
-    count, error = mail.read_failure_summary(conn)
+    count, error = mail.read_send_failure_summary(conn)
     if count:
         noun_and_verb = "e-mail was" if count == 1 else "e-mails were"
         yield DoctorFinding(
@@ -824,11 +838,11 @@ def check_unsent_mail(conn: Connection[Any]) -> Iterator[DoctorFinding]:
             "mail",
             f"{count} {noun_and_verb} not sent: {error}",
             "check FENCEPOST_SMTP_URL and the address, then run: fencepost mail test ADDRESS;"
-            f" workers try for {mail.GIVE_UP_AFTER.days} days, unless the address is unknown",
+            f" workers try for {mail.MAIL_RETRY_PERIOD.days} days, unless the address is unknown",
         )
 
 
-def check_recent_mail_attempt(conn: Connection[Any], settings: Settings) -> Iterator[DoctorFinding]:
+def check_mail_tried_recently(conn: Connection[Any], settings: Settings) -> Iterator[DoctorFinding]:
     """Warn if no e-mail was tried lately. Only workers can reach the mail server to test it."""
     if settings.mail_from and not mail.was_any_mail_attempted(conn):
         yield DoctorFinding(
@@ -839,9 +853,9 @@ def check_recent_mail_attempt(conn: Connection[Any], settings: Settings) -> Iter
         )
 
 
-def check_egress(conn: Connection[Any]) -> Iterator[DoctorFinding]:
+def check_outbound_connectivity(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Check outbound connectivity, based on the last hour's requests."""
-    outcomes = database_checks.count_network_outcomes(conn)
+    outcomes = database_checks.count_by_network_error(conn)
     if any(outcome.error is None for outcome in outcomes):
         yield DoctorFinding("ok", "egress", "receivers answer")
     for outcome in outcomes:
@@ -898,17 +912,18 @@ def check_fleet(connections: NodeConnections, settings: Settings) -> Iterator[Do
     mark = None if owner is None else write_replication_mark(owner)
     behind: Collection[str] = []
     if mark is not None:
-        behind = connections.wait_for_replication(mark, seconds=REPLICATION_WAIT_SECONDS)
+        behind = connections.wait_for_replication(mark, seconds=REPLICATION_TIMEOUT_SECONDS)
     for health in connections.read_health()[1:]:
         for finding in _check_node_replication(health, is_behind=health.node.name in behind):
             yield replace(finding, node=health.node.name)
     usable = {name: conn for name, conn in connections.conns.items() if not conn.closed}
     for name, conn in usable.items():
         first, reference = next(iter(usable.items()))
-        findings = _check_node_endpoint_keys(conn, reference, settings)
+        findings = _check_node_has_owners_keys(conn, reference, settings)
         if name != first:
             findings = chain(
-                _check_nodes_agree(conn, reference, first, is_owner=reference is owner), findings
+                _compare_revision_limits_clock(conn, reference, first, is_owner=reference is owner),
+                findings,
             )
         yield from (replace(finding, node=name) for finding in _errors_as_findings(findings))
 
@@ -928,7 +943,7 @@ def _check_node_replication(health: NodeHealth, *, is_behind: bool) -> Iterator[
             "warning", "replication", f"without the owner, its copies are {age} old"
         )
     elif health.status and is_behind:
-        message = f"a change has not reached it within {REPLICATION_WAIT_SECONDS:g} s"
+        message = f"a change has not reached it within {REPLICATION_TIMEOUT_SECONDS:g} s"
         yield DoctorFinding("problem", "replication", message, f"read its server's log, or {fix}")
     elif health.status:
         yield DoctorFinding("ok", "replication", "its copies are up to date")
@@ -937,7 +952,7 @@ def _check_node_replication(health: NodeHealth, *, is_behind: bool) -> Iterator[
         yield DoctorFinding("warning", "replication", f"it {held}", fix)
 
 
-def _check_nodes_agree(
+def _compare_revision_limits_clock(
     conn: Connection[Any], other: Connection[Any], name: str, *, is_owner: bool
 ) -> Iterator[DoctorFinding]:
     """Compare a node's revision, publishing limits and clock with those of the node ``name``."""
@@ -952,7 +967,7 @@ def _check_nodes_agree(
             f"it is at {ours}, and node {name} at {theirs}{risk}",
             "fencepost migrate --all-nodes",
         )
-    if publish.read_settings(conn) != publish.read_settings(other):
+    if publish.read_publish_settings(conn) != publish.read_publish_settings(other):
         yield DoctorFinding(
             "warning",
             "publishing",
@@ -973,19 +988,19 @@ def _check_nodes_agree(
         )
 
 
-def _check_node_endpoint_keys(
+def _check_node_has_owners_keys(
     conn: Connection[Any], owner: Connection[Any], settings: Settings
 ) -> Iterator[DoctorFinding]:
     """Check that a node's workers have the keys with which the owner encrypts endpoints."""
     try:
         ring = settings.endpoint_keyring(DatabaseKeyStore(settings, "dashboard", is_read_only=True))
-        sealing_id = keyring_with_shared_key(owner, ring, "endpoints").sealing_key_id
+        sealing_id = keyring_workers_can_decrypt(owner, ring, "endpoints").sealing_key_id
     except (SettingsError, KeyUnavailableError):  # check_encryption_keys has reported this error
         return
     needed = {sealing_id}
-    for endpoint in database_checks.read_sealed_endpoints(owner):
+    for endpoint in database_checks.read_sealed_urls(owner):
         with suppress(KeyUnavailableError, UndecryptableError):
-            needed.add(ring.key_id_of(endpoint.endpoint_sealed))
+            needed.add(ring.key_id_of_blob(endpoint.endpoint_sealed))
     workers = database_checks.read_worker_key_checksums(conn)
     for check in ring.key_check_values("endpoints"):
         key_id = check.split(":")[1]

@@ -10,7 +10,7 @@ from psycopg import Connection
 
 from fencepost.cli.findings import DoctorFinding
 from fencepost.store.installation import grants
-from fencepost.store.installation.checks import list_unrelated_tables
+from fencepost.store.installation.checks import list_non_fencepost_tables
 from fencepost.store.installation.grants import Grant
 from fencepost.store.installation.objects import SchemaObject, list_objects
 from fencepost.store.schema import head_revision, revision_from_pg_catalog
@@ -26,16 +26,16 @@ def check_owners_and_grants(conn: Connection[Any], schema: str) -> Iterator[Doct
         return
     objects = list_objects(conn, schema, head_revision())
     comparison = grants.diff_against_grants_toml(conn, objects)
-    differences = list(_report_grant_differences(objects, comparison))
+    differences = list(_owner_and_grant_findings(objects, comparison))
     if not grants.can_assume_tenant_role(conn):
         message = "fencepost_dashboard lacks the role fencepost_tenant, so the portal fails"
         differences.append(DoctorFinding("problem", "rights", message, _MIGRATE_COMMAND))
     yield from differences or [DoctorFinding("ok", "rights", "owners and grants are as declared")]
     for role in sorted({grant.role for grant in comparison.foreign}):
         granted = [grant for grant in comparison.foreign if grant.role == role]
-        is_shared = schema == "public" or bool(list_unrelated_tables(conn))
+        is_shared = schema == "public" or bool(list_non_fencepost_tables(conn))
         yield _direct_grant_finding(role, granted, is_shared=is_shared)
-    for role in grants.list_locked_out_readers(conn, objects):
+    for role in grants.list_readers_missing_select(conn, objects):
         yield DoctorFinding(
             "warning",
             "rights",
@@ -43,10 +43,10 @@ def check_owners_and_grants(conn: Connection[Any], schema: str) -> Iterator[Doct
             " whole database fails for it",
             f"if it takes backups: GRANT pg_read_all_data TO {role}",
         )
-    yield from _report_login_privileges(grants.list_logins(conn, schema, objects))
+    yield from _login_privilege_findings(grants.list_logins(conn, schema, objects))
 
 
-def _report_login_privileges(logins: Sequence[grants.LoginPrivileges]) -> Iterator[DoctorFinding]:
+def _login_privilege_findings(logins: Sequence[grants.LoginPrivileges]) -> Iterator[DoctorFinding]:
     readers = ", ".join(login.name for login in logins if login.can_read) or "none"
     producers = ", ".join(login.name for login in logins if login.can_publish) or "none"
     yield DoctorFinding(
@@ -55,7 +55,7 @@ def _report_login_privileges(logins: Sequence[grants.LoginPrivileges]) -> Iterat
     yield DoctorFinding("ok", "rights", f"logins besides superusers that can publish: {producers}")
 
 
-def _report_grant_differences(
+def _owner_and_grant_findings(
     objects: Sequence[SchemaObject], comparison: grants.GrantDiff
 ) -> Iterator[DoctorFinding]:
     if absent := grants.list_missing_objects(objects):
@@ -91,16 +91,17 @@ def _direct_grant_finding(
     names = _format_truncated_names(grant.on.name for grant in granted)
     by_kind = defaultdict(set)
     for grant in granted:
-        by_kind[grant.on.grant_keyword].add(grant.on.address)
+        by_kind[grant.on.object_type_in_grant].add(grant.on.address)
     statements = "; ".join(
-        f"REVOKE ALL ON {_revoke_target_sql(kind, addresses, is_shared=is_shared)} FROM {role}"
+        f"REVOKE ALL ON {_sql_for_revoke_on_clause(kind, addresses, is_shared=is_shared)} FROM"
+        f" {role}"
         for kind, addresses in sorted(by_kind.items())
     )
     message = f"{role} has {privileges} on {names}"
     return DoctorFinding("warning", "rights", message, f"unless that is intended: {statements}")
 
 
-def _revoke_target_sql(kind: str, addresses: Collection[str], *, is_shared: bool) -> str:
+def _sql_for_revoke_on_clause(kind: str, addresses: Collection[str], *, is_shared: bool) -> str:
     if is_shared or len(addresses) <= _MAX_NAMES_PER_FINDING:
         return f"{kind} {', '.join(sorted(addresses))}"
     schemas = {address.rpartition(".")[0] for address in addresses}

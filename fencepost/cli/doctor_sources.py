@@ -12,7 +12,7 @@ from fencepost.deliveries.explanation import format_duration
 from fencepost.relay.sources import Source, SourceState
 from fencepost.store.relay.sources import list_sources
 
-_MAX_CLOCK_SKEW_SECONDS: Final = 60.0
+_MAX_SOURCE_CLOCK_SKEW_SECONDS: Final = 60.0
 
 
 def check_sources(conn: Connection[Any]) -> Iterator[DoctorFinding]:
@@ -37,7 +37,7 @@ def check_sources(conn: Connection[Any]) -> Iterator[DoctorFinding]:
                 f"see why with: fencepost source refused {source.name}; then retry or discard them",
             )
         skew = abs(source.clock_ahead or 0)
-        if skew > _MAX_CLOCK_SKEW_SECONDS:
+        if skew > _MAX_SOURCE_CLOCK_SKEW_SECONDS:
             yield DoctorFinding(
                 "warning",
                 subject,
@@ -49,7 +49,7 @@ def check_sources(conn: Connection[Any]) -> Iterator[DoctorFinding]:
 
 def _source_state_finding(subject: str, source: Source) -> DoctorFinding:
     lag = format_duration(source.lag_seconds * 1000)
-    message = f"{source.summary} (backlog {source.backlog_in_words}, lag {lag})"
+    message = f"{source.status_in_words} (backlog {source.backlog_in_words}, lag {lag})"
     if source.state is SourceState.RELAYING:
         return DoctorFinding("ok", subject, message)
     is_broken = source.state is SourceState.FAILING or (

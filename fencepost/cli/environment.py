@@ -8,26 +8,26 @@ from __future__ import annotations
 
 import click
 
-from fencepost.cli.root import Group
+from fencepost.cli.root import GroupWithExamples
 from fencepost.cli.session import Session, audit_actor_name, open_session
 from fencepost.cli.terminal import (
     json_option,
     print_json,
     print_name_value_lines,
-    print_status,
+    print_to_stderr,
     require_typed_confirmation,
 )
 from fencepost.errors import ConflictError, SchemaError, SettingsError
 from fencepost.store.fleet.membership import revert_to_single_database
 from fencepost.store.history.audit import log_action
 from fencepost.store.installation import ddl, environment
-from fencepost.store.installation.environment import AcceptedEnvironments, format_names
-from fencepost.store.schema import check_revision
+from fencepost.store.installation.environment import AcceptedEnvironments, format_environment_names
+from fencepost.store.schema import check_schema_compatible
 
 _yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 
 
-@click.group("environment", cls=Group, examples=("fencepost environment show",))
+@click.group("environment", cls=GroupWithExamples, examples=("fencepost environment show",))
 def environment_command() -> None:
     """Say whether this database is the original or a copy.
 
@@ -41,8 +41,8 @@ def environment_command() -> None:
 def show(*, as_json: bool) -> None:
     """Show whom the database belongs to, and what it would send."""
     with open_session() as db:
-        environments = _read_environment(db)
-        outbound = environment.count_outbound(db.conn)
+        environments = _read_accepted_environments(db)
+        outbound = environment.count_subscriptions_and_unsent(db.conn)
     if as_json:
         print_json(
             {
@@ -54,8 +54,9 @@ def show(*, as_json: bool) -> None:
         return
     print_name_value_lines(
         {
-            "database of": format_names(*environments.names) or "the first worker's environment",
-            "this shell": format_names(environments.name),
+            "database of": format_environment_names(*environments.names)
+            or "the first worker's environment",
+            "this shell": format_environment_names(environments.name),
             "may send": environments.is_accepted,
             "subscriptions": outbound.subscriptions,
             "waiting events": outbound.events,
@@ -77,15 +78,20 @@ def show(*, as_json: bool) -> None:
 def confirm_command(*, only: bool, yes: bool) -> None:
     """Declare this the same installation, so that workers of this name send to its customers."""
     with open_session(role="owner") as db:
-        environments = _read_environment(db)
+        environments = _read_accepted_environments(db)
         if not environments.is_accepted:
-            print_status(f"This database belongs to {format_names(*environments.names)}.")
-            print_status(str(environment.count_outbound(db.conn)))
+            print_to_stderr(
+                f"This database belongs to {format_environment_names(*environments.names)}."
+            )
+            print_to_stderr(str(environment.count_subscriptions_and_unsent(db.conn)))
             require_typed_confirmation("send from it to the real endpoints", "send", yes=yes)
         with db.transaction() as conn:
             environment.accept_environment(conn, environments.name, is_only=only)
             _write_audit_log(db, "confirm", environments)
-        click.echo(f"This database belongs to {format_names(*_read_environment(db).names)}.")
+        click.echo(
+            "This database belongs to"
+            f" {format_environment_names(*_read_accepted_environments(db).names)}."
+        )
 
 
 @environment_command.command(
@@ -101,15 +107,17 @@ def detach(*, force: bool, yes: bool) -> None:
     keys.
     """
     with open_session(role="owner") as db:
-        environments = _read_environment(db)
+        environments = _read_accepted_environments(db)
         if environments.is_detached and environments.name in environments.names and not force:
-            click.echo(f"This copy already belongs to {format_names(environments.name)}.")
+            click.echo(
+                f"This copy already belongs to {format_environment_names(environments.name)}."
+            )
             return
         _require_cloned_database(db, environments, is_forced=force)
-        print_status(
+        print_to_stderr(
             f"The database {db.conn.info.dbname} at {db.conn.info.host} is taken for a copy."
         )
-        print_status(str(environment.count_outbound(db.conn)))
+        print_to_stderr(str(environment.count_subscriptions_and_unsent(db.conn)))
         require_typed_confirmation(
             "remove its subscriptions and send none of that", "detach", yes=yes
         )
@@ -117,17 +125,18 @@ def detach(*, force: bool, yes: bool) -> None:
         def detach_cloned_database() -> None:
             if db.fleet:
                 revert_to_single_database(db.conn)
-            environment.detach_database_copy(db.conn, environments.name)
+            environment.isolate_cloned_database(db.conn, environments.name)
             _write_audit_log(db, "detach", environments)
 
-        ddl.run_with_lock_retries(db.conn, detach_cloned_database)
+        ddl.run_transaction_with_retries(db.conn, detach_cloned_database)
     click.echo(
-        f"This copy now belongs to {format_names(environments.name)}, and has no subscriptions."
+        f"This copy now belongs to {format_environment_names(environments.name)}, and has no"
+        " subscriptions."
     )
 
 
-def _read_environment(db: Session) -> AcceptedEnvironments:
-    check_revision(db.conn)
+def _read_accepted_environments(db: Session) -> AcceptedEnvironments:
+    check_schema_compatible(db.conn)
     if (
         environments := environment.read_accepted_environments(db.conn, db.settings.environment)
     ) is None:
@@ -142,13 +151,14 @@ def _require_cloned_database(
         raise SettingsError("give the copy a name, such as FENCEPOST_ENVIRONMENT=staging")
     if environments.name in environments.names and not is_forced:
         raise ConflictError(
-            f"this database belongs to {format_names(environments.name)}, so it may be the"
-            " original; a copy needs another FENCEPOST_ENVIRONMENT, or --force"
+            f"this database belongs to {format_environment_names(environments.name)}, so it may be"
+            " the original; a copy needs another FENCEPOST_ENVIRONMENT, or --force"
         )
     if environments.is_sending:
         raise ConflictError(
-            f"workers of {format_names(*environments.names)} run on this very database, so it is"
-            " not a copy; check FENCEPOST_DATABASE_URL. A heartbeat counts for 30 seconds"
+            f"workers of {format_environment_names(*environments.names)} run on this very"
+            " database, so it is not a copy; check FENCEPOST_DATABASE_URL. A heartbeat counts for"
+            " 30 seconds"
         )
     if db.fleet and not db.fleet.this_node.is_owner:
         raise ConflictError(

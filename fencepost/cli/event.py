@@ -14,8 +14,8 @@ import click
 
 from fencepost import events
 from fencepost import operations as ops
-from fencepost.cli.filtering import subscription_names
-from fencepost.cli.root import Command, Group
+from fencepost.cli.filtering import subscription_names_by_id
+from fencepost.cli.root import CommandWithExamples, GroupWithExamples
 from fencepost.cli.session import Session, open_session
 from fencepost.cli.terminal import (
     json_option,
@@ -34,18 +34,23 @@ from fencepost.errors import (
 )
 from fencepost.events import trace_id
 from fencepost.files import TooLargeError, read_at_most
-from fencepost.ndjson import EventEnvelope, parse_event_envelope, parse_event_lines
+from fencepost.ndjson import EventRoutingAndRefs, parse_event_envelope, parse_event_lines
 from fencepost.publish import NewEvent, Published, publish_event_batch
 from fencepost.settings import Settings
 from fencepost.shapes.convert import event_json
 from fencepost.store.history.deliveries import list_event_deliveries
-from fencepost.store.history.events import erase_event, get_event, read_refs, read_schema_finding
+from fencepost.store.history.events import (
+    erase_event,
+    get_event,
+    read_decrypted_refs,
+    read_payload_check_failure,
+)
 from fencepost.store.sending.bodies import list_filter_rejections
 
 _MAX_NDJSON_LINES: Final = 100_000
 
 
-@click.group("event", cls=Group)
+@click.group("event", cls=GroupWithExamples)
 def event_command() -> None:
     """Inspect events and erase their payloads."""
 
@@ -61,9 +66,9 @@ def show(event_id: UUID, *, as_json: bool) -> None:
         ops.deliveries.switch_to_event_node(db, event_id)
         event = get_event(db.conn, event_id)
         deliveries = list_event_deliveries(db.conn, event_id)
-        names = subscription_names(db, deliveries)
+        names = subscription_names_by_id(db, deliveries)
         refs = _read_refs_or_empty(db, event_id)
-        finding = read_schema_finding(db.conn, event_id)
+        finding = read_payload_check_failure(db.conn, event_id)
         filtered_out = list_filter_rejections(db.conn, event_id)
     if as_json:
         print_json(
@@ -107,7 +112,7 @@ def show(event_id: UUID, *, as_json: bool) -> None:
 
 def _read_refs_or_empty(db: Session, event_id: UUID) -> dict[str, str]:
     try:
-        return read_refs(db.conn, db.keyring, event_id)
+        return read_decrypted_refs(db.conn, db.keyring, event_id)
     except SettingsError:  # no keys are configured: show the event without its references
         return {}
     except (KeyUnavailableError, UndecryptableError) as error:
@@ -138,7 +143,7 @@ def erase(event_id: UUID, reason: str | None, *, yes: bool, as_json: bool) -> No
         ):
             event = erase_event(conn, event_id, actor=actor, reason=reason)
         deliveries = list_event_deliveries(db.conn, event_id)
-        finding = read_schema_finding(db.conn, event_id)
+        finding = read_payload_check_failure(db.conn, event_id)
         filtered_out = list_filter_rejections(db.conn, event_id)
     if as_json:
         print_json(event_json(event, deliveries, schema_finding=finding, filtered=filtered_out))
@@ -148,7 +153,7 @@ def erase(event_id: UUID, reason: str | None, *, yes: bool, as_json: bool) -> No
 
 @click.command(
     "publish",
-    cls=Command,
+    cls=CommandWithExamples,
     examples=(
         "fencepost publish invoice.paid --data '{\"id\": 7}'",
         "fencepost publish invoice.paid --data @invoice.json --idempotency-key invoice-7",
@@ -218,7 +223,7 @@ def publish_command(
         )
 
         def publish_on_tenant_node(homes: ops.publishing.NodeByTenant) -> Published:
-            with db.on_node(homes[tenant]), db.transaction() as conn:
+            with db.using_node(homes[tenant]), db.transaction() as conn:
                 return publish_event_batch(conn, [event], producer=db.producer())[0]
 
         published = ops.publishing.publish_on_tenant_nodes(db, [tenant], publish_on_tenant_node)
@@ -228,10 +233,10 @@ def publish_command(
         click.echo(published.id)
 
 
-def _publish_ndjson_batch(file: BinaryIO, envelope: EventEnvelope, *, as_json: bool) -> None:
+def _publish_ndjson_batch(file: BinaryIO, envelope: EventRoutingAndRefs, *, as_json: bool) -> None:
     limits = Settings.load(program="command")
     try:
-        body = _as_utf8(read_at_most(file, limits.max_batch_bytes))
+        body = _to_utf8_without_bom(read_at_most(file, limits.max_batch_bytes))
     except TooLargeError as error:
         message = f"{error}; split it, or raise FENCEPOST_MAX_BATCH_BYTES"
         raise click.BadParameter(message, param_hint="--ndjson") from None
@@ -258,7 +263,7 @@ def _read_payload(data: str, content_type: str, limit: int) -> bytes:
     try:
         if is_json:
             # Read up to twice the limit: UTF-16 input can shrink by half when converted to UTF-8.
-            payload = _as_utf8(_read_data_option(data, 2 * limit + 2))
+            payload = _to_utf8_without_bom(_read_data_option(data, 2 * limit + 2))
         else:
             payload = _read_data_option(data, limit)
     except TooLargeError:
@@ -272,7 +277,7 @@ def _read_payload(data: str, content_type: str, limit: int) -> bytes:
     return payload
 
 
-def _as_utf8(payload: bytes) -> bytes:
+def _to_utf8_without_bom(payload: bytes) -> bytes:
     """Convert UTF-16 to UTF-8 and strip a byte order mark. Windows tools write both."""
     if payload.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         with suppress(UnicodeDecodeError):  # publishing will reject the undecodable payload

@@ -16,30 +16,30 @@ from fencepost.catalogue.entries import (
     VALIDATION_MODES,
     EventTypeWithUsage,
 )
-from fencepost.cli.root import Group
+from fencepost.cli.root import GroupWithExamples
 from fencepost.cli.session import open_session, open_snapshot_session
 from fencepost.cli.terminal import (
     json_option,
     print_json,
     print_name_value_lines,
-    print_status,
     print_table,
+    print_to_stderr,
     require_typed_confirmation,
     yes_option,
 )
-from fencepost.shapes.convert import catalogue_entry_json, to_shape
+from fencepost.shapes.convert import catalogue_entry_json, json_from_attributes
 from fencepost.store.configuration import event_types as store
 from fencepost.text import escape_keeping_lines, escape_to_one_line
 
 _NAME_ARGUMENT = click.argument("name")
-_VALIDATION_OPTION = click.option(
+_VALIDATION_MODE_OPTION = click.option(
     "--validation",
     type=click.Choice(VALIDATION_MODES),
     help="What happens to a payload that breaks its type's schema.",
 )
 
 
-@click.group("event-type", cls=Group)
+@click.group("event-type", cls=GroupWithExamples)
 def event_type_command() -> None:
     """Manage the catalogue of event types."""
 
@@ -52,7 +52,7 @@ def event_type_command() -> None:
     ),
 )
 @click.argument("file", type=click.File("rb"))
-@_VALIDATION_OPTION
+@_VALIDATION_MODE_OPTION
 @click.option("--name-from", metavar="FIELD", help="Name types after this field of their payloads.")
 @click.option("--dry-run", is_flag=True, help="Show what would change, and save nothing.")
 @json_option
@@ -78,7 +78,7 @@ def import_(
           feature: beta-exports
     """  # noqa: D301 - click's mark for a block that it must not wrap
     name = str(getattr(file, "name", ""))
-    contents = importing.read_event_types(
+    contents = importing.parse_event_types_file(
         file.read(importing.MAX_IMPORT_FILE_BYTES + 1),
         validation=validation,
         name_from=name_from,
@@ -87,13 +87,13 @@ def import_(
     with open_session() as db, db.audited_action("event_type.import") as (conn, actor):
         result = store.import_event_types(conn, contents, actor=actor, dry_run=dry_run)
     if as_json:
-        print_json(to_shape(shapes.Imported, result))
+        print_json(json_from_attributes(shapes.Imported, result))
         return
     for sign, names in (("+", result.added), ("~", result.updated)):
         for name in names:
             click.echo(f"{sign} {name}")
     for warning in result.warnings:
-        print_status(f"warning: {escape_to_one_line(warning)}")
+        print_to_stderr(f"warning: {escape_to_one_line(warning)}")
     click.echo(result)
 
 
@@ -104,7 +104,7 @@ def list_(*, as_json: bool) -> None:
     with open_snapshot_session() as db:
         entries = ops.statistics.run_merged_query(db, store.list_catalogue_entries)
     if as_json:
-        data = [to_shape(shapes.CatalogueEntry, each) for each in entries]
+        data = [json_from_attributes(shapes.CatalogueEntry, each) for each in entries]
         print_json({"data": data, "next": None, "prev": None})
         return
     print_table(
@@ -115,18 +115,22 @@ def list_(*, as_json: bool) -> None:
                 each.group or None,
                 each.validation,
                 each.last_published_at,
-                _one_line_summary(each),
+                _short_summary_with_tags(each),
             )
             for each in entries
         ],
     )
 
 
-def _one_line_summary(entry: EventTypeWithUsage) -> str:
+def _short_summary_with_tags(entry: EventTypeWithUsage) -> str:
     marks = {"deprecated": entry.deprecated, "internal": entry.internal}
     marks[f"feature {entry.feature}"] = entry.feature is not None
     mark = "".join(f"({name}) " for name, is_set in marks.items() if is_set)
-    return textwrap.shorten(mark + entry.summary, 80) if entry.described else "(not described)"
+    return (
+        textwrap.shorten(mark + entry.short_description, 80)
+        if entry.described
+        else "(not described)"
+    )
 
 
 @event_type_command.command("show", examples=("fencepost event-type show invoice.paid",))
@@ -151,7 +155,7 @@ def show(name: str, *, as_json: bool) -> None:
     "update", examples=("fencepost event-type update invoice.paid --validation refuse",)
 )
 @_NAME_ARGUMENT
-@_VALIDATION_OPTION
+@_VALIDATION_MODE_OPTION
 @click.option("--description", help="When it is sent, for your customers.")
 @click.option("--group", help="The heading that it is listed under.")
 @click.option("--label", help="What a header template's {event.label} says for it.")
@@ -173,7 +177,9 @@ def _print_event_type(entry: EventTypeWithUsage, *, as_json: bool) -> None:
     if as_json:
         print_json(catalogue_entry_json(entry))
         return
-    facts: dict[str, object] = {**to_shape(shapes.CatalogueEntry, entry, description=None)}
+    facts: dict[str, object] = {
+        **json_from_attributes(shapes.CatalogueEntry, entry, description=None)
+    }
     if entry.mismatches > MAX_SCHEMA_MISMATCHES_COUNTED:
         facts["mismatches"] = f"more than {MAX_SCHEMA_MISMATCHES_COUNTED}"
     print_name_value_lines(

@@ -14,8 +14,8 @@ from fencepost.cli.session import Session
 from fencepost.cli.terminal import (
     combine_options,
     print_json,
-    print_status,
-    print_table_with_tenants,
+    print_table_with_tenant_column,
+    print_to_stderr,
 )
 from fencepost.deliveries.filters import (
     FILTER_PARAMETERS,
@@ -25,7 +25,7 @@ from fencepost.deliveries.filters import (
 )
 from fencepost.deliveries.states import WAITING, State
 from fencepost.errors import InvalidInputError, NotFoundError
-from fencepost.events import EVERY_TENANT
+from fencepost.events import TENANT_WILDCARD
 from fencepost.models import Delivery, ErrorClass
 from fencepost.shapes.convert import delivery_json
 from fencepost.store.configuration.subscriptions import find_subscription, get_subscription
@@ -37,12 +37,12 @@ _CHOICES_BY_FILTER: Final = {
 }
 
 
-def _flags_for_filter(parameter: FilterParameter) -> tuple[str, ...]:
+def _option_names_for_filter(parameter: FilterParameter) -> tuple[str, ...]:
     return parameter.flags or (f"--{parameter.name.replace('_', '-')}",)
 
 
 def _make_filter_option(parameter: FilterParameter) -> Callable[[Any], Any]:
-    flag, *aliases = _flags_for_filter(parameter)
+    flag, *aliases = _option_names_for_filter(parameter)
     choices = _CHOICES_BY_FILTER.get(parameter.name)
     text = parameter.help[0].upper() + parameter.help[1:]
     if choices:
@@ -68,7 +68,7 @@ def _make_filter_option(parameter: FilterParameter) -> Callable[[Any], Any]:
 all_nodes_option = click.option(
     "--all-nodes", is_flag=True, help="Cover every node of a fleet, not only this one."
 )
-filter_options = combine_options(
+delivery_filter_options = combine_options(
     *map(_make_filter_option, FILTER_PARAMETERS.values()), all_nodes_option
 )
 dlq_filter_options = combine_options(
@@ -82,16 +82,16 @@ pagination_options = combine_options(
     click.option("--with-references", is_flag=True, help="Add the events' references to --json."),
 )
 
-_COMMON_TABLE_COLUMNS: Final = ("subscription", "event type", "attempts", "last answer")
+_COMMON_DELIVERY_COLUMNS: Final = ("subscription", "event type", "attempts", "last answer")
 
 _CURSOR_SIGNING_KEY: Final = b"a place in a list of the command line"
 """Signs page cursors. No secret: CLI users read the database, but may lack the dashboard's key."""
 
 
-def read_delivery_filter(
+def build_filter_and_limit_nodes(
     db: Session, options: Mapping[str, Any], *, is_strict: bool = False
 ) -> DeliveryFilter:
-    """Build a filter from ``filter_options``, and limit the session to the relevant nodes.
+    """Build a filter from ``delivery_filter_options``, and limit the session to the relevant nodes.
 
     An unknown tenant prints a note. With ``is_strict``, raise if every named tenant is unknown.
     """
@@ -109,7 +109,7 @@ def read_delivery_filter(
         scope = DeliveryFilter.from_params(params)
     except InvalidInputError as error:
         hint = (
-            _flags_for_filter(FILTER_PARAMETERS[error.field])[0]
+            _option_names_for_filter(FILTER_PARAMETERS[error.field])[0]
             if error.field in FILTER_PARAMETERS
             else None
         )
@@ -118,7 +118,7 @@ def read_delivery_filter(
     choose_nodes_to_query(
         db, scope.tenant or [sub.tenant for sub in subs], all_nodes=options["all_nodes"]
     )
-    return ops.deliveries.list_filter_for_caller(db, scope)
+    return ops.deliveries.complete_list_filter(db, scope)
 
 
 def _check_tenants_exist(db: Session, tenants: Sequence[str], *, is_strict: bool) -> None:
@@ -131,25 +131,25 @@ def _check_tenants_exist(db: Session, tenants: Sequence[str], *, is_strict: bool
     if is_strict and unknown and len(unknown) == len(tenants):
         raise unknown[0]
     for each in unknown:
-        print_status(str(each))
+        print_to_stderr(str(each))
 
 
 def choose_nodes_to_query(db: Session, tenants: Collection[str | None], *, all_nodes: bool) -> None:
     """Choose the nodes to query: all, those of the named tenants, or else the local node."""
     if all_nodes or not db.fleet:
         return
-    named_tenants = [each for each in tenants if each and each != EVERY_TENANT]
-    nodes = [node for tenant in named_tenants for node in db.nodes(tenant)]
+    named_tenants = [each for each in tenants if each and each != TENANT_WILDCARD]
+    nodes = [node for tenant in named_tenants for node in db.nodes_to_query(tenant)]
     if not named_tenants or len(named_tenants) < len(tenants):
         nodes.append(db.fleet.this_node)
         if others := [node.name for node in db.fleet if node not in nodes]:
-            print_status(
+            print_to_stderr(
                 f"This leaves out node {', '.join(others)}. To cover all, add --all-nodes."
             )
     db.limit_to_nodes(nodes)
 
 
-def subscription_names(db: Session, deliveries: Iterable[Delivery]) -> dict[UUID, str]:
+def subscription_names_by_id(db: Session, deliveries: Iterable[Delivery]) -> dict[UUID, str]:
     """Return the names of these deliveries' subscriptions, including removed ones, by id."""
     ids = {delivery.subscription_id for delivery in deliveries}
     return {id_: get_subscription(db.conn, id_, with_removed=True).name for id_ in ids}
@@ -180,20 +180,20 @@ def print_deliveries(db: Session, scope: DeliveryFilter, options: Mapping[str, A
                 each["references"] = refs
         print_json({"data": objects, "next": next_cursor, "prev": previous_cursor})
         return
-    names = subscription_names(db, page.rows)
+    names = subscription_names_by_id(db, page.rows)
     columns: tuple[str, ...]
     if scope.is_sorted_by_dlq_time:
-        columns = (*_COMMON_TABLE_COLUMNS, "reason", "entered")
+        columns = (*_COMMON_DELIVERY_COLUMNS, "reason", "entered")
     else:
-        columns = ("state", *_COMMON_TABLE_COLUMNS, "due", "updated")
+        columns = ("state", *_COMMON_DELIVERY_COLUMNS, "due", "updated")
     rows = [
         _delivery_table_row(row, names[row.subscription_id], is_dlq=scope.is_sorted_by_dlq_time)
         for row in page.rows
     ]
     tenants = [row.tenant for row in page.rows]
-    print_table_with_tenants(("id", *columns), rows, tenants, references=references())
+    print_table_with_tenant_column(("id", *columns), rows, tenants, references=references())
     if next_cursor is not None:
-        print_status(f"Next page: --after {next_cursor}")
+        print_to_stderr(f"Next page: --after {next_cursor}")
 
 
 def _delivery_table_row(row: Delivery, subscription: str, *, is_dlq: bool) -> tuple[object, ...]:

@@ -17,6 +17,6 @@ class DoctorFinding:
     node: str | None = None
 
     @property
-    def json(self) -> dict[str, object]:
+    def as_json(self) -> dict[str, object]:
         """The finding as a JSON object. ``node`` is left out unless it names a fleet's node."""
         return {name: value for name, value in asdict(self).items() if value or name != "node"}

@@ -8,7 +8,7 @@ from fencepost.health.diagnosis import Diagnosis
 from fencepost.models import Subscription, Tenant
 
 
-def health_label(subject: Subscription | Tenant, diagnosis: Diagnosis | None) -> str:
+def health_as_one_word(subject: Subscription | Tenant, diagnosis: Diagnosis | None) -> str:
     """Return the health of a subscription or tenant as one word, for a table."""
     if subject.removed_at:
         return "removing" if subject.state == "removing" else "removed"
@@ -17,14 +17,14 @@ def health_label(subject: Subscription | Tenant, diagnosis: Diagnosis | None) ->
     return "off" if diagnosis.is_turned_off else diagnosis.health
 
 
-def format_health_fields(
+def with_health_and_problems(
     facts: Mapping[str, object], diagnosis: Diagnosis | None
 ) -> dict[str, object]:
     """Prepare an API object for display: health replaces state, and problems become text."""
     if diagnosis is None:
         return {**facts, "problems": None}
     problems = "; ".join(
-        f"{each.detail} ({each.reason.operators_advice})" for each in diagnosis.problems
+        f"{each.detail} ({each.reason.advice_for_operator})" for each in diagnosis.problems
     )
     health = "off" if diagnosis.is_turned_off else diagnosis.health
     return {**facts, "state": None, "health": health, "problems": problems or None}

@@ -7,7 +7,7 @@ from uuid import UUID
 import click
 
 from fencepost import operations as ops
-from fencepost.cli.root import Group
+from fencepost.cli.root import GroupWithExamples
 from fencepost.cli.session import open_session
 from fencepost.cli.terminal import (
     format_cell,
@@ -15,7 +15,7 @@ from fencepost.cli.terminal import (
     print_json,
     print_name_value_lines,
     print_table,
-    print_table_with_tenants,
+    print_table_with_tenant_column,
     tenant_option,
 )
 from fencepost.events import check_tenant
@@ -33,7 +33,7 @@ _ID_ARGUMENT = click.argument("incident_id", metavar="ID", type=click.UUID)
 _EXAMPLE_INCIDENT_ID = "01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f"
 
 
-@click.group("incident", cls=Group)
+@click.group("incident", cls=GroupWithExamples)
 def incident_command() -> None:
     """List and show incidents, and send what they have left missing.
 
@@ -65,7 +65,7 @@ def list_(
     if as_json:
         print_json({"data": [incident_json(incident) for incident in incidents]})
         return
-    print_table_with_tenants(
+    print_table_with_tenant_column(
         ("id", "stage", "subscription", "cause", "began", "recovered"),
         [
             (one.id, one.stage, names[one.subscription_id], _format_cause(one), one.began_at,

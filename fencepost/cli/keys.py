@@ -12,7 +12,7 @@ from typing import Any, Final, Literal
 import click
 from psycopg import Connection
 
-from fencepost.cli.root import Group
+from fencepost.cli.root import GroupWithExamples
 from fencepost.cli.session import Session, audit_actor_name, open_session
 from fencepost.cli.terminal import json_option, print_json, print_table, show_progress
 from fencepost.encryption.keyring import Keyring
@@ -29,18 +29,18 @@ from fencepost.store.configuration.keys import (
     record_rotation_complete,
     rewrap_in_batches,
 )
-from fencepost.store.fleet import REPLICATION_WAIT_SECONDS, write_replication_mark
+from fencepost.store.fleet import REPLICATION_TIMEOUT_SECONDS, write_replication_mark
 from fencepost.store.fleet.nodes import NodeConnections, read_resident_tenants
 from fencepost.store.history.audit import log_action
-from fencepost.store.sending.workers import find_workers_without_key
+from fencepost.store.sending.workers import find_workers_lacking_seal_key
 
-_REQUIRED_SECRETS: Final = ("keys", "endpoint_keys")
-_Connections = Sequence[Connection[Any]]
+_REQUIRED_KEY_SETTINGS: Final = ("keys", "endpoint_keys")
+_DatabaseConnections = Sequence[Connection[Any]]
 
 
 @click.group(
     "keys",
-    cls=Group,
+    cls=GroupWithExamples,
     examples=(
         "fencepost keys generate   # a new key to append to the setting",
         "fencepost keys rotate     # once it is the first key in every process",
@@ -91,7 +91,7 @@ def list_keys(*, as_json: bool) -> None:
         lines = [
             line
             for setting, ring in rings.items()
-            for line in _key_table_rows(conns, setting, ring)
+            for line in _key_listing_rows(conns, setting, ring)
         ]
         for setting, ring in rings.items():
             if ring.kms_error is not None:
@@ -127,7 +127,7 @@ def rotate(*, as_json: bool) -> None:
             for kind in REWRAPPABLE_DATA_KINDS
         }
         for setting, ring in rings.items():
-            _renew_kms_key(
+            _rotate_kms_key_if_needed(
                 db,
                 ring,
                 [counts[kind] for kind in REWRAPPABLE_DATA_KINDS if kind.setting == setting],
@@ -146,7 +146,7 @@ def rotate(*, as_json: bool) -> None:
             total = counts[kind].total() - counts[kind][active_key_ids[kind.setting]]
             if counts[kind] or not kind.is_optional:
                 target_conns = conns[:1] if kind.is_copied else conns
-                rewrapped_counts[kind.name] = _rewrap_rows(
+                rewrapped_counts[kind.name] = _rewrap_under_active_key(
                     target_conns, rings[kind.setting], kind, total, failures
                 )
         _wait_for_replication(db, reached)
@@ -162,7 +162,7 @@ def rotate(*, as_json: bool) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class _KeyTableRow:
+class _KeyListingRow:
     """A row of ``keys list``."""
 
     setting: str
@@ -172,22 +172,22 @@ class _KeyTableRow:
 
 
 @contextmanager
-def _connect_to_all_nodes() -> Iterator[tuple[Session, _Connections, NodeConnections]]:
+def _connect_to_all_nodes() -> Iterator[tuple[Session, _DatabaseConnections, NodeConnections]]:
     """Yield a session on the owner, and a connection to every database, the owner's first.
 
     Raises if a tenant moves, since its rows could then be missed on both nodes.
     """
-    with open_session(require=_REQUIRED_SECRETS, role="owner") as db:
+    with open_session(require=_REQUIRED_KEY_SETTINGS, role="owner") as db:
         reached = db.connect_to_all_nodes()
         db.switch_to_owner()
         reached.require_all_reachable("it may need any of the keys")
-        before = _read_tenant_node_pairs(reached)
+        before = _read_tenant_placements(reached)
         yield db, list(reached.conns.values()) or [db.conn], reached
-        if moved := before - _read_tenant_node_pairs(reached):
+        if moved := before - _read_tenant_placements(reached):
             raise ConflictError(f"tenant {min(moved)[1]!r} has moved meanwhile; run this again")
 
 
-def _read_tenant_node_pairs(connections: NodeConnections) -> set[tuple[str, str]]:
+def _read_tenant_placements(connections: NodeConnections) -> set[tuple[str, str]]:
     homes = set()
     for name, conn in connections.conns.items():
         for resident in read_resident_tenants(conn):
@@ -200,10 +200,10 @@ def _read_tenant_node_pairs(connections: NodeConnections) -> set[tuple[str, str]
     return homes
 
 
-def _require_workers_have_keys(conns: _Connections, rings: Mapping[str, Keyring]) -> None:
+def _require_workers_have_keys(conns: _DatabaseConnections, rings: Mapping[str, Keyring]) -> None:
     for purpose, setting in SETTING_NAME_BY_PURPOSE.items():
         for conn in conns:
-            if lacking := find_workers_without_key(conn, rings[setting], purpose):
+            if lacking := find_workers_lacking_seal_key(conn, rings[setting], purpose):
                 raise ConflictError(
                     f"worker {lacking[0]} lacks key {rings[setting].sealing_key_id}, so it could"
                     f" not send what is rewrapped; add that key to its {setting} and restart it"
@@ -214,7 +214,7 @@ def _wait_for_replication(db: Session, connections: NodeConnections) -> None:
     mark = write_replication_mark(db.conn)
     if not mark:
         return
-    if behind := connections.wait_for_replication(mark, seconds=5 * REPLICATION_WAIT_SECONDS):
+    if behind := connections.wait_for_replication(mark, seconds=5 * REPLICATION_TIMEOUT_SECONDS):
         raise ConflictError(
             f"changes do not reach node {behind[0]}, so it still needs the old keys;"
             " see: fencepost doctor, then run this again"
@@ -222,7 +222,7 @@ def _wait_for_replication(db: Session, connections: NodeConnections) -> None:
 
 
 def _count_rows_by_key(
-    conns: _Connections, kind: SealedDataKind, ring: Keyring
+    conns: _DatabaseConnections, kind: SealedDataKind, ring: Keyring
 ) -> Counter[str | None]:
     """Count rows by key on all nodes. For replicated rows, take the highest count, not the sum."""
     counts: Counter[str | None] = Counter()
@@ -240,7 +240,9 @@ def _keyrings_by_setting(db: Session, *, is_for_looking: bool = False) -> dict[s
     }
 
 
-def _key_table_rows(conns: _Connections, setting: str, ring: Keyring) -> Iterator[_KeyTableRow]:
+def _key_listing_rows(
+    conns: _DatabaseConnections, setting: str, ring: Keyring
+) -> Iterator[_KeyListingRow]:
     """Yield a setting's keys in order, then the keys that are in use but not configured."""
     kinds = [
         kind
@@ -255,9 +257,9 @@ def _key_table_rows(conns: _Connections, setting: str, ring: Keyring) -> Iterato
         role: Literal["seals", "opens", "missing"] = "opens" if ring.has_key(key) else "missing"
         if key == sealing_id:
             role = "seals"
-        yield _KeyTableRow(setting, key, role, _row_counts_for_key(counts, key))
+        yield _KeyListingRow(setting, key, role, _row_counts_for_key(counts, key))
     if None in used:
-        yield _KeyTableRow(setting, "?", "damaged", _row_counts_for_key(counts, None))
+        yield _KeyListingRow(setting, "?", "damaged", _row_counts_for_key(counts, None))
 
 
 def _row_counts_for_key(
@@ -270,7 +272,9 @@ def _format_row_counts(wraps: Mapping[str, int]) -> list[str]:
     return [f"{count} {what}" for what, count in wraps.items()]
 
 
-def _renew_kms_key(db: Session, ring: Keyring, counts: Iterable[Counter[str | None]]) -> None:
+def _rotate_kms_key_if_needed(
+    db: Session, ring: Keyring, counts: Iterable[Counter[str | None]]
+) -> None:
     """Create a new key if KMS holds the active key, unless resuming an interrupted rotation."""
     if ring.wrapped is None or not ring.seals_with_kms_key:
         return
@@ -280,8 +284,12 @@ def _renew_kms_key(db: Session, ring: Keyring, counts: Iterable[Counter[str | No
         ring.wrapped.rotate_sealing_key()
 
 
-def _rewrap_rows(
-    conns: _Connections, ring: Keyring, kind: SealedDataKind, total: int, failures: Counter[str]
+def _rewrap_under_active_key(
+    conns: _DatabaseConnections,
+    ring: Keyring,
+    kind: SealedDataKind,
+    total: int,
+    failures: Counter[str],
 ) -> int:
     if not total:
         return 0

@@ -20,30 +20,30 @@ from urllib.parse import urlsplit
 import click
 
 from fencepost import shapes
-from fencepost.cli.root import Command
-from fencepost.cli.terminal import print_status, tenant_option
+from fencepost.cli.root import CommandWithExamples
+from fencepost.cli.terminal import print_to_stderr, tenant_option
 from fencepost.client import ApiError, Fencepost, NoAnswerError
-from fencepost.deliveries.customer_wording import REQUEST_UNREAD_MESSAGE
+from fencepost.deliveries.customer_wording import REQUEST_PARTLY_READ_MESSAGE
 from fencepost.deliveries.retry import SUCCESS_STATUSES, SuccessCriteria
 from fencepost.errors import InvalidInputError
-from fencepost.events import EVERY_TENANT
+from fencepost.events import TENANT_WILDCARD
 from fencepost.models import AttemptResult, ErrorClass
 from fencepost.shapes.convert import format_rfc3339
 from fencepost.subscriptions import chat, signing, templates
 from fencepost.subscriptions.headers import check_headers
-from fencepost.subscriptions.urls import parse_unrestricted_url
+from fencepost.subscriptions.urls import parse_url_allowing_any_host
 from fencepost.text import escape_to_one_line, mask_url
-from fencepost.worker.transport.forwarding import forward_request
+from fencepost.worker.transport.forwarding import send_once_to_any_address
 
-EVENT_POLL_SECONDS: Final = 0.5
-RECONNECT_WAIT_SECONDS: Final = 2.0
-DEFAULT_REQUEST_SECONDS: Final = 15.0
+EVENT_POLL_INTERVAL_SECONDS: Final = 0.5
+RECONNECT_DELAY_SECONDS: Final = 2.0
+DEFAULT_FORWARD_TIMEOUT_SECONDS: Final = 15.0
 _UNAUTHORIZED_MESSAGE: Final = "the token is unknown, expired or revoked; pass another with --token"
 _CONNECTION_REFUSED_MESSAGE: Final = "connection refused; is the server running?"
 _MAX_RESPONSE_LINES_SHOWN = 10
 _MAX_RESPONSE_CHARS_SHOWN = 1000
 
-_PROXY_HEADER_PATTERN: Final = re.compile(
+_EXTRA_ALLOWED_HEADERS_PATTERN: Final = re.compile(
     r"host|cookie|forwarded|x-forwarded-[\w-]+", re.IGNORECASE
 )
 """Headers that subscriptions may not set, but that a server built to run behind a proxy needs."""
@@ -64,7 +64,7 @@ def _parse_url_option(
         if (
             parts.scheme in {"http", "https"}
             and parts.port != 0
-            and parse_unrestricted_url(url).host
+            and parse_url_allowing_any_host(url).host
         ):
             return url
     raise click.BadParameter("expected a URL such as http://localhost:3000/hooks")
@@ -80,7 +80,7 @@ def _parse_header_options(
     # check_headers forbids proxy headers such as Host. Rename them, so only their values count.
     renamed: dict[str, str] = {}
     for name, value in headers.items():
-        checked_name = f"-{name}" if _PROXY_HEADER_PATTERN.fullmatch(name) else name
+        checked_name = f"-{name}" if _EXTRA_ALLOWED_HEADERS_PATTERN.fullmatch(name) else name
         renamed[checked_name] = value
     check_headers(renamed)
     return headers
@@ -88,7 +88,7 @@ def _parse_header_options(
 
 @click.command(
     "listen",
-    cls=Command,
+    cls=CommandWithExamples,
     examples=(
         "fencepost listen --forward-to http://localhost:3000/hooks --subscription billing",
         "fencepost listen --forward-to localhost:3000/hooks --tenant acme --event-type 'invoice.*'",
@@ -130,7 +130,7 @@ def _parse_header_options(
     metavar="SECONDS",
     type=click.FloatRange(0.1, 86_400),
     help="Wait this long for a response."
-    f"  [default: the subscription's, or {DEFAULT_REQUEST_SECONDS:g}]",
+    f"  [default: the subscription's, or {DEFAULT_FORWARD_TIMEOUT_SECONDS:g}]",
 )
 @click.option("--skip-verify", is_flag=True, help="Accept any TLS certificate from your server.")
 @click.option("--json", "as_json", is_flag=True, help="Print a line of JSON for each event.")
@@ -194,7 +194,7 @@ def _forward_events_forever(
         key = forwarder.verification_key(poll)
         if key != printed_key:
             printed_key = key
-            print_status(f"The signature scheme changed. Verify with {printed_key}")
+            print_to_stderr(f"The signature scheme changed. Verify with {printed_key}")
         for event in poll["data"]:
             forwarder.forward_and_print(event, poll)
 
@@ -207,21 +207,21 @@ def _print_ready_message(first_poll: shapes.PollResult, forwarder: EventForwarde
     elif tenant is None:
         subject = "the events without a tenant"
     else:
-        subject = "all events" if tenant == EVERY_TENANT else f"the events of tenant {tenant}"
-    print_status(escape_to_one_line(f"Forwarding {subject} to {mask_url(forwarder.url)}"))
+        subject = "all events" if tenant == TENANT_WILDCARD else f"the events of tenant {tenant}"
+    print_to_stderr(escape_to_one_line(f"Forwarding {subject} to {mask_url(forwarder.url)}"))
     if sub:
         own_header_names = {name.lower() for name in forwarder.headers}
         names = list(sub["headers"])
         if sub["oauth2"]:
             names.append("Authorization")
         if missing := ", ".join(name for name in names if name.lower() not in own_header_names):
-            print_status(
+            print_to_stderr(
                 escape_to_one_line(
                     f"Secret headers are left out; set your own with --header: {missing}"
                 )
             )
     key_hint = "your --secret" if forwarder.secret else forwarder.verification_key(first_poll)
-    print_status(f"Ready. Verify signatures with {key_hint} (Ctrl-C to quit)")
+    print_to_stderr(f"Ready. Verify signatures with {key_hint} (Ctrl-C to quit)")
 
 
 def _poll_events_forever(
@@ -238,7 +238,7 @@ def _poll_events_forever(
             poll = client.listen(**request)
         except (ApiError, NoAnswerError) as error:
             if isinstance(error, ApiError) and error.field == "cursor":
-                print_status(
+                print_to_stderr(
                     f"Starting again from now, so events may be missing. {_describe_error(error)}"
                 )
                 del request["cursor"]
@@ -248,16 +248,16 @@ def _poll_events_forever(
             description = _describe_error(error)
             if description != last_error:
                 last_error = description
-                print_status(f"Waiting for Fencepost: {last_error}")
-            threading.Event().wait(RECONNECT_WAIT_SECONDS)
+                print_to_stderr(f"Waiting for Fencepost: {last_error}")
+            threading.Event().wait(RECONNECT_DELAY_SECONDS)
             continue
         if last_error:
             last_error = None
-            print_status("Connected again.")
+            print_to_stderr("Connected again.")
         request["cursor"] = poll["cursor"]
         yield poll
         if not poll["data"]:
-            threading.Event().wait(EVENT_POLL_SECONDS)
+            threading.Event().wait(EVENT_POLL_INTERVAL_SECONDS)
 
 
 def _is_temporary_error(error: ApiError) -> bool:
@@ -317,7 +317,7 @@ class EventForwarder:
         message = event["message"]
         if event["body"] is not None:
             reply = self._sign_and_send(event, base64.b64decode(event["body"]["body_base64"]), poll)
-            is_success, message = _classify_response(reply, poll["subscription"])
+            is_success, message = _judge_response_success(reply, poll["subscription"])
             outcome = "delivered" if is_success else "failed"
         text = reply.body.decode(errors="replace") if reply and outcome == "failed" else None
         line: dict[str, Any] = {
@@ -358,9 +358,11 @@ class EventForwarder:
             "webhook-timestamp": str(now),
             **dict(signed),
         }
-        deadline = self.deadline or (sub and sub["deadline_seconds"]) or DEFAULT_REQUEST_SECONDS
+        deadline = (
+            self.deadline or (sub and sub["deadline_seconds"]) or DEFAULT_FORWARD_TIMEOUT_SECONDS
+        )
         statuses = sub["success_statuses"] if sub else ()
-        reply = forward_request(
+        reply = send_once_to_any_address(
             self.url,
             headers,
             body,
@@ -369,7 +371,9 @@ class EventForwarder:
             success_statuses=statuses,
             method=options.get("http_method", "POST"),
         )
-        if reply.error is ErrorClass.TIMEOUT and REQUEST_UNREAD_MESSAGE not in str(reply.message):
+        if reply.error is ErrorClass.TIMEOUT and REQUEST_PARTLY_READ_MESSAGE not in str(
+            reply.message
+        ):
             reply.message = f"no response within {deadline:g} s"
         elif reply.error is ErrorClass.CONNECT and "refused" in str(reply.message):
             reply.message = _CONNECTION_REFUSED_MESSAGE
@@ -377,10 +381,10 @@ class EventForwarder:
 
 
 def _read_signature_settings(poll: shapes.PollResult) -> signing.SignatureFormat:
-    return signing.signature_from_fields(poll["subscription"] or poll.get("signature", {}))
+    return signing.signature_format_from_fields(poll["subscription"] or poll.get("signature", {}))
 
 
-def _classify_response(
+def _judge_response_success(
     reply: AttemptResult, sub: shapes.Subscription | None
 ) -> tuple[bool, str | None]:
     """Return whether a worker would count the response as a success, and any explanation."""
@@ -390,7 +394,7 @@ def _classify_response(
     if sub:
         texts = sub["success_text"], sub["failure_text"]
         is_chat = sub["transform"] in chat.BODY_TEMPLATES and not any(texts)
-        body_check = chat.body_reports_failure if is_chat else None
+        body_check = chat.response_reports_failure if is_chat else None
         rules = SuccessCriteria(sub["success_statuses"], *texts, body_check)
     if reply.status not in {*SUCCESS_STATUSES, *rules.statuses}:
         return False, None

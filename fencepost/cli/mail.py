@@ -9,14 +9,14 @@ from typing import Final
 import click
 
 from fencepost import operations as ops
-from fencepost.cli.root import Group
+from fencepost.cli.root import GroupWithExamples
 from fencepost.cli.session import open_session
 from fencepost.health.messages import NOT_SENT_YET_MESSAGE
 
-_MAIL_STATUS_POLL_SECONDS: Final = 0.2
+_STATUS_POLL_INTERVAL_SECONDS: Final = 0.2
 
 
-@click.group("mail", cls=Group)
+@click.group("mail", cls=GroupWithExamples)
 def mail_command() -> None:
     """Test the workers' mail server."""
 
@@ -40,7 +40,7 @@ def test(address: str, wait: float) -> None:
     with open_session() as db:
         message = ops.mail.queue_test_mail(db, address)
         while message.state == "waiting" and time.monotonic() < deadline:
-            threading.Event().wait(_MAIL_STATUS_POLL_SECONDS)
+            threading.Event().wait(_STATUS_POLL_INTERVAL_SECONDS)
             message = ops.mail.read_test_mail_status(db, message.id)
     if message.state != "sent":
         raise click.ClickException(message.last_error or NOT_SENT_YET_MESSAGE)

@@ -10,9 +10,9 @@ import click
 from psycopg import Connection
 from psycopg.errors import InsufficientPrivilege, UndefinedTable
 
-from fencepost.cli.root import Command
+from fencepost.cli.root import CommandWithExamples
 from fencepost.cli.session import Session, open_connection, settings_for_node
-from fencepost.cli.terminal import print_status
+from fencepost.cli.terminal import print_to_stderr
 from fencepost.errors import DatabaseUnavailableError, FencepostError, SchemaError, SettingsError
 from fencepost.local.postgres import ensure_database_running
 from fencepost.settings import Settings
@@ -24,7 +24,7 @@ from fencepost.store.schema import current_revision, migrate
 
 @click.command(
     "migrate",
-    cls=Command,
+    cls=CommandWithExamples,
     examples=(
         "fencepost migrate",
         "fencepost migrate --all-nodes",
@@ -47,7 +47,7 @@ def migrate_command(*, all_nodes: bool, despite_subscribers: bool) -> None:
     The database user must own the database, and may need CREATEROLE the first time.
     """
     with ensure_database_running(Settings.load(program="migrate")) as settings:
-        fleet, revisions, away = _read_fleet_revisions(settings, is_required=all_nodes)
+        fleet, revisions, away = _read_node_schema_revisions(settings, is_required=all_nodes)
         if all_nodes and fleet:
             _migrate_all_nodes(settings, fleet, away, despite_subscribers=despite_subscribers)
             return
@@ -56,14 +56,14 @@ def migrate_command(*, all_nodes: bool, despite_subscribers: bool) -> None:
     for name, node_revision in revisions.items():
         if name != fleet.this_node.name and node_revision < revision:
             risk = ", and its copies may stall" if fleet.this_node.is_owner else ""
-            print_status(
+            print_to_stderr(
                 f"Node {name} is still at {node_revision}{risk}; run: fencepost migrate --all-nodes"
             )
     for name, why in away.items():
-        print_status(f"Node {name} is away, and may be behind: {why}")
+        print_to_stderr(f"Node {name} is away, and may be behind: {why}")
 
 
-def _read_fleet_revisions(
+def _read_node_schema_revisions(
     settings: Settings, *, is_required: bool
 ) -> tuple[Fleet, dict[str, str], Mapping[str, str]]:
     """Return the fleet, its nodes' revisions and connection errors. Works on old schemas too."""
@@ -92,7 +92,7 @@ def _migrate_all_nodes(
     if not fleet.this_node.is_owner and fleet.owner.name not in away:
         # Read the list of nodes from the owner, since this node's replica of the list may be stale.
         settings = settings_for_node(settings, fleet.owner)
-        fleet, _, away = _read_fleet_revisions(settings, is_required=True)
+        fleet, _, away = _read_node_schema_revisions(settings, is_required=True)
     for node in sorted(fleet, key=lambda node: (node.is_owner, node.name in away)):
         try:
             if node.name in away:
@@ -116,7 +116,7 @@ def migrate_and_store_settings(settings: Settings, *, despite_subscribers: bool 
         settings.database_url,
         settings.schema,
         despite_subscribers=despite_subscribers,
-        say=print_status,
+        say=print_to_stderr,
     )
     with open_connection(settings, "owner") as conn, conn.transaction():
         publish.save_publish_settings(
@@ -125,20 +125,20 @@ def migrate_and_store_settings(settings: Settings, *, despite_subscribers: bool 
             max_payload_bytes=settings.max_payload_bytes,
         )
         if settings.environment:
-            _record_environment(conn, settings.environment)
+            _register_environment_name(conn, settings.environment)
     return revision
 
 
-def _record_environment(conn: Connection[Any], name: str) -> None:
+def _register_environment_name(conn: Connection[Any], name: str) -> None:
     before = environment.read_accepted_environments(conn, name)
     names = environment.register_if_accepted(conn, name)
     if name not in names:
-        print_status(
+        print_to_stderr(
             f"Note: {environment.explain_mismatch(name, names)}; {environment.MISMATCH_ADVICE}"
         )
     elif before and before.is_open and not before.names:
-        print_status(
-            f"Note: this database had no name, and now belongs to {environment.format_names(name)}."
-            " If"
-            " it is a copy, start no worker before: fencepost environment detach --force"
+        print_to_stderr(
+            "Note: this database had no name, and now belongs to"
+            f" {environment.format_environment_names(name)}. If it is a copy, start no worker"
+            " before: fencepost environment detach --force"
         )

@@ -7,24 +7,24 @@ from dataclasses import asdict, fields
 import click
 import psycopg
 
-from fencepost.cli.root import Group
+from fencepost.cli.root import GroupWithExamples
 from fencepost.cli.session import audit_actor_name, open_session
 from fencepost.cli.terminal import (
     json_option,
     print_json,
-    print_status,
     print_table,
+    print_to_stderr,
     require_typed_confirmation,
     yes_option,
 )
 from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import SettingsError
 from fencepost.settings import Settings
-from fencepost.store.fleet import membership, url_with_address
-from fencepost.store.fleet.nodes import NodeHealth, NodeStatus
+from fencepost.store.fleet import membership, replace_database_address
+from fencepost.store.fleet.nodes import NodeHealth, SelfReportedNodeStatus
 
 
-def _check_database_url(text: str) -> str:
+def _require_host_and_dbname(text: str) -> str:
     try:
         parameters = psycopg.conninfo.conninfo_to_dict(text)
     except psycopg.ProgrammingError:  # hide the error, whose message may quote a password
@@ -34,7 +34,7 @@ def _check_database_url(text: str) -> str:
     return text
 
 
-@click.group("node", cls=Group)
+@click.group("node", cls=GroupWithExamples)
 def node_command() -> None:
     """Spread Fencepost over several databases.
 
@@ -51,10 +51,10 @@ def node_command() -> None:
     ),
 )
 @click.argument("name")
-@click.argument("url", type=_check_database_url)
+@click.argument("url", type=_require_host_and_dbname)
 @click.option(
     "--replication-url",
-    type=_check_database_url,
+    type=_require_host_and_dbname,
     metavar="URL",
     help="How the node's server connects to the owner. It stores this. By default as before, or"
     " as you do.",
@@ -66,13 +66,13 @@ def node_command() -> None:
 )
 @click.option(
     "--address",
-    type=_check_database_url,
+    type=_require_host_and_dbname,
     metavar="URL",
     help="Where programs reach the node, such as a pooler.",
 )
 @click.option(
     "--owner-address",
-    type=_check_database_url,
+    type=_require_host_and_dbname,
     metavar="URL",
     help="Where programs reach the owner.",
 )
@@ -84,7 +84,7 @@ def join(name: str, url: str, replication_url: str | None, **options: str | None
     """
     owner_url, schema = _owner_url_and_schema()
     joining_node = membership.JoiningNode(
-        name, url_with_address(owner_url, url), owner_url, replication_url, **options
+        name, replace_database_address(owner_url, url), owner_url, replication_url, **options
     )
     keeps_all_wal = membership.join_fleet(joining_node, in_schema=schema, actor=audit_actor_name())
     click.echo(
@@ -92,7 +92,7 @@ def join(name: str, url: str, replication_url: str | None, **options: str | None
         " If it has no workers yet, start some."
     )
     if keeps_all_wal:
-        print_status(
+        print_to_stderr(
             "Set max_slot_wal_keep_size on the owner, or a node that is away can fill its disk."
         )
 
@@ -113,9 +113,9 @@ def list_nodes(*, as_json: bool) -> None:
         columns = ("node", "role", "address", "schema", "workers", "tenants", "last copied")
         print_table((*columns, "state"), [_node_table_row(one) for one in nodes])
     else:
-        print_status("This database is not in a fleet; see: fencepost node join --help")
+        print_to_stderr("This database is not in a fleet; see: fencepost node join --help")
     for name, why in connections.away.items():
-        print_status(f"Node {name} is away: {why}")
+        print_to_stderr(f"Node {name} is away: {why}")
 
 
 def _node_table_row(health: NodeHealth) -> tuple[object, ...]:
@@ -140,7 +140,7 @@ def _node_table_row(health: NodeHealth) -> tuple[object, ...]:
 
 
 def _node_as_json(health: NodeHealth) -> dict[str, object]:
-    unknown = dict.fromkeys(field.name for field in fields(NodeStatus))
+    unknown = dict.fromkeys(field.name for field in fields(SelfReportedNodeStatus))
     status = asdict(health.status) if health.status else unknown
     return {
         "name": health.node.name,
@@ -157,7 +157,7 @@ def _node_as_json(health: NodeHealth) -> dict[str, object]:
 @click.argument("name")
 @click.option(
     "--url",
-    type=_check_database_url,
+    type=_require_host_and_dbname,
     metavar="URL",
     help="The node's server, if a pooler is in front.",
 )
@@ -180,14 +180,14 @@ def leave(name: str, url: str | None, *, is_lost: bool, yes: bool) -> None:
     tenants = membership.leave_fleet(
         name,
         owner_url=owner_url,
-        url=url and url_with_address(owner_url, url),
+        url=url and replace_database_address(owner_url, url),
         in_schema=schema,
         actor=audit_actor_name(),
         is_lost=is_lost,
     )
     click.echo(f"Node {name} has left. Stop its workers.")
     if tenants:
-        print_status(
+        print_to_stderr(
             f"Its tenants ({len(tenants):,}) now live on the owner, without their history."
         )
 

@@ -7,15 +7,20 @@ from uuid import UUID
 import click
 
 from fencepost import operations as ops
-from fencepost.cli.root import Group
+from fencepost.cli.root import GroupWithExamples
 from fencepost.cli.session import open_session
-from fencepost.cli.terminal import json_option, print_json, print_status, print_table_with_tenants
+from fencepost.cli.terminal import (
+    json_option,
+    print_json,
+    print_table_with_tenant_column,
+    print_to_stderr,
+)
 from fencepost.models import Replay
-from fencepost.shapes.convert import replay_json
+from fencepost.shapes.convert import bulk_replay_json
 from fencepost.store.sending import bulk
 
 
-@click.group("replay", cls=Group)
+@click.group("replay", cls=GroupWithExamples)
 def replay_command() -> None:
     """List, pause, resume and cancel bulk replays.
 
@@ -31,18 +36,18 @@ def list_(limit: int, *, as_json: bool) -> None:
     with open_session() as db:
         replays = ops.bulk.list_started_actions(db, Replay, limit=limit).rows
     if as_json:
-        print_json({"data": [replay_json(each) for each in replays]})
+        print_json({"data": [bulk_replay_json(each) for each in replays]})
         return
     columns = ("id", "state", "left", "sent", "delivered", "failed", "started", "reason")
     tenants = [each.tenant or ", ".join(each.filter.get("tenant", ())) or None for each in replays]
-    print_table_with_tenants(columns, [_replay_table_row(each) for each in replays], tenants)
+    print_table_with_tenant_column(columns, [_replay_table_row(each) for each in replays], tenants)
     for each in replays:
         if each.state == "PAUSED" and each.paused_reason:
-            print_status(explain_auto_pause(each))
+            print_to_stderr(explain_auto_pause(each))
 
 
 def _replay_table_row(replay: Replay) -> tuple[object, ...]:
-    counts = replay.remaining, replay.requeued, replay.delivered, replay.failed
+    counts = replay.remaining_count, replay.requeued, replay.delivered, replay.failed
     return replay.id, replay.state, *counts, replay.started_at, replay.reason
 
 
@@ -54,7 +59,7 @@ def explain_auto_pause(replay: Replay) -> str:
     )
 
 
-def _add_state_change_command(verb: bulk.ActionCommand, summary: str) -> None:
+def _add_state_change_command(verb: bulk.PauseResumeOrCancel, summary: str) -> None:
     example = f"fencepost replay {verb} 01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f"
 
     @replay_command.command(verb, help=summary, examples=(example,))
@@ -64,9 +69,9 @@ def _add_state_change_command(verb: bulk.ActionCommand, summary: str) -> None:
         with open_session() as db:
             replay = ops.bulk.change_action_state(db, Replay, replay_id, verb)
         if as_json:
-            print_json(replay_json(replay))
+            print_json(bulk_replay_json(replay))
         else:
-            click.echo(f"replay {replay.id}: {replay.state}, {replay.remaining} not sent")
+            click.echo(f"replay {replay.id}: {replay.state}, {replay.remaining_count} not sent")
 
 
 _add_state_change_command("pause", "Pause a replay. What it has already queued is still sent.")

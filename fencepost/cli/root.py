@@ -18,7 +18,7 @@ from fencepost.systemd import ServiceNotifier
 
 _NULL_LOG_HANDLER: Final = logging.NullHandler()
 
-COMMANDS: Final = {
+MODULE_AND_HELP_BY_COMMAND: Final = {
     "demo": ("demo", "Run a demo with sample receivers and traffic."),
     "up": ("run", "Run the database, the dashboard and a worker together."),
     "migrate": ("migrate", "Create or upgrade the database schema."),
@@ -66,7 +66,7 @@ EXIT_CODE_FAILURE: Final = 1
 EXIT_CODE_USAGE: Final = 2
 
 
-class Command(click.Command):
+class CommandWithExamples(click.Command):
     """A command whose help ends with example command lines."""
 
     def __init__(self, *args: Any, examples: Sequence[str] = (), **options: Any) -> None:  # noqa: ANN401 - click's
@@ -87,33 +87,35 @@ class Command(click.Command):
                     formatter.write(f"{'':>{formatter.current_indent}}{example}\n")
 
 
-class Group(Command, click.Group):
+class GroupWithExamples(CommandWithExamples, click.Group):
     """A group whose subcommands accept ``examples``."""
 
-    command_class = Command
+    command_class = CommandWithExamples
 
 
-class RootGroup(Group):
+class RootGroup(GroupWithExamples):
     """Imports commands on demand, and turns errors into a message and an exit status."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return the command names in the order a new user needs them."""
         del ctx
-        return list(COMMANDS)
+        return list(MODULE_AND_HELP_BY_COMMAND)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Import a command's module and return the command, or None for an unknown name."""
         del ctx
-        if cmd_name not in COMMANDS:
+        if cmd_name not in MODULE_AND_HELP_BY_COMMAND:
             return None
-        module = importlib.import_module(f"fencepost.cli.{COMMANDS[cmd_name][0]}")
+        module = importlib.import_module(f"fencepost.cli.{MODULE_AND_HELP_BY_COMMAND[cmd_name][0]}")
         return cast("click.Command", getattr(module, f"{cmd_name.replace('-', '_')}_command"))
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the help's list of commands without importing their modules."""
         del ctx
         with formatter.section("Commands"):
-            formatter.write_dl([(name, line) for name, (_, line) in COMMANDS.items()])
+            formatter.write_dl(
+                [(name, line) for name, (_, line) in MODULE_AND_HELP_BY_COMMAND.items()]
+            )
 
     def main(self, *args: Any, **options: Any) -> NoReturn:  # noqa: ANN401 - click's
         """Run a command and exit with 0, ``EXIT_CODE_FAILURE`` or ``EXIT_CODE_USAGE``."""

@@ -23,14 +23,20 @@ from psycopg import Connection
 
 from fencepost.access.accounts import hash_random_password
 from fencepost.cli.migrate import migrate_and_store_settings
-from fencepost.cli.root import Command
+from fencepost.cli.root import CommandWithExamples
 from fencepost.cli.session import Session, audit_actor_name, open_connection
-from fencepost.cli.terminal import print_status
+from fencepost.cli.terminal import print_to_stderr
 from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import ConflictError, FencepostError, NotFoundError, SettingsError
 from fencepost.local import practice
 from fencepost.local.postgres import EmbeddedServer, ensure_database_running
-from fencepost.local.processes import Program, StopSignal, Supervisor, describe_exit, module_argv
+from fencepost.local.processes import (
+    ProcessSpec,
+    StopSignalListener,
+    Supervisor,
+    describe_exit,
+    module_argv,
+)
 from fencepost.resources import resource_path
 from fencepost.settings import Settings
 from fencepost.store.access.accounts import (
@@ -50,7 +56,7 @@ SHUTDOWN_GRACE_SECONDS: Final = 30.0
 """At shutdown, a process is killed this long after the latest possible request deadline."""
 
 _SERVICE_START_TIMEOUT_SECONDS: Final = 60.0
-_READINESS_POLL_SECONDS: Final = 0.1
+_READY_POLL_INTERVAL_SECONDS: Final = 0.1
 ADMIN_USERNAME: Final = "admin"
 _PRINTED_API_TOKEN_LIFETIME: Final = timedelta(days=1)
 
@@ -65,13 +71,13 @@ class RunningServices:
 
     settings: Settings
     supervisor: Supervisor
-    stop: StopSignal
+    stop: StopSignalListener
     logs: Path | None
     drain: Callable[[], None]
     """Stops the dashboard and worker and waits for them, leaving the database up. Idempotent."""
 
     @property
-    def url(self) -> str:
+    def dashboard_browser_url(self) -> str:
         """The dashboard's URL for a browser on this machine."""
         return dashboard_url(self.settings)
 
@@ -109,15 +115,17 @@ def run_services(
     """
     configured = Settings.load(environ, require=("keys", "endpoint_keys", "secret_key"))
     _check_address_free(configured)
-    with StopSignal() as stop, ensure_database_running(configured) as settings:
+    with StopSignalListener() as stop, ensure_database_running(configured) as settings:
         migrate_and_store_settings(settings)
         if logs is not None:
             logs.mkdir(mode=0o700, parents=True, exist_ok=True)
         programs = [
-            Program(name, module_argv(f"fencepost.{name}"), environ, logs and logs / f"{name}.log")
+            ProcessSpec(
+                name, module_argv(f"fencepost.{name}"), environ, logs and logs / f"{name}.log"
+            )
             for name in ("dashboard", "worker")
         ]
-        supervisor = Supervisor(programs, say=print_status)
+        supervisor = Supervisor(programs, say=print_to_stderr)
         with ExitStack() as started:
             started.callback(_stop_services_gracefully, supervisor, stop, settings)
             services = RunningServices(settings, supervisor, stop, logs, started.close)
@@ -130,8 +138,10 @@ def _shutdown_timeout_seconds(settings: Settings) -> float:
     return settings.deadline_seconds + MAX_ATTEMPT_DEADLINE_SECONDS + SHUTDOWN_GRACE_SECONDS
 
 
-def _stop_services_gracefully(supervisor: Supervisor, stop: StopSignal, settings: Settings) -> None:
-    print_status(
+def _stop_services_gracefully(
+    supervisor: Supervisor, stop: StopSignalListener, settings: Settings
+) -> None:
+    print_to_stderr(
         "Stopping; waiting for requests in flight. Press Ctrl-C again to exit immediately."
     )
     supervisor.stop(_shutdown_timeout_seconds(settings), is_urgent=lambda: stop.was_signalled_twice)
@@ -172,21 +182,21 @@ def _start_services(services: RunningServices, seed_database: Callable[[Settings
         services.supervisor.start()
         seed_database(services.settings)
         while not (
-            _is_dashboard_ready(services.settings) and _has_new_worker(conn, old_worker_ids)
+            _is_dashboard_ready(services.settings) and _has_new_worker_started(conn, old_worker_ids)
         ):
             for name, status in services.supervisor.exited_programs:
                 log_hint = "see its output above"
                 if services.logs is not None:
                     log = services.logs / f"{name}.log"
-                    print_status(_read_log_tail(log))
+                    print_to_stderr(_read_log_tail(log))
                     log_hint = f"see {log}"
                 raise ServiceStartError(f"{name} {describe_exit(status)}; {log_hint}")
             if waited >= _SERVICE_START_TIMEOUT_SECONDS:
                 raise ServiceStartError(
                     f"dashboard and worker are not ready after {_SERVICE_START_TIMEOUT_SECONDS:g} s"
                 )
-            waited += _READINESS_POLL_SECONDS
-            if services.stop.wait(_READINESS_POLL_SECONDS):
+            waited += _READY_POLL_INTERVAL_SECONDS
+            if services.stop.wait(_READY_POLL_INTERVAL_SECONDS):
                 return False
     return True
 
@@ -197,7 +207,7 @@ def _read_log_tail(log: Path) -> str:
         return "\n".join(file.read().decode(errors="replace").splitlines()[-5:])
 
 
-def _has_new_worker(conn: Connection[Any], old_worker_ids: set[str]) -> bool:
+def _has_new_worker_started(conn: Connection[Any], old_worker_ids: set[str]) -> bool:
     return any(worker.worker_id not in old_worker_ids for worker in read_worker_heartbeats(conn))
 
 
@@ -213,7 +223,7 @@ def _is_dashboard_ready(settings: Settings) -> bool:
 
 @click.command(
     "up",
-    cls=Command,
+    cls=CommandWithExamples,
     examples=(
         "fencepost up",
         "FENCEPOST_HOME=/srv/fencepost FENCEPOST_BIND=[::1]:9000 fencepost up",
@@ -243,7 +253,7 @@ def up_command(*, show_logs: bool | None) -> None:
     with _run_practice_receiver(settings) as environ, run_services(environ, logs=logs) as services:
         if services is None:
             return
-        print_login_details(services, token_name="up")  # noqa: S106 - its name, not its text
+        issue_and_print_credentials(services, token_name="up")  # noqa: S106 - its name, not its text
         if logs is not None:
             click.echo(f"Logs       {logs}  (--show-logs prints them here)")
         click.echo("Ctrl-C stops everything.\n")
@@ -264,7 +274,7 @@ def _run_practice_receiver(settings: Settings) -> Iterator[Mapping[str, str]]:
 
 @click.command(
     "worker",
-    cls=Command,
+    cls=CommandWithExamples,
     examples=("fencepost worker", "fencepost worker --processes 2 --name eu-west"),
 )
 @click.option(
@@ -296,7 +306,7 @@ def worker_command(processes: int, transport: str | None, name: str | None) -> N
     if processes > 1:
         plan = {
             "argv": argv,
-            "overrides": [metrics_port_environ(settings, index) for index in range(processes)],
+            "overrides": [env_vars_for_metrics_port(settings, index) for index in range(processes)],
             "patience": _shutdown_timeout_seconds(settings),
             "log_format": settings.log_format,
         }
@@ -304,7 +314,7 @@ def worker_command(processes: int, transport: str | None, name: str | None) -> N
     os.execve(argv[0], argv, environ)  # noqa: S606 - deliberately without a shell
 
 
-def metrics_port_environ(settings: Settings, index: int) -> dict[str, str]:
+def env_vars_for_metrics_port(settings: Settings, index: int) -> dict[str, str]:
     """Return the variable that gives one worker process its own metrics port, if it needs one."""
     bind = settings.worker_bind
     if bind is None or bind.port == 0:
@@ -314,7 +324,7 @@ def metrics_port_environ(settings: Settings, index: int) -> dict[str, str]:
 
 @click.command(
     "dashboard",
-    cls=Command,
+    cls=CommandWithExamples,
     examples=("fencepost dashboard", "FENCEPOST_BIND=0.0.0.0:8080 fencepost dashboard"),
 )
 def dashboard_command() -> None:
@@ -327,7 +337,7 @@ def dashboard_command() -> None:
     os.execv(argv[0], argv)  # noqa: S606 - deliberately without a shell
 
 
-def print_login_details(
+def issue_and_print_credentials(
     services: RunningServices, *, token_name: str, landing_path: str = ""
 ) -> None:
     """Print the dashboard's URL, a login link and an API token, revoking the last run's token.
@@ -345,12 +355,14 @@ def print_login_details(
         # the token that the owner printed at its start.
         if fleet and not fleet.this_node.is_owner:
             click.echo(
-                f"\nDashboard  {services.url}\n"
+                f"\nDashboard  {services.dashboard_browser_url}\n"
                 f"Log in     with a password, or run on node {fleet.owner.name}:"
                 f" fencepost user link {ADMIN_USERNAME}{database_line}"
             )
         else:
-            _print_new_credentials(db, services.url, token_name, landing_path, database_line)
+            _print_new_credentials(
+                db, services.dashboard_browser_url, token_name, landing_path, database_line
+            )
 
 
 def _print_new_credentials(
@@ -390,7 +402,7 @@ def _print_new_credentials(
 
 @click.command(
     "units",
-    cls=Command,
+    cls=CommandWithExamples,
     examples=("fencepost units && systemd-sysusers && systemctl daemon-reload",),
 )
 @click.option(

@@ -21,7 +21,7 @@ import psycopg
 from psycopg import Connection
 
 from fencepost import logs
-from fencepost.cli.terminal import print_status
+from fencepost.cli.terminal import print_to_stderr
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import (
     ConflictError,
@@ -29,7 +29,7 @@ from fencepost.errors import (
     NotFoundError,
     SettingsError,
 )
-from fencepost.events import EVERY_TENANT
+from fencepost.events import TENANT_WILDCARD
 from fencepost.local.postgres import ensure_database_running
 from fencepost.operations.context import Caller, Context
 from fencepost.publish import Producer
@@ -37,14 +37,14 @@ from fencepost.settings import Settings
 from fencepost.settings.secrets import has_embedded_database, wrong_home_folder_advice
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.connections import DatabaseRole, connect, is_outage, translate_database_errors
-from fencepost.store.fleet import Fleet, Node, edits, nodes_of_tenant, read_fleet
+from fencepost.store.fleet import Fleet, Node, edits, read_fleet, tenant_home_and_former_nodes
 from fencepost.store.fleet.nodes import NodeConnections, open_node_connections
 from fencepost.store.sending.workers import find_settings_mismatches
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 
-class RollbackError(Exception):
+class DeliberateRollbackError(Exception):
     """Raised to roll back a transaction on purpose, as a dry run does."""
 
 
@@ -109,10 +109,10 @@ class Session(Context):
             yield
 
     @contextmanager
-    def transaction_on_nodes(self) -> Iterator[None]:
-        """Run the block in a transaction on each node. RollbackError rolls them all back."""
-        self._connect_to_nodes(self.nodes())
-        with suppress(RollbackError), ExitStack() as stack:
+    def transaction_on_each_node(self) -> Iterator[None]:
+        """Run the block in a transaction on each node. DeliberateRollbackError undoes them all."""
+        self._connect_to_nodes(self.nodes_to_query())
+        with suppress(DeliberateRollbackError), ExitStack() as stack:
             for conn in (self._local_conn, *self._conns_by_node.values()):
                 stack.enter_context(conn.transaction())
             try:
@@ -146,20 +146,20 @@ class Session(Context):
         """Restrict the session's fleet-wide queries to the given nodes."""
         self._selected_nodes = list(dict.fromkeys(nodes))
 
-    def nodes(self, tenant: str | None = None) -> Sequence[Node]:
-        if self.fleet and tenant and tenant != EVERY_TENANT:
-            return nodes_of_tenant(self.conn, self.fleet, tenant)
+    def nodes_to_query(self, tenant: str | None = None) -> Sequence[Node]:
+        if self.fleet and tenant and tenant != TENANT_WILDCARD:
+            return tenant_home_and_former_nodes(self.conn, self.fleet, tenant)
         return self._selected_nodes or self.fleet.nodes
 
     def run_on_each_node(
-        self, work: Callable[[Connection[Any]], T], among: Sequence[Node] | None = None
-    ) -> list[T]:
-        among = self.nodes() if among is None else among
+        self, work: Callable[[Connection[Any]], ResultT], among: Sequence[Node] | None = None
+    ) -> list[ResultT]:
+        among = self.nodes_to_query() if among is None else among
         self._connect_to_nodes(among)
         results = []
         visited: Sequence[Node | None] = among or (None,)
         for node in visited:
-            with suppress(NodeUnreachableError), self.on_node(node), self.transaction() as conn:
+            with suppress(NodeUnreachableError), self.using_node(node), self.transaction() as conn:
                 results.append(work(conn))
         absent = [node.name for node in among if node.name in self._errors_by_node]
         self._skipped_node_names.update(absent)
@@ -168,7 +168,7 @@ class Session(Context):
         return results
 
     @contextmanager
-    def on_node(self, node: Node | None) -> Iterator[None]:
+    def using_node(self, node: Node | None) -> Iterator[None]:
         previous_node = self._node
         self.switch_to_node(node)
         try:
@@ -186,10 +186,10 @@ class Session(Context):
             self._connection_to_node(node)
             self._node = node
 
-    def connection_provider(self) -> edits.NodeConnector:
-        return self._provide_node_connection
+    def node_connector(self) -> edits.NodeConnector:
+        return self._open_or_reuse_node_conn
 
-    def _provide_node_connection(self, node: Node) -> AbstractContextManager[Connection[Any]]:
+    def _open_or_reuse_node_conn(self, node: Node) -> AbstractContextManager[Connection[Any]]:
         if self.role == "producer":
             return open_connection(settings_for_node(self._settings, node), "dashboard")
         return nullcontext(self._connection_to_node(node))
@@ -200,13 +200,13 @@ class Session(Context):
             f"this needs node {' and '.join(names)}, which is away. {why}".strip()
         )
 
-    def report_lagging_nodes(self, outcome: edits.EditPropagationResult) -> None:
+    def warn_of_lagging_nodes(self, outcome: edits.EditPropagationResult) -> None:
         for name in outcome.behind:
             if name in outcome.not_in_force:
                 effect = "so it is not in force there"
             else:
                 effect = "and holds back whatever that concerns"
-            print_status(
+            print_to_stderr(
                 f"Node {name} does not have this change yet, {effect}; see: fencepost node list"
             )
 
@@ -261,7 +261,7 @@ def open_session(
     the user is told which nodes were unreachable and are missing from the result.
     """
     settings = Settings.load(require=require, program="command")
-    require_database(settings)
+    require_embedded_db_exists(settings)
     with (
         ensure_database_running(settings) as resolved,
         translate_database_errors(),
@@ -270,10 +270,10 @@ def open_session(
     ):
         yield db
         for name in sorted(db.unreachable_node_names):
-            print_status(f"Node {name} is away, so this leaves it out.")
+            print_to_stderr(f"Node {name} is away, so this leaves it out.")
 
 
-def require_database(settings: Settings) -> None:
+def require_embedded_db_exists(settings: Settings) -> None:
     """Raise if the embedded database does not exist, rather than create one in a wrong folder."""
     if settings.is_embedded and not has_embedded_database(settings.home):
         raise NotFoundError(
@@ -284,7 +284,7 @@ def require_database(settings: Settings) -> None:
         )
 
 
-def require_same_header_prefix(db: Session) -> None:
+def require_workers_header_prefix(db: Session) -> None:
     """Raise SettingsError if a worker has a custom header prefix but this shell does not."""
     conventions = db.settings.conventions
     if conventions.has_custom_header_prefix:
@@ -308,7 +308,7 @@ def open_connection(settings: Settings, role: DatabaseRole) -> Connection[Any]:
     """Connect to a running database as ``role``, in autocommit mode."""
     if settings.database_url is None:
         raise ValueError("a session needs a database URL")
-    logs.set_format(settings.log_format)
+    logs.set_log_format(settings.log_format)
     return connect(settings.database_url, role=role, schema=settings.schema, name="fencepost cli")
 
 

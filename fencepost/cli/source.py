@@ -13,22 +13,22 @@ from uuid import UUID
 import click
 
 from fencepost import operations as ops
-from fencepost.cli.root import Group
+from fencepost.cli.root import GroupWithExamples
 from fencepost.cli.session import open_session
 from fencepost.cli.terminal import (
     combine_options,
     json_option,
     print_json,
-    print_status,
     print_table,
-    print_table_with_tenants,
+    print_table_with_tenant_column,
+    print_to_stderr,
     require_typed_confirmation,
     yes_option,
 )
 from fencepost.deliveries.explanation import format_duration
 from fencepost.operations.configuration.reading import read_referenced_file
 from fencepost.relay.rows import RefusalCode
-from fencepost.relay.sources import MAX_ROW_RETENTION_SECONDS, SourceSpec, SourceState
+from fencepost.relay.sources import MAX_ROW_RETENTION_SECONDS, SourceSettings, SourceState
 from fencepost.settings import values
 from fencepost.shapes import convert
 from fencepost.store.lists import read_database_time
@@ -36,8 +36,8 @@ from fencepost.store.relay.outbox import SourceError, create_table_sql
 from fencepost.store.relay.refusals import RefusedRowSelection
 
 _NAME_ARGUMENT = click.argument("name")
-_REFUSAL_CODE_CHOICE = click.Choice([*map(str, RefusalCode)])
-_EXAMPLE_URL = "postgresql://relay:secret@db.internal/billing"
+_REFUSAL_CODE_OPTION_TYPE = click.Choice([*map(str, RefusalCode)])
+_EXAMPLE_DATABASE_URL = "postgresql://relay:secret@db.internal/billing"
 _EXAMPLE_ROW_ID = "01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f"
 
 _source_settings_options = combine_options(
@@ -58,12 +58,12 @@ _source_settings_options = combine_options(
 _row_selection_options = combine_options(
     _NAME_ARGUMENT,
     click.argument("ids", metavar="[ID]...", nargs=-1, type=click.UUID),
-    click.option("--code", type=_REFUSAL_CODE_CHOICE, help="All rows with this code."),
+    click.option("--code", type=_REFUSAL_CODE_OPTION_TYPE, help="All rows with this code."),
     click.option("--all", "is_all", is_flag=True, help="All refused rows."),
 )
 
 
-@click.group("source", cls=Group)
+@click.group("source", cls=GroupWithExamples)
 def source_command() -> None:
     """Relay the outbox tables of other databases.
 
@@ -85,7 +85,7 @@ def sql(schema: str | None) -> None:
 @source_command.command(
     "add",
     examples=(
-        f"fencepost source add billing {_EXAMPLE_URL}",
+        f"fencepost source add billing {_EXAMPLE_DATABASE_URL}",
         "fencepost source add billing --url-file /run/secrets/billing --keep-seconds 600",
     ),
 )
@@ -106,7 +106,7 @@ def add(
         raise click.UsageError("give the URL, or --url-file")
     spec = ops.sources.parse_source_spec({"name": name, "url": url, **fields})
     with open_session(require=("endpoint_keys",)) as db:
-        _test_connection(spec, is_wanted=not no_check)
+        _check_source_reachable(spec, is_wanted=not no_check)
         source = ops.sources.add(db, spec)
     click.echo(f"Added source {source.name}. Workers relay its rows from {source.address}.")
 
@@ -131,7 +131,7 @@ def edit(
     with open_session(require=("endpoint_keys",)) as db:
         spec = ops.sources.spec_with_changes(db, name, changes)
         affects_connection = changes.keys() != {"keep_seconds"}
-        _test_connection(spec, is_wanted=affects_connection and not no_check)
+        _check_source_reachable(spec, is_wanted=affects_connection and not no_check)
         ops.sources.update(db, spec)
     click.echo(f"Changed source {name}.")
 
@@ -147,7 +147,7 @@ def _read_url_or_url_file(url: str | None, file: str | None) -> str | None:
         raise click.BadParameter(str(error), param_hint="--url-file") from None
 
 
-def _test_connection(spec: SourceSpec, *, is_wanted: bool) -> None:
+def _check_source_reachable(spec: SourceSettings, *, is_wanted: bool) -> None:
     try:
         if is_wanted:
             ops.sources.check_source_connection(spec)
@@ -176,7 +176,7 @@ def list_(*, as_json: bool) -> None:
     )  # fmt: skip
     for source in sources:
         if source.state is SourceState.FAILING:
-            print_status(f"Source {source.name}: {source.summary}")
+            print_to_stderr(f"Source {source.name}: {source.status_in_words}")
 
 
 @source_command.command("pause", examples=("fencepost source pause billing",))
@@ -205,7 +205,9 @@ def remove(name: str, *, yes: bool) -> None:
     with open_session() as db:
         source = ops.sources.get(db, name)
         if source.state is not SourceState.RELAYING:
-            print_status(f"Source {name} may have rows that were not relayed: {source.summary}.")
+            print_to_stderr(
+                f"Source {name} may have rows that were not relayed: {source.status_in_words}."
+            )
         require_typed_confirmation("remove this source", name, yes=yes)
         ops.sources.remove(db, name)
     click.echo(f"Removed source {name}.")
@@ -214,7 +216,7 @@ def remove(name: str, *, yes: bool) -> None:
 @source_command.command("refused", examples=("fencepost source refused billing",))
 @_NAME_ARGUMENT
 @click.option("--limit", type=click.IntRange(1, 10_000), default=50, help="How many to show.")
-@click.option("--code", type=_REFUSAL_CODE_CHOICE, help="Only rows with this code.")
+@click.option("--code", type=_REFUSAL_CODE_OPTION_TYPE, help="Only rows with this code.")
 @json_option
 def refused(name: str, limit: int, code: str | None, *, as_json: bool) -> None:
     """List the rows that could not become events, newest first."""
@@ -223,7 +225,7 @@ def refused(name: str, limit: int, code: str | None, *, as_json: bool) -> None:
     if as_json:
         print_json({"data": [convert.refused_row_json(row) for row in rows]})
         return
-    print_table_with_tenants(
+    print_table_with_tenant_column(
         ("id", "published", "type", "code", "reason"),
         [(row.id, row.published_at, row.event_type, row.code, row.reason) for row in rows],
         [row.tenant for row in rows],
@@ -284,7 +286,7 @@ def _as_text_or_base64(
 def retry(name: str, ids: tuple[UUID, ...], code: str | None, *, is_all: bool) -> None:
     """Try refused rows again, as after raising a limit. Those that still fail stay refused."""
     count = _retry_or_discard_rows(
-        name, "retry", ops.sources.select_refused_rows(ids, code, select_all=is_all)
+        name, "retry", ops.sources.parse_refused_row_selection(ids, code, select_all=is_all)
     )
     click.echo(f"Rows to be tried again: {count:,}. See: fencepost source refused {name}")
 
@@ -299,7 +301,7 @@ def discard(name: str, ids: tuple[UUID, ...], code: str | None, *, is_all: bool,
     count = _retry_or_discard_rows(
         name,
         "discard",
-        ops.sources.select_refused_rows(ids, code, select_all=is_all),
+        ops.sources.parse_refused_row_selection(ids, code, select_all=is_all),
         is_confirmed=yes,
     )
     click.echo(f"Rows discarded: {count:,}.")

@@ -8,7 +8,7 @@ from typing import Final
 import click
 
 from fencepost import operations as ops
-from fencepost.cli.root import Command
+from fencepost.cli.root import CommandWithExamples
 from fencepost.cli.session import open_snapshot_session
 from fencepost.cli.terminal import (
     json_option,
@@ -42,7 +42,7 @@ _COUNT_FIELD_BY_LABEL: Final = {
 
 @click.command(
     "stats",
-    cls=Command,
+    cls=CommandWithExamples,
     examples=("fencepost stats", "fencepost stats --subscription shop --from -1h --json"),
 )
 @click.option("--subscription", metavar="NAME|ID", help="Filter by subscription.")
@@ -93,17 +93,19 @@ def _print_stats(stats: Stats) -> None:
             "from": stats.window.since,
             "to": stats.window.until,
             "as of": stats.as_of,
-            "deliveries": f"{stats.received} ({states})" if states else stats.received,
+            "deliveries": f"{stats.deliveries_created} ({states})"
+            if states
+            else stats.deliveries_created,
             "retry rate": _format_percent(figures.retry_rate),
-            "first try": _format_percent(figures.first_try_rate),
+            "first try": _format_percent(figures.first_try_success_rate),
             **{label: getattr(figures, name) for label, name in _COUNT_FIELD_BY_LABEL.items()},
             "dead letters": reasons or None,
         }
     )
-    if segments := figures.segment_percentiles():
+    if segments := figures.percentiles_by_timeline_segment():
         waits = [
             replace(one, kind=f"waiting for {one.kind}")
-            for one in figures.wait_percentiles()
+            for one in figures.percentiles_by_wait_reason()
             if one.kind != WaitReason.PAUSED  # the segment "held" already shows paused time
         ]
         click.echo()

@@ -15,17 +15,17 @@ import click
 from fencepost import operations as ops
 from fencepost.cli import health_words
 from fencepost.cli.dlq import backfill
-from fencepost.cli.root import Group
+from fencepost.cli.root import GroupWithExamples
 from fencepost.cli.session import (
     Session,
     open_session,
     open_snapshot_session,
-    require_same_header_prefix,
+    require_workers_header_prefix,
 )
 from fencepost.cli.subscription_fields import (
-    expression_options,
+    expand_at_file_value,
     fields_from_options,
-    read_text_or_file,
+    filter_and_transform_options,
     signing_secret_options,
     subscription_field_options,
     warn_of_bad_types_or_filters,
@@ -35,9 +35,9 @@ from fencepost.cli.terminal import (
     json_option,
     print_json,
     print_name_value_lines,
-    print_status,
     print_table,
-    print_table_with_tenants,
+    print_table_with_tenant_column,
+    print_to_stderr,
     require_typed_confirmation,
     tenant_option,
     yes_option,
@@ -55,7 +55,7 @@ from fencepost.store.configuration.snapshot import all_subscriptions
 from fencepost.store.configuration.subscriptions import revoke_old_secrets, unseal_urls
 from fencepost.store.configuration.typos import unknown_type_warnings
 from fencepost.store.history.deliveries import count_by_state
-from fencepost.store.sending.bodies import DEFAULT_SAMPLE_EVENTS, MAX_SAMPLE_EVENTS
+from fencepost.store.sending.bodies import DEFAULT_SAMPLE_EVENT_COUNT, MAX_SAMPLE_EVENT_COUNT
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.credentials import MASKED_VALUE
 from fencepost.subscriptions.options import SubscriptionOptions
@@ -72,7 +72,7 @@ _SUBSCRIPTION_ARGUMENT = combine_options(
 )
 
 
-@click.group("subscription", cls=Group)
+@click.group("subscription", cls=GroupWithExamples)
 def subscription_command() -> None:
     """Manage subscriptions: which URL receives which events.
 
@@ -92,7 +92,7 @@ subscription_command.add_command(backfill)
     ),
 )
 @click.argument("name")
-@click.argument("url", callback=read_text_or_file)
+@click.argument("url", callback=expand_at_file_value)
 @tenant_option("Send this tenant's events, or all with '*'. Default: events without a tenant.")
 @subscription_field_options
 @signing_secret_options
@@ -110,7 +110,7 @@ def add(*, if_missing: bool, as_json: bool, **options: object) -> None:
     """
     fields = fields_from_options(options)
     with open_session(require=("endpoint_keys",)) as db:
-        require_same_header_prefix(db)
+        require_workers_header_prefix(db)
         try:
             added, secret = ops.subscriptions.add(
                 db,
@@ -135,7 +135,7 @@ def add(*, if_missing: bool, as_json: bool, **options: object) -> None:
         print_name_value_lines(
             {"id": added.id, "name": added.name, "tenant": added.tenant, label: secret}
         )
-        print_status(f"Give the {label} to the receiver now.")
+        print_to_stderr(f"Give the {label} to the receiver now.")
     _warn_certificate_expiry([added])
 
 
@@ -149,7 +149,7 @@ def add(*, if_missing: bool, as_json: bool, **options: object) -> None:
 )
 @_SUBSCRIPTION_ARGUMENT
 @click.option("--name", help="A new name.")
-@click.option("--url", metavar="URL|@FILE", callback=read_text_or_file, help="A new URL.")
+@click.option("--url", metavar="URL|@FILE", callback=expand_at_file_value, help="A new URL.")
 @click.option("--set-tenant", metavar="ID", help="Assign it to a tenant, if it has none.")
 @subscription_field_options
 @click.option("--remove-header", metavar="NAME", multiple=True, help="Stop sending this header.")
@@ -184,7 +184,7 @@ def edit(
     if not fields and not remove_header:
         raise click.UsageError("nothing to change; give an option such as --url")
 
-    def warn_of_changed_fields(terms: SubscriptionOptions, _old: Subscription | None) -> None:
+    def warn_of_bad_new_expressions(terms: SubscriptionOptions, _old: Subscription | None) -> None:
         if fields.keys() & {"event_types", "filter", "transform"}:
             warn_of_bad_types_or_filters(db, [terms])
 
@@ -192,7 +192,7 @@ def edit(
         old = store.find_subscription(db.conn, which, tenant)
         merge = partial(_merge_headers_and_oauth2, removed_headers=remove_header)
         sub = ops.subscriptions.update(
-            db, old.id, fields, merge=merge, review=warn_of_changed_fields
+            db, old.id, fields, merge=merge, review=warn_of_bad_new_expressions
         )
         json_object = _subscription_as_json(db, sub) if as_json else {}
     if as_json:
@@ -200,7 +200,9 @@ def edit(
     else:
         click.echo(f"{sub.name} is changed.")
     if (old.signature_scheme == "ed25519") != (sub.signature_scheme == "ed25519"):
-        print_status("The receiver needs the new key: see `fencepost subscription reveal-secret`.")
+        print_to_stderr(
+            "The receiver needs the new key: see `fencepost subscription reveal-secret`."
+        )
     _warn_certificate_expiry([sub])
 
 
@@ -218,7 +220,7 @@ def _merge_headers_and_oauth2(
 ) -> dict[str, Any]:
     """Merge the given headers and OAuth2 values into the stored ones."""
     if fields.get("headers", removed_headers):
-        fields["headers"] = _merge_headers(old, fields.get("headers", {}), removed_headers)
+        fields["headers"] = _apply_header_changes(old, fields.get("headers", {}), removed_headers)
     if fields.get("oauth2") and old.oauth2:
         new_parameters = fields["oauth2"].get("parameters", {})
         parameters = (
@@ -230,7 +232,7 @@ def _merge_headers_and_oauth2(
     return fields
 
 
-def _merge_headers(
+def _apply_header_changes(
     old: Subscription, new_headers: Mapping[str, str], removed: tuple[str, ...]
 ) -> dict[str, str]:
     for name in removed:
@@ -252,11 +254,11 @@ def _merge_headers(
 )
 @click.argument("which", metavar="[SUBSCRIPTION]", required=False)
 @tenant_option("Use this tenant's events, or all with '*'.")
-@expression_options
+@filter_and_transform_options
 @click.option(
     "--limit",
-    type=click.IntRange(1, MAX_SAMPLE_EVENTS),
-    default=DEFAULT_SAMPLE_EVENTS,
+    type=click.IntRange(1, MAX_SAMPLE_EVENT_COUNT),
+    default=DEFAULT_SAMPLE_EVENT_COUNT,
     help="How many events to try.",
 )
 @json_option
@@ -275,7 +277,9 @@ def try_(
             tenant = sub.tenant
         if not any((fields.get(name) or "").strip() for name in ("filter", "transform")):
             raise click.UsageError("nothing to try; give --filter or --transform")
-        trials = ops.subscriptions.try_expressions(db, fields | {"tenant": tenant, "limit": limit})
+        trials = ops.subscriptions.preview_filter_and_transform(
+            db, fields | {"tenant": tenant, "limit": limit}
+        )
     rows = []
     for trial in trials:
         result = trial.body.data.decode(errors="replace") if trial.body else trial.message
@@ -289,7 +293,7 @@ def try_(
     elif rows:
         print_table(("event", "type", "outcome", "body, condition or error"), rows)
     else:
-        print_status("No recent event has these types and this tenant.")
+        print_to_stderr("No recent event has these types and this tenant.")
 
 
 def _warn_certificate_expiry(subs: Iterable[Subscription]) -> None:
@@ -298,7 +302,7 @@ def _warn_certificate_expiry(subs: Iterable[Subscription]) -> None:
         at = sub.certificate_expires_at
         if at and not sub.removed_at and at < now + CERTIFICATE_WARNING_PERIOD:
             verb = "expires" if at > now else "expired"
-            print_status(
+            print_to_stderr(
                 f"Warning: the client certificate of {sub.name!r} {verb}"
                 f" at {format_timestamp(at)}. Replace it with `fencepost subscription edit`."
             )
@@ -306,7 +310,7 @@ def _warn_certificate_expiry(subs: Iterable[Subscription]) -> None:
 
 def _subscription_as_json(db: Session, sub: Subscription) -> Mapping[str, object]:
     """Return the subscription as the API shows it, with its URL masked since scripts log output."""
-    diagnosis = ops.health.read_health_or_empty(db, [sub]).get(sub.id)
+    diagnosis = ops.health.read_health_ignoring_db_errors(db, [sub]).get(sub.id)
     warnings = unknown_type_warnings(db.conn, sub.event_types)
     return {**subscription_json(sub, diagnosis=diagnosis), "warnings": list(warnings.values())}
 
@@ -316,7 +320,7 @@ def _print_already_exists(existing: Subscription, json_object: Mapping[str, obje
         print_json(json_object)
     else:
         print_name_value_lines({"id": existing.id, "name": existing.name})
-        print_status("It already exists and was not changed.")
+        print_to_stderr("It already exists and was not changed.")
 
 
 @subscription_command.command(
@@ -329,14 +333,16 @@ def list_(*, tenant: str | None, with_removed: bool, as_json: bool) -> None:
     """List subscriptions, newest first."""
     with open_session() as db:
         subs = all_subscriptions(db.conn, tenant=tenant, with_removed=with_removed)
-        healths = ops.health.read_health_or_empty(db, subs)
+        healths = ops.health.read_health_ignoring_db_errors(db, subs)
     _warn_certificate_expiry(subs)
     if as_json:
         data = [subscription_json(sub, diagnosis=healths.get(sub.id)) for sub in subs]
         print_json({"data": data, "next": None, "prev": None})
         return
-    health_labels = {sub.id: health_words.health_label(sub, healths.get(sub.id)) for sub in subs}
-    print_table_with_tenants(
+    health_labels = {
+        sub.id: health_words.health_as_one_word(sub, healths.get(sub.id)) for sub in subs
+    }
+    print_table_with_tenant_column(
         ("name", "health", "event types", "url", "id", "uses"),
         [
             (
@@ -345,7 +351,7 @@ def list_(*, tenant: str | None, with_removed: bool, as_json: bool) -> None:
                 sub.event_types,
                 sub.endpoint_masked,
                 sub.id,
-                _enabled_feature_names(sub),
+                _names_of_options_in_use(sub),
             )
             for sub in subs
         ],
@@ -353,7 +359,7 @@ def list_(*, tenant: str | None, with_removed: bool, as_json: bool) -> None:
     )
 
 
-def _enabled_feature_names(sub: Subscription) -> list[str]:
+def _names_of_options_in_use(sub: Subscription) -> list[str]:
     features = {
         "filter": sub.filter,
         "transform": sub.transform,
@@ -375,12 +381,12 @@ def show(which: str, tenant: str | None, *, as_json: bool) -> None:
     with open_snapshot_session() as db:
         sub = store.find_subscription(db.conn, which, tenant)
         parts = db.run_on_each_node(
-            lambda conn: Counter(count_by_state(conn, sub.id)), db.nodes(sub.tenant)
+            lambda conn: Counter(count_by_state(conn, sub.id)), db.nodes_to_query(sub.tenant)
         )
         counts = {state: sum(part[state] for part in parts) for state in parts[0]}
         url = _unmasked_url(db, sub.id)
         public_keys = [key for key, _ in store.list_public_keys(db.conn, sub.id)]
-        diagnosis = ops.health.read_health_or_empty(db, [sub]).get(sub.id)
+        diagnosis = ops.health.read_health_ignoring_db_errors(db, [sub]).get(sub.id)
     _warn_certificate_expiry([sub])
     json_object = subscription_json(sub, url=url, diagnosis=diagnosis)
     if as_json:
@@ -388,15 +394,15 @@ def show(which: str, tenant: str | None, *, as_json: bool) -> None:
         more = {"deliveries": deliveries, "public_keys": public_keys}
         print_json({**json_object, **more})
         return
-    facts = health_words.format_health_fields(json_object, diagnosis) | _fields_for_terminal(
-        sub, public_keys
-    )
+    facts = health_words.with_health_and_problems(
+        json_object, diagnosis
+    ) | _terminal_field_overrides(sub, public_keys)
     print_name_value_lines({name.replace("_", " "): value for name, value in facts.items()})
     states = (f"{count} {state}" for state, count in counts.items() if count)
     click.echo(f"deliveries: {', '.join(states) or 'none'}")
 
 
-def _fields_for_terminal(sub: Subscription, public_keys: list[str]) -> dict[str, object]:
+def _terminal_field_overrides(sub: Subscription, public_keys: list[str]) -> dict[str, object]:
     """Return the fields that the terminal shows differently from the JSON."""
     oauth2 = [f"{name}={value}" for name, value in (sub.oauth2 or {}).items() if value]
     facts: dict[str, object] = {
@@ -480,7 +486,7 @@ def resume(which: str, tenant: str | None, waiting: str | None) -> None:
         backfill_command = (
             f"fencepost subscription backfill {sub.id} --from {sub.off_at.isoformat()}"
         )
-        print_status(f"To send the events that it missed while it was off: {backfill_command}")
+        print_to_stderr(f"To send the events that it missed while it was off: {backfill_command}")
 
 
 @subscription_command.command(
@@ -521,7 +527,7 @@ def rotate(
     else:
         click.echo(secret)
     if sub.signs_with_one_secret and overlap_hours:
-        print_status(
+        print_to_stderr(
             f"The old secret signs for {overlap_hours:g} more hours, then this one. Let the"
             " receiver accept both; `fencepost subscription revoke-secret` switches at once."
         )
@@ -540,12 +546,14 @@ def reveal(which: str, tenant: str | None) -> None:
             stops_at = store.read_old_secrets_expiry(conn, sub.id)
     click.echo(secret)
     if stops_at and sub.signs_with_one_secret:
-        print_status(
+        print_to_stderr(
             f"The old secret signs until {format_timestamp(stops_at)}. Let the receiver accept"
             " both."
         )
     if sub.standard_signature and secret != signing.to_standard_secret(secret):
-        print_status("For the standard signature, use whsec_ followed by the base64 of this text.")
+        print_to_stderr(
+            "For the standard signature, use whsec_ followed by the base64 of this text."
+        )
 
 
 @subscription_command.command(
@@ -577,7 +585,7 @@ def test(which: str, tenant: str | None, event_type: str | None, *, as_json: boo
     """
     with open_session(require=("keys",)) as db:
         sub = store.find_subscription(db.conn, which, tenant)
-        require_same_header_prefix(db)
+        require_workers_header_prefix(db)
         event_id = ops.subscriptions.send_test_event(db, sub.id, event_type)
     if as_json:
         print_json({"id": str(event_id), "duplicate": False})

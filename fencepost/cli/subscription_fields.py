@@ -12,7 +12,7 @@ import click
 
 from fencepost import operations as ops
 from fencepost.cli.session import Session
-from fencepost.cli.terminal import F, combine_options, print_status
+from fencepost.cli.terminal import CallableT, combine_options, print_to_stderr
 from fencepost.errors import NodeUnreachableError, SettingsError
 from fencepost.files import read_at_most
 from fencepost.settings.table import decode_text_file
@@ -38,10 +38,12 @@ from fencepost.subscriptions.options import (
 
 _BINARY_FILE_OPTION_TYPE: Final = click.File("rb")
 # A command tests the expressions of at most this many subscriptions: each test scans recent events.
-_MAX_SUBSCRIPTIONS_TO_TRY: Final = 20
+_MAX_SUBSCRIPTIONS_TO_DRY_RUN: Final = 20
 
 
-def read_text_or_file(_ctx: click.Context, option: click.Parameter, text: str | None) -> str | None:
+def expand_at_file_value(
+    _ctx: click.Context, option: click.Parameter, text: str | None
+) -> str | None:
     """Replace a value of the form ``@FILE`` with the file's text."""
     if text is None or not text.startswith("@"):
         return text
@@ -67,13 +69,13 @@ def read_file_option(
 
 def _strip_option_value(text: str, option: str) -> str:
     if option.startswith("--secret") and text.strip() not in {"", text.strip("\r\n")}:
-        print_status(
+        print_to_stderr(
             f"Warning: {option} drops the spaces around a secret. `apply` and the API keep them."
         )
     return text.strip()
 
 
-def _read_env_var_option(
+def _read_env_var_named_by_option(
     _ctx: click.Context, option: click.Parameter, name: str | None
 ) -> str | None:
     if name is not None and not os.environ.get(name, "").strip():
@@ -96,7 +98,9 @@ def _read_nonempty_file(file: BinaryIO, option: str) -> str:
 def _parse_headers(ctx: click.Context, option: click.Parameter, values: Sequence[str]) -> object:
     headers: dict[str, str] = {}
     for text in values:
-        lines = str(read_text_or_file(ctx, option, text)).split("\n") if text[:1] == "@" else [text]
+        lines = (
+            str(expand_at_file_value(ctx, option, text)).split("\n") if text[:1] == "@" else [text]
+        )
         if len(lines) > 1:
             lines = [line for line in lines if line.strip()]
         for line in lines:
@@ -116,7 +120,7 @@ def _parse_name_value_pairs(
     return parameters or None
 
 
-def _make_secret_options(flag: str, description: str) -> Callable[[F], F]:
+def _make_file_and_env_options(flag: str, description: str) -> Callable[[CallableT], CallableT]:
     return combine_options(
         click.option(
             f"{flag}-file",
@@ -127,13 +131,13 @@ def _make_secret_options(flag: str, description: str) -> Callable[[F], F]:
         click.option(
             f"{flag}-env",
             metavar="NAME",
-            callback=_read_env_var_option,
+            callback=_read_env_var_named_by_option,
             help=f"Variable with {description}.",
         ),
     )
 
 
-def _make_field_option(option: Option) -> Callable[[F], F]:
+def _make_field_option(option: Option) -> Callable[[CallableT], CallableT]:
     kind = option.kind
     flag = option.flag
     match kind:
@@ -151,17 +155,17 @@ def _make_field_option(option: Option) -> Callable[[F], F]:
         case HeaderTemplates():
             settings = {"metavar": "'NAME: VALUE'", "multiple": True}
         case Expression():
-            settings = {"metavar": "CEL|@FILE", "callback": read_text_or_file}
+            settings = {"metavar": "CEL|@FILE", "callback": expand_at_file_value}
         case CaCertificates():
-            settings = {"metavar": "@FILE", "callback": read_text_or_file}
+            settings = {"metavar": "@FILE", "callback": expand_at_file_value}
         case _:
             settings = {}
     text = f"{option.help} Repeatable." if "multiple" in settings else option.help
     return click.option(flag, option.name, help=text, **settings)
 
 
-signing_secret_options = _make_secret_options("--secret", "the signing secret to use")
-expression_options = combine_options(
+signing_secret_options = _make_file_and_env_options("--secret", "the signing secret to use")
+filter_and_transform_options = combine_options(
     *(
         _make_field_option(OPTIONS[name])
         for name in ("event_types", "filter", "transform", "transform_content_type")
@@ -186,11 +190,11 @@ subscription_field_options = combine_options(
     click.option(
         "--oauth2-token-url",
         metavar="URL|@FILE",
-        callback=read_text_or_file,
+        callback=expand_at_file_value,
         help="Get a bearer token here, with client credentials.",
     ),
     click.option("--oauth2-client-id", help="The OAuth2 client's id."),
-    _make_secret_options("--oauth2-client-secret", "the OAuth2 client's secret"),
+    _make_file_and_env_options("--oauth2-client-secret", "the OAuth2 client's secret"),
     click.option("--oauth2-scope", help="Scopes to ask for, separated by spaces."),
     click.option("--oauth2-audience", help="The audience to ask for."),
     click.option("--oauth2-resource", help="The resource to ask for, as for AD FS."),
@@ -213,7 +217,7 @@ subscription_field_options = combine_options(
         callback=read_file_option,
         help="PEM file with a TLS client certificate, and perhaps its key.",
     ),
-    _make_secret_options("--client-key", "the certificate's key, as PEM"),
+    _make_file_and_env_options("--client-key", "the certificate's key, as PEM"),
 )
 
 
@@ -246,15 +250,15 @@ def warn_of_bad_types_or_filters(db: Session, all_terms: Iterable[SubscriptionOp
     all_terms = list(all_terms)
     patterns = dict.fromkeys(each for terms in all_terms for each in terms.event_types)
     for warning in unknown_type_warnings(db.conn, patterns).values():
-        print_status(f"Warning: {warning}")
+        print_to_stderr(f"Warning: {warning}")
     to_try = [terms for terms in all_terms if terms.filter or terms.transform]
     if not to_try:
         return
-    for terms in to_try[:_MAX_SUBSCRIPTIONS_TO_TRY]:
+    for terms in to_try[:_MAX_SUBSCRIPTIONS_TO_DRY_RUN]:
         try:
             trials = ops.subscriptions.try_expressions_on_events(db, terms)
         except SettingsError:
-            print_status(
+            print_to_stderr(
                 "Warning: without FENCEPOST_KEYS, expressions are not tried on recent events."
             )
             return
@@ -263,13 +267,13 @@ def warn_of_bad_types_or_filters(db: Session, all_terms: Iterable[SubscriptionOp
         outcomes = Counter(trial.outcome for trial in trials)
         for purpose in ("filter", "transform"):
             if failed := outcomes[f"{purpose}_failed"]:
-                print_status(
+                print_to_stderr(
                     f"Warning: the {purpose} of {terms.name!r} fails on {failed} of {len(trials)}"
                     " recent events; such events go to the DLQ. See why with"
                     " `fencepost subscription try`."
                 )
-    if len(to_try) > _MAX_SUBSCRIPTIONS_TO_TRY:
-        print_status(
-            f"Only the first {_MAX_SUBSCRIPTIONS_TO_TRY} subscriptions' expressions were tried on"
-            " recent events."
+    if len(to_try) > _MAX_SUBSCRIPTIONS_TO_DRY_RUN:
+        print_to_stderr(
+            f"Only the first {_MAX_SUBSCRIPTIONS_TO_DRY_RUN} subscriptions' expressions were tried"
+            " on recent events."
         )

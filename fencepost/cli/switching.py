@@ -12,14 +12,14 @@ from typing import Any, BinaryIO, Final
 
 import click
 
-from fencepost.cli.root import Group
+from fencepost.cli.root import GroupWithExamples
 from fencepost.cli.subscription_fields import (
     fields_from_options,
     read_file_option,
     signature_options,
     signing_secret_options,
 )
-from fencepost.cli.terminal import combine_options, print_status
+from fencepost.cli.terminal import combine_options, print_to_stderr
 from fencepost.client.svix import SvixClient, SvixError
 from fencepost.encryption.transfer import RecipientPublicKey
 from fencepost.errors import SettingsError
@@ -39,7 +39,7 @@ EXIT_CODE_PARTIAL_IMPORT: Final = 3
 _MAX_SKIPPED_ENTRIES_SHOWN: Final = 20
 _ENDPOINTS_PER_PROGRESS_LINE: Final = 1000
 
-_output_options = combine_options(
+_generated_config_options = combine_options(
     click.option(
         "--disabled-as-off",
         is_flag=True,
@@ -64,7 +64,7 @@ _output_options = combine_options(
 )
 
 
-@click.group("import", cls=Group)
+@click.group("import", cls=GroupWithExamples)
 def import_command() -> None:
     """Write another sender's endpoints as a file for `fencepost apply`.
 
@@ -97,7 +97,7 @@ def import_command() -> None:
     multiple=True,
     help="A field of applications or endpoints that does not affect what they get. Repeatable.",
 )
-@_output_options
+@_generated_config_options
 def svix(
     url: str,
     token: str,
@@ -113,18 +113,21 @@ def svix(
     _check_output_path(output, force=force)
     draft = ConfigFileDraft(Settings.load(program="command"), disabled_as_off=disabled_as_off)
 
-    def on_progress(count: int) -> None:
+    def print_endpoint_count(count: int) -> None:
         if count % _ENDPOINTS_PER_PROGRESS_LINE == 0:
-            print_status(f"Read {count:,} endpoints so far.")
+            print_to_stderr(f"Read {count:,} endpoints so far.")
 
     try:
         with closing(SvixClient(url, token)) as server:
             import_from_svix(
-                server, draft, ImportOptions(channels_as_refs, ignored), on_progress=on_progress
+                server,
+                draft,
+                ImportOptions(channels_as_refs, ignored),
+                on_progress=print_endpoint_count,
             )
     except SvixError as error:
         raise click.ClickException(f"{error}. Nothing was written.") from None
-    _write_file_and_summary(draft, output, recipient)
+    _write_config_print_summary(draft, output, recipient)
 
 
 def _parse_column_mapping(
@@ -164,7 +167,7 @@ def _parse_column_mapping(
 @click.option("--blank-means-all", is_flag=True, help="A row without event types gets all.")
 @signature_options
 @signing_secret_options
-@_output_options
+@_generated_config_options
 def csv(
     file: BinaryIO,
     columns: dict[str, str],
@@ -187,7 +190,7 @@ def csv(
     settings = Settings.load(program="command")
     option_fields = fields_from_options(options)
     signature_fields = {
-        name: OPTIONS[name].validate_or_default(option_fields[name])
+        name: OPTIONS[name].validate_or_default_if_none(option_fields[name])
         for name in SIGNATURE_FIELDS
         if name in option_fields
     }
@@ -208,7 +211,7 @@ def csv(
         raise SettingsError(
             escape_to_one_line(f"{file.name}: {error}. Nothing was written.")
         ) from None
-    _write_file_and_summary(draft, output, recipient)
+    _write_config_print_summary(draft, output, recipient)
 
 
 def _check_output_path(output: str, *, force: bool) -> None:
@@ -221,7 +224,7 @@ def _check_output_path(output: str, *, force: bool) -> None:
         raise click.UsageError(f"cannot write {output}; check its folder")
 
 
-def _write_file_and_summary(
+def _write_config_print_summary(
     draft: ConfigFileDraft, output: str, recipient: RecipientPublicKey | None
 ) -> None:
     left_out = draft.sections[NOT_IMPORTED_SECTION]
@@ -230,18 +233,20 @@ def _write_file_and_summary(
     seal = recipient.seal if recipient else None
     _write_output_file(draft.yaml_chunks(seal), output)
     for signature, count in draft.signatures.most_common():
-        print_status(f"{count:,} will be signed as {signature.describe()}.")
+        print_to_stderr(f"{count:,} will be signed as {signature.describe()}.")
     for note, count in (+draft.notes).items():
-        print_status(escape_to_one_line(f"{note[0].upper()}{note[1:]}: {count:,}."))
+        print_to_stderr(escape_to_one_line(f"{note[0].upper()}{note[1:]}: {count:,}."))
     for entry in left_out[:_MAX_SKIPPED_ENTRIES_SHOWN]:
         tenant_note = f" (tenant {entry['tenant']})" if entry.get("tenant") else ""
-        print_status(escape_to_one_line(f"Left out {entry['from']}{tenant_note}: {entry['why']}"))
+        print_to_stderr(
+            escape_to_one_line(f"Left out {entry['from']}{tenant_note}: {entry['why']}")
+        )
     kinds = {"subscriptions": "endpoints", "event_types": "event types"}
     counts = ", ".join(f"{word}: {len(draft.sections[name]):,}" for name, word in kinds.items())
     destination = "the file" if output == "-" else output
-    print_status(f"Wrote {destination} with {counts}.")
+    print_to_stderr(f"Wrote {destination} with {counts}.")
     if left_out:
-        print_status(
+        print_to_stderr(
             f"Left out: {len(left_out):,}, all listed in the file under {NOT_IMPORTED_SECTION}."
         )
         raise click.exceptions.Exit(EXIT_CODE_PARTIAL_IMPORT)

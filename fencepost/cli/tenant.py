@@ -14,12 +14,12 @@ from psycopg import Connection
 
 from fencepost import operations as ops
 from fencepost.access.accounts import (
-    DEFAULT_PORTAL_LINK_SECONDS,
-    MAX_PORTAL_LINK_SECONDS,
+    DEFAULT_PORTAL_LINK_TTL_SECONDS,
+    MAX_PORTAL_LINK_TTL_SECONDS,
     SESSION_LIFETIME_SECONDS,
 )
 from fencepost.cli import health_words
-from fencepost.cli.root import Group
+from fencepost.cli.root import GroupWithExamples
 from fencepost.cli.session import audit_actor_name as actor_name
 from fencepost.cli.session import open_session, open_snapshot_session
 from fencepost.cli.terminal import (
@@ -27,8 +27,8 @@ from fencepost.cli.terminal import (
     json_option,
     print_json,
     print_name_value_lines,
-    print_status,
     print_table,
+    print_to_stderr,
     require_typed_confirmation,
     yes_option,
 )
@@ -49,7 +49,7 @@ from fencepost.models import MAX_ROWS_COUNTED, Tenant
 from fencepost.settings import Settings
 from fencepost.settings.table import decode_text_file
 from fencepost.shapes import PortalLink
-from fencepost.shapes.convert import detailed_tenant_json, tenant_json, to_shape
+from fencepost.shapes.convert import detailed_tenant_json, json_from_attributes, tenant_json
 from fencepost.store.access import accounts
 from fencepost.store.configuration import tenants as store
 from fencepost.store.configuration.snapshot import all_event_types
@@ -57,14 +57,14 @@ from fencepost.store.configuration.subscriptions import list_subscriptions
 from fencepost.store.connections import translate_database_errors
 from fencepost.store.fleet import moves
 
-_MAX_INLINE_ERASE_BATCHES: Final = (
+_MAX_FOREGROUND_ERASE_BATCHES: Final = (
     20  # batches that `tenant remove` erases itself; workers do the rest
 )
 _NO_LIMIT_KEYWORD: Final = "none"
 _PROGRESS_INTERVAL_SECONDS: Final = 5
 
 
-def _parse_limit(text: str) -> float | str:
+def _parse_number_or_no_limit(text: str) -> float | str:
     if text == _NO_LIMIT_KEYWORD:
         return text
     try:
@@ -76,17 +76,17 @@ def _parse_limit(text: str) -> float | str:
 _TENANT_ARGUMENT = click.argument("tenant")
 _MAX_IN_FLIGHT_OPTION = click.option(
     "--max-in-flight",
-    type=_parse_limit,
+    type=_parse_number_or_no_limit,
     metavar="N|none",
     help="Concurrent requests to all its endpoints.",
 )
 _RATE_LIMIT_OPTION = click.option(
     "--rate-limit-per-second",
-    type=_parse_limit,
+    type=_parse_number_or_no_limit,
     metavar="N|none",
     help="Requests per second to all its endpoints.",
 )
-_SETTINGS_OPTIONS = combine_options(
+_TENANT_FIELD_OPTIONS = combine_options(
     _MAX_IN_FLIGHT_OPTION,
     _RATE_LIMIT_OPTION,
     click.option(
@@ -104,12 +104,12 @@ _SETTINGS_OPTIONS = combine_options(
         help="Opens the event types that name it. Repeatable; replaces the list.",
     ),
 )
-_USER_OPTION = click.option(
+_PORTAL_USER_ID_OPTION = click.option(
     "--user", metavar="ID", help="Your application's id for one of its users."
 )
 
 
-@click.group("tenant", cls=Group)
+@click.group("tenant", cls=GroupWithExamples)
 def tenant_command() -> None:
     """Manage tenants: your customers, each with its own events.
 
@@ -134,7 +134,7 @@ def list_(*, with_removed: bool, as_json: bool) -> None:
     if any(each.node for each in tenants):
         columns.append("node")
     health_labels = {
-        each.id: health_words.health_label(each, healths.get(each.id)) for each in tenants
+        each.id: health_words.health_as_one_word(each, healths.get(each.id)) for each in tenants
     }
     rows = [
         (t.id, health_labels[t.id], t.max_in_flight, t.rate_limit_per_second, t.node)
@@ -160,12 +160,12 @@ def show(tenant: str, *, as_json: bool) -> None:
     with open_snapshot_session() as db:
         record = ops.tenants.read(db, tenant)
         for each in moves.list_unfinished_moves(db.conn, tenant):
-            print_status(each.summary)
-        activity = ops.tenants.read_activity(db, record)
+            print_to_stderr(each.summary)
+        activity = ops.tenants.read_health_and_erasure(db, record)
         diagnosis = ops.health.read_tenant_health(db, [record]).get(tenant)
         facts = detailed_tenant_json(record, activity, diagnosis)
         subs = list_subscriptions(db.conn, tenant=tenant)
-        healths = ops.health.read_health_or_empty(db, subs.rows)
+        healths = ops.health.read_health_ignoring_db_errors(db, subs.rows)
     if as_json:
         print_json(facts)
         return
@@ -179,7 +179,7 @@ def show(tenant: str, *, as_json: bool) -> None:
         rows = [
             (
                 sub.name,
-                health_words.health_label(sub, healths.get(sub.id)),
+                health_words.health_as_one_word(sub, healths.get(sub.id)),
                 sub.endpoint_masked,
                 sub.id,
             )
@@ -187,12 +187,12 @@ def show(tenant: str, *, as_json: bool) -> None:
         ]
         print_table(("name", "health", "url", "id"), rows)
     if subs.next is not None:
-        print_status("For all its endpoints, use `fencepost subscription list --tenant`.")
+        print_to_stderr("For all its endpoints, use `fencepost subscription list --tenant`.")
 
 
 @tenant_command.command("create", examples=("fencepost tenant create acme --max-in-flight 20",))
 @click.option("--node", metavar="NAME", help="Where it lives in a fleet.  [default: the owner]")
-@combine_options(_TENANT_ARGUMENT, _SETTINGS_OPTIONS, json_option)
+@combine_options(_TENANT_ARGUMENT, _TENANT_FIELD_OPTIONS, json_option)
 def create(tenant: str, node: str | None, *, as_json: bool, **limits: object) -> None:
     """Create a tenant, or set the given options if it exists.
 
@@ -206,7 +206,7 @@ def create(tenant: str, node: str | None, *, as_json: bool, **limits: object) ->
 
 
 @tenant_command.command("update", examples=("fencepost tenant update acme --max-in-flight none",))
-@combine_options(_TENANT_ARGUMENT, _SETTINGS_OPTIONS, json_option)
+@combine_options(_TENANT_ARGUMENT, _TENANT_FIELD_OPTIONS, json_option)
 def update(tenant: str, *, as_json: bool, **limits: object) -> None:
     """Change a tenant's contacts, features, or the limits that its subscriptions share.
 
@@ -230,13 +230,13 @@ def _warn_if_tenant_is_new(conn: Connection[Any], tenant: str) -> None:
     try:
         store.get_tenant(conn, tenant)
     except NotFoundError:
-        print_status(f"note: tenant {tenant!r} is new")
+        print_to_stderr(f"note: tenant {tenant!r} is new")
 
 
 def _warn_of_unknown_features(conn: Connection[Any], limits: Mapping[str, Any]) -> None:
     if features := set(limits["features"]) - {_NO_LIMIT_KEYWORD}:
         for name in sorted(features - {each.feature for each in all_event_types(conn)}):
-            print_status(f"warning: no event type names the feature {name}")
+            print_to_stderr(f"warning: no event type names the feature {name}")
 
 
 def _changes_from_options(limits: Mapping[str, object]) -> dict[str, object]:
@@ -251,7 +251,7 @@ def _changes_from_options(limits: Mapping[str, object]) -> dict[str, object]:
 
 def _format_tenant_fields(facts: Mapping[str, Any], diagnosis: Diagnosis | None) -> dict[str, Any]:
     lists = {name: ", ".join(facts[name]) or None for name in ("contacts", "features")}
-    return health_words.format_health_fields({**facts, **lists}, diagnosis)
+    return health_words.with_health_and_problems({**facts, **lists}, diagnosis)
 
 
 def _print_tenant(tenant: Tenant, diagnosis: Diagnosis | None, *, as_json: bool) -> None:
@@ -300,15 +300,15 @@ def resume(tenant: str, waiting: str | None) -> None:
 
 @tenant_command.command("link", examples=("fencepost tenant link acme --read-only",))
 @_TENANT_ARGUMENT
-@_USER_OPTION
+@_PORTAL_USER_ID_OPTION
 @click.option("--user-name", metavar="TEXT", help="That user's name, for the audit log.")
 @click.option("--tenant-name", metavar="TEXT", help="Shown in place of the tenant's id.")
 @click.option("--return-url", metavar="URL", help="Where the portal leads back to.")
 @click.option("--read-only", is_flag=True, help="Allow no changes, and show no secrets.")
 @click.option(
     "--expires-in",
-    type=click.IntRange(1, MAX_PORTAL_LINK_SECONDS),
-    default=DEFAULT_PORTAL_LINK_SECONDS,
+    type=click.IntRange(1, MAX_PORTAL_LINK_TTL_SECONDS),
+    default=DEFAULT_PORTAL_LINK_TTL_SECONDS,
     metavar="SECONDS",
     help="How long the link can be used.",
 )
@@ -337,11 +337,11 @@ def link(tenant: str, **terms: Any) -> None:  # noqa: ANN401  # the options abov
             actor=actor,
             **terms,
         )
-    print_json(to_shape(PortalLink, portal_link))
+    print_json(json_from_attributes(PortalLink, portal_link))
 
 
 @tenant_command.command("end-sessions", examples=("fencepost tenant end-sessions acme",))
-@combine_options(_TENANT_ARGUMENT, _USER_OPTION)
+@combine_options(_TENANT_ARGUMENT, _PORTAL_USER_ID_OPTION)
 def end_sessions(tenant: str, user: str | None) -> None:
     """End the portal sessions and unused links of a tenant, or of one of its users."""
     with open_session() as db, db.audited_action("tenant.end_sessions", tenant) as (conn, actor):
@@ -363,10 +363,10 @@ def remove(tenant: str, *, yes: bool) -> None:
     with open_session() as db:
         store.check_removable(db.conn, tenant)
         require_typed_confirmation("remove it and erase its data", tenant.strip(), yes=yes)
-        removed = ops.tenants.remove(db, tenant, batches=_MAX_INLINE_ERASE_BATCHES)
+        removed = ops.tenants.remove(db, tenant, batches=_MAX_FOREGROUND_ERASE_BATCHES)
     click.echo(f"{tenant} is removed.")
     if removed.erased_at is None:
-        print_status(
+        print_to_stderr(
             "Workers will erase the rest of its data. Follow them with `fencepost tenant show`."
         )
 
@@ -399,7 +399,7 @@ def move(tenants: Sequence[str], to: str, file: BinaryIO | None, all_from: str |
         raise click.UsageError("--all-from and --to name the same node")
     ids = list(tenants)
     if file:
-        ids += _read_tenant_ids(file)
+        ids += _read_tenant_ids_from_file(file)
     settings = Settings.load(program="migrate")
     if settings.database_url is None:
         raise SettingsError("FENCEPOST_DATABASE_URL: is not set; only a fleet has nodes")
@@ -413,7 +413,7 @@ def move(tenants: Sequence[str], to: str, file: BinaryIO | None, all_from: str |
             tenant for tenant in dict.fromkeys(ids) if not _move_tenant(mover, tenant, to)
         ]
     if not ids:
-        print_status("There is no tenant to move.")
+        print_to_stderr("There is no tenant to move.")
     if unmoved_tenants:
         raise ConflictError(f"tenants not moved: {len(unmoved_tenants):,}; run this again for them")
 
@@ -444,7 +444,7 @@ def _list_tenants_on_node(mover: moves.TenantMover, node: str) -> list[str]:
     return leaving + staying
 
 
-def _read_tenant_ids(file: BinaryIO) -> list[str]:
+def _read_tenant_ids_from_file(file: BinaryIO) -> list[str]:
     try:
         text = decode_text_file(read_at_most(file, 32 * 2**20))
         return [line.strip() for line in text.split("\n") if line.strip()]
@@ -471,16 +471,16 @@ def _move_tenant(mover: moves.TenantMover, tenant: str, to: str) -> bool:
         for transfer in mover.move_tenant(tenant, to):
             if time.monotonic() - shown_at > _PROGRESS_INTERVAL_SECONDS:
                 shown_at = time.monotonic()
-                print_status(f"{tenant}: {transfer.phase}; events so far: {transfer.events:,}")
+                print_to_stderr(f"{tenant}: {transfer.phase}; events so far: {transfer.events:,}")
     except (FencepostError, KeyboardInterrupt) as error:
         if isinstance(error, ConflictError):
-            print_status(f"{tenant}: {error}")
+            print_to_stderr(f"{tenant}: {error}")
         try:
             is_unfinished = bool(moves.list_unfinished_moves(mover.owner_connection, tenant))
         except (FencepostError, psycopg.Error):
             is_unfinished = True
         if is_unfinished:
-            print_status(
+            print_to_stderr(
                 f"{tenant}: the unfinished move can hold up its webhooks until a worker ends it,"
                 " or you run this command again"
             )

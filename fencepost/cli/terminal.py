@@ -15,7 +15,7 @@ import click
 
 from fencepost.text import escape_keeping_lines, escape_to_one_line, format_timestamp
 
-F = TypeVar("F", bound=Callable[..., Any])
+CallableT = TypeVar("CallableT", bound=Callable[..., Any])
 # A progress callback; takes the number of items done so far.
 ProgressCallback = Callable[[int], None]
 
@@ -25,7 +25,7 @@ json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON."
 yes_option = click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 
 
-def tenant_option(help_text: str) -> Callable[[F], F]:
+def tenant_option(help_text: str) -> Callable[[CallableT], CallableT]:
     """Return a ``--tenant`` option that may be given only once. Click would keep the last value."""
 
     def require_single_value(
@@ -40,10 +40,10 @@ def tenant_option(help_text: str) -> Callable[[F], F]:
     )
 
 
-def combine_options(*options: Callable[[Any], Any]) -> Callable[[F], F]:
+def combine_options(*options: Callable[[Any], Any]) -> Callable[[CallableT], CallableT]:
     """Combine option decorators into one, keeping their order in the help."""
 
-    def decorate(command: F) -> F:
+    def decorate(command: CallableT) -> CallableT:
         for option in reversed(options):
             command = option(command)
         return command
@@ -77,7 +77,7 @@ def print_table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> Non
         click.echo("  ".join(padded).rstrip())
 
 
-def print_table_with_tenants(
+def print_table_with_tenant_column(
     columns: Sequence[str],
     rows: Sequence[Sequence[object]],
     tenants: Sequence[str | None],
@@ -112,7 +112,7 @@ def format_cell(value: object) -> str:
     return escape_to_one_line(str(value))
 
 
-def print_status(line: str) -> None:
+def print_to_stderr(line: str) -> None:
     """Print a status message to stderr, keeping stdout clean for scripts."""
     click.echo(line, err=True)
 
@@ -153,6 +153,6 @@ def _make_progress_printer(label: str, total: int) -> ProgressCallback:
             return
         printed_at = now
         of_total = "" if done > total else f" of {total}"
-        print_status(f"{label}: {done}{of_total}")
+        print_to_stderr(f"{label}: {done}{of_total}")
 
     return print_progress

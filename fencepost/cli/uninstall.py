@@ -8,8 +8,8 @@ from typing import Any
 import click
 from psycopg import Connection
 
-from fencepost.cli.root import Command
-from fencepost.cli.session import open_connection, require_database
+from fencepost.cli.root import CommandWithExamples
+from fencepost.cli.session import open_connection, require_embedded_db_exists
 from fencepost.cli.terminal import require_typed_confirmation
 from fencepost.errors import ConflictError, SchemaError
 from fencepost.local.postgres import ensure_database_running
@@ -20,15 +20,17 @@ from fencepost.store.installation import ddl, uninstall
 from fencepost.store.installation.grants import list_misowned_objects
 from fencepost.store.installation.objects import SchemaObject, list_objects
 from fencepost.store.schema import (
-    RIGHTS_LOST_MESSAGE,
-    check_revision,
+    MISSING_GRANTS_MESSAGE,
+    check_schema_compatible,
+    connect_with_migration_lock,
     head_revision,
-    locked_admin_connection,
 )
 
 
 @click.command(
-    "uninstall", cls=Command, examples=("fencepost uninstall --dry-run", "fencepost uninstall")
+    "uninstall",
+    cls=CommandWithExamples,
+    examples=("fencepost uninstall --dry-run", "fencepost uninstall"),
 )
 @click.option("--dry-run", is_flag=True, help="Name every object, and drop nothing.")
 @click.option("--force", is_flag=True, help="Go on although events wait or your functions publish.")
@@ -43,7 +45,7 @@ def uninstall_command(*, dry_run: bool, force: bool, yes: bool) -> None:
     Stop publishing and stop the services first, and use the login that migrates.
     """
     loaded = Settings.load(program="migrate")
-    require_database(loaded)
+    require_embedded_db_exists(loaded)
     with ensure_database_running(loaded) as settings:
         schema = settings.schema
         with open_connection(settings, "owner") as conn:
@@ -55,8 +57,8 @@ def uninstall_command(*, dry_run: bool, force: bool, yes: bool) -> None:
                 uninstall.require_installation_unused(conn, schema)
             name = conn.info.dbname
         require_typed_confirmation("drop all of this", name, yes=yes)
-        with locked_admin_connection(
-            settings.database_url or "", schema, ddl.LOCK_RETRY_TIMEOUT
+        with connect_with_migration_lock(
+            settings.database_url or "", schema, ddl.TOTAL_LOCK_RETRY_TIME
         ) as conn:
             conn.execute("SET ROLE fencepost_owner")
             uninstall.drop_objects(
@@ -67,10 +69,10 @@ def uninstall_command(*, dry_run: bool, force: bool, yes: bool) -> None:
 
 
 def _list_objects_to_drop(conn: Connection[Any], schema: str) -> list[SchemaObject]:
-    check_revision(conn)
+    check_schema_compatible(conn)
     objects = list_objects(conn, schema, head_revision())
     if list_misowned_objects(objects):
-        raise SchemaError(RIGHTS_LOST_MESSAGE)
+        raise SchemaError(MISSING_GRANTS_MESSAGE)
     if read_fleet(conn):
         raise ConflictError("this database is a node of a fleet; first run: fencepost node leave")
     return objects
@@ -88,7 +90,7 @@ def _print_objects_to_drop(
     for name in sorted({schema, views_of(schema)} - {"public"}):
         click.echo(f"  the schema {name}, if it is empty then")
     click.echo(f"  the roles {', '.join(uninstall.ALL_ROLES)}, if nothing else uses them")
-    contents = uninstall.count_activity(conn)
+    contents = uninstall.count_unsent_and_workers(conn)
     click.echo(
         f"Waiting events: {contents.waiting_events:,}, waiting deliveries:"
         f" {contents.waiting_deliveries:,}, dead letters: {contents.dead_letters:,}, running"

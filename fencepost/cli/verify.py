@@ -11,7 +11,7 @@ from typing import Any, Final
 import click
 from psycopg import Connection
 
-from fencepost.cli.root import EXIT_CODE_FAILURE, Command
+from fencepost.cli.root import EXIT_CODE_FAILURE, CommandWithExamples
 from fencepost.cli.session import open_session
 from fencepost.cli.terminal import format_cell, json_option, print_json, show_progress
 from fencepost.deliveries.filters import parse_time_bound
@@ -23,17 +23,17 @@ from fencepost.store.fleet.nodes import NodeConnections
 from fencepost.store.fleet.verify import FLEET_INVARIANTS, verify_fleet
 from fencepost.store.history.verify import RULES, Fault, VerificationResult, verify_database
 from fencepost.store.lists import read_database_time
-from fencepost.store.schema import check_revision
+from fencepost.store.schema import check_schema_compatible
 from fencepost.text import format_timestamp
 
-_DEFAULT_SAMPLE_SIZE: Final = 200_000  # larger tables are sampled, so a run takes seconds
+_DEFAULT_ROWS_TO_SAMPLE: Final = 200_000  # larger tables are sampled, so a run takes seconds
 _MAX_VIOLATIONS_PRINTED: Final = 10  # violating rows printed per rule; --json prints more
 _PAUSE_TO_WORK_RATIO: Final = 0.5  # pause after each statement, as a fraction of its duration
 
 
 @click.command(
     "verify",
-    cls=Command,
+    cls=CommandWithExamples,
     examples=("fencepost verify", "fencepost verify --since -2h", "fencepost verify --all --json"),
 )
 @click.option(
@@ -45,7 +45,8 @@ _PAUSE_TO_WORK_RATIO: Final = 0.5  # pause after each statement, as a fraction o
     "--all",
     "wants_all",
     is_flag=True,
-    help=f"Check every delivery and event instead of a sample of about {_DEFAULT_SAMPLE_SIZE:,}.",
+    help="Check every delivery and event instead of a sample"
+    f" of about {_DEFAULT_ROWS_TO_SAMPLE:,}.",
 )
 @click.option("--node", metavar="NAME", help="In a fleet, check only this node.")
 @json_option
@@ -71,9 +72,9 @@ def verify_command(
         raise click.BadParameter(str(error), param_hint="--since") from error
     rules = {rule.name: rule.says for rule in RULES.values()}
     with open_session() as db:
-        check_revision(db.conn)
+        check_schema_compatible(db.conn)
         start = read_database_time(db.conn) - bound if isinstance(bound, timedelta) else bound
-        sample_size = None if wants_all else _DEFAULT_SAMPLE_SIZE
+        sample_size = None if wants_all else _DEFAULT_ROWS_TO_SAMPLE
         check = partial(_verify_node, since=start, maximum=sample_size)
         fleet = read_fleet(db.conn)
         nodes = []
@@ -108,7 +109,7 @@ def _verify_node(
     pause = threading.Event()
     where = f" on node {node}" if node else ""
     if node:
-        check_revision(conn)
+        check_schema_compatible(conn)
     return verify_database(
         conn,
         since=since,

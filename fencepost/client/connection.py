@@ -27,16 +27,16 @@ from fencepost.publish import uuid7
 from fencepost.shapes import NODES_AWAY, NOT_IN_FORCE
 from fencepost.trust.adapter import SystemTrustAdapter
 
-Shape = TypeVar("Shape")
+ResponseT = TypeVar("ResponseT")
 
 API_PATH_PREFIX: Final = "/api/v1"
 
-_TIMEOUTS_SECONDS: Final = (5.0, 30.0)  # timeouts for connecting and for each read
+_CONNECT_READ_TIMEOUT_SECONDS: Final = (5.0, 30.0)  # timeouts for connecting and for each read
 _LOOPBACK_HOST_PATTERN: Final = re.compile(r"(.+\.)?localhost|127(\.\d+){3}|::1")
 _MAX_PAGE_SIZE: Final = 100
-_MAX_RETRY_WAIT: Final = timedelta(minutes=1)
+_MAX_RETRY_DELAY: Final = timedelta(minutes=1)
 _RETRYABLE_STATUSES: Final = frozenset({429, 502, 503, 504})
-_NO_EFFECT_HTTP_STATUSES: Final = frozenset({429, 503})
+_ALWAYS_RETRYABLE_STATUSES: Final = frozenset({429, 503})
 _IDEMPOTENT_QUERY_PARAM: Final = "idempotent"
 
 
@@ -92,11 +92,11 @@ class ApiConnection:
                     raise NoAnswerError(f"{method} {path}: {error}") from error
             else:
                 if response.ok and not response.is_redirect:
-                    _warn_if_nodes_missed(method, path, response)
+                    _warn_if_nodes_unreachable(method, path, response)
                     return response
                 api_error = error_from_response(response)
                 retry_statuses = (
-                    _RETRYABLE_STATUSES if is_safe_to_retry else _NO_EFFECT_HTTP_STATUSES
+                    _RETRYABLE_STATUSES if is_safe_to_retry else _ALWAYS_RETRYABLE_STATUSES
                 )
                 if is_last or api_error.status not in retry_statuses:
                     raise api_error
@@ -107,14 +107,16 @@ class ApiConnection:
             attempt += 1
 
     def _wait_before_retry(self, attempt: int, retry_after: timedelta | None) -> None:
-        wait = max(self._policy.delay(attempt, self._random), retry_after or timedelta())
-        threading.Event().wait(min(wait, _MAX_RETRY_WAIT).total_seconds())
+        wait = max(
+            self._policy.delay_with_jitter(attempt, self._random), retry_after or timedelta()
+        )
+        threading.Event().wait(min(wait, _MAX_RETRY_DELAY).total_seconds())
 
     def _send_once(self, method: str, path: str, options: dict[str, Any]) -> requests.Response:
         for name, value in options.get("headers", {}).items():
             if not (value.isascii() and value.isprintable()):
                 raise InvalidInputError(name, f"{name} must be printable ASCII")
-        options = {"timeout": _TIMEOUTS_SECONDS, "allow_redirects": False, **options}
+        options = {"timeout": _CONNECT_READ_TIMEOUT_SECONDS, "allow_redirects": False, **options}
         host = urlsplit(self._url).hostname or ""
         if _LOOPBACK_HOST_PATTERN.fullmatch(host):
             # Use no HTTP proxy for localhost: the proxy would connect to its own machine.
@@ -127,7 +129,7 @@ class ApiConnection:
     # In the methods below, ``_shape`` only gives the result its static type. Responses are not
     # validated, because newer servers return more fields and older servers fewer.
 
-    def get(self, _shape: type[Shape], *segments: object, **params: object) -> Shape:
+    def get(self, _shape: type[ResponseT], *segments: object, **params: object) -> ResponseT:
         """GET the path made of ``segments``, such as ``"deliveries", id, "timeline"``."""
         for name, value in params.items():
             # requests would drop an empty list, which would silently remove that list filter.
@@ -135,29 +137,30 @@ class ApiConnection:
                 raise InvalidInputError(name, f"{name} is empty; give a value, or leave it out")
         params = {name: _as_query_value(value) for name, value in params.items()}
         return cast(
-            "Shape", self.send_with_retries("GET", _build_api_path(segments), params=params).json()
+            "ResponseT",
+            self.send_with_retries("GET", _build_api_path(segments), params=params).json(),
         )
 
-    def post(self, _shape: type[Shape], *segments: object, **fields: object) -> Shape:
+    def post(self, _shape: type[ResponseT], *segments: object, **fields: object) -> ResponseT:
         """POST the fields that are not None."""
         return cast(
-            "Shape",
+            "ResponseT",
             self.send_with_retries(
                 "POST", _build_api_path(segments), **_post_body_and_headers(fields)
             ).json(),
         )
 
-    def create(self, _shape: type[Shape], *segments: object, **fields: object) -> Shape:
+    def create(self, _shape: type[ResponseT], *segments: object, **fields: object) -> ResponseT:
         """Like ``post``, but also retry after a lost response, using the idempotency key."""
         response = self.send_with_retries(
             "POST", _build_api_path(segments), is_creating=True, **_post_body_and_headers(fields)
         )
-        return cast("Shape", response.json())
+        return cast("ResponseT", response.json())
 
-    def patch(self, _shape: type[Shape], *segments: object, **fields: object) -> Shape:
+    def patch(self, _shape: type[ResponseT], *segments: object, **fields: object) -> ResponseT:
         """PATCH the fields. None resets a field to its default."""
         return cast(
-            "Shape",
+            "ResponseT",
             self.send_with_retries(
                 "PATCH", _build_api_path(segments), json=_fields_as_json(fields)
             ).json(),
@@ -167,7 +170,9 @@ class ApiConnection:
         """DELETE a resource."""
         self.send_with_retries("DELETE", _build_api_path(segments))
 
-    def list(self, _shape: type[Shape], *segments: object, **params: object) -> Iterator[Shape]:
+    def list(
+        self, _shape: type[ResponseT], *segments: object, **params: object
+    ) -> Iterator[ResponseT]:
         """Iterate over all pages of a list."""
         page_params: dict[str, object] = {"limit": _MAX_PAGE_SIZE}
         while True:
@@ -182,18 +187,18 @@ class ApiConnection:
         return request
 
 
-def _warn_if_nodes_missed(method: str, path: str, response: Response) -> None:
+def _warn_if_nodes_unreachable(method: str, path: str, response: Response) -> None:
     for name, nodes in response.headers.items():
-        if method == "GET" and _matches_with_any_prefix(name, NODES_AWAY):
+        if method == "GET" and _same_header_ignoring_prefix(name, NODES_AWAY):
             message = f"{path} may be incomplete"
-        elif _matches_with_any_prefix(name, NOT_IN_FORCE):
+        elif _same_header_ignoring_prefix(name, NOT_IN_FORCE):
             message = f"{method} {path} is not in force yet"
         else:
             continue
         warnings.warn(f"{message} ({name}: {nodes})", IncompleteWarning, stacklevel=3)
 
 
-def _matches_with_any_prefix(name: str, expected_name: str) -> bool:
+def _same_header_ignoring_prefix(name: str, expected_name: str) -> bool:
     """Match a header name with any prefix, since bound tokens see the installation's prefix."""
     return name.lower().endswith(expected_name.lower().removeprefix("fencepost-"))
 

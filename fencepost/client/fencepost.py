@@ -19,7 +19,7 @@ from fencepost.client.connection import (
     UnavailableError,
     new_idempotency_key,
 )
-from fencepost.client.resources import ResourceId, TimeBound, scope
+from fencepost.client.resources import ResourceId, TimeRangeBound, scope
 from fencepost.publish import NewEvent, new_event
 from fencepost.shapes import ActionTraits
 
@@ -70,9 +70,9 @@ class Fencepost:
         payload: object,
         *,
         content_type: str = payloads.JSON_CONTENT_TYPE,
-        idempotency_key: payloads.Id | None = None,
-        tenant: payloads.Id | None = None,
-        refs: Mapping[str, payloads.Id] | None = None,
+        idempotency_key: payloads.IdLike | None = None,
+        tenant: payloads.IdLike | None = None,
+        refs: Mapping[str, payloads.IdLike] | None = None,
         subscription: ResourceId | None = None,
     ) -> shapes.Published:
         """Publish an event. It is committed when this returns.
@@ -97,11 +97,11 @@ class Fencepost:
             return self.publish_many([event])[0]
         headers = {
             "Content-Type": event.content_type,
-            "Idempotency-Key": _idempotency_key(event),
+            "Idempotency-Key": _given_or_new_idempotency_key(event),
         }
         path = f"{API_PATH_PREFIX}/events/{quote(event.event_type)}"
         response = self._api.send_with_retries(
-            "POST", path, params=_tenant_refs_subscription(event), data=body, headers=headers
+            "POST", path, params=_optional_event_fields(event), data=body, headers=headers
         )
         published: shapes.Published = response.json()
         return published
@@ -125,11 +125,11 @@ class Fencepost:
     def events(
         self,
         *,
-        tenant: payloads.Id | None = None,
+        tenant: payloads.IdLike | None = None,
         q: str | None = None,
         event_type: str | None = None,
-        since: resources.TimeBound = None,
-        until: resources.TimeBound = None,
+        since: resources.TimeRangeBound = None,
+        until: resources.TimeRangeBound = None,
     ) -> Iterator[shapes.LoggedEvent]:
         """List events, newest first. ``q`` is a reference, an idempotency key or an id."""
         traits = {"tenant": tenant, "q": q, "type": event_type}
@@ -149,8 +149,8 @@ class Fencepost:
     def stats(
         self,
         *,
-        since: TimeBound = None,
-        until: TimeBound = None,
+        since: TimeRangeBound = None,
+        until: TimeRangeBound = None,
         sub: ResourceId | None = None,
         tenant: str | None = None,
     ) -> shapes.Stats:
@@ -164,8 +164,8 @@ class Fencepost:
     def steps(
         self,
         *,
-        since: TimeBound = None,
-        until: TimeBound = None,
+        since: TimeRangeBound = None,
+        until: TimeRangeBound = None,
         sub: ResourceId | None = None,
         tenant: str | None = None,
     ) -> shapes.TimeSeries:
@@ -191,7 +191,11 @@ class Fencepost:
         return self._api.get(shapes.Nodes, "nodes")["data"]
 
     def actions(
-        self, *, since: TimeBound = None, until: TimeBound = None, **traits: Unpack[ActionTraits]
+        self,
+        *,
+        since: TimeRangeBound = None,
+        until: TimeRangeBound = None,
+        **traits: Unpack[ActionTraits],
     ) -> Iterator[shapes.Action]:
         """List audit log entries, newest first."""
         return self._api.list(shapes.Action, "audit", **scope(since, until, traits))
@@ -220,12 +224,12 @@ class Fencepost:
             return False
 
 
-def _idempotency_key(event: NewEvent) -> str:
+def _given_or_new_idempotency_key(event: NewEvent) -> str:
     """Return the event's idempotency key or a new one. The server rejects a blank key."""
     return new_idempotency_key() if event.idempotency_key is None else event.idempotency_key
 
 
-def _tenant_refs_subscription(event: NewEvent) -> dict[str, object]:
+def _optional_event_fields(event: NewEvent) -> dict[str, object]:
     """Return the tenant, refs and subscription, if set. A 0.2 server rejects these fields."""
     subscription = str(event.subscription or "")
     fields = {"tenant": event.tenant, "refs": event.refs, "subscription": subscription}
@@ -241,7 +245,7 @@ def _encode_batch_line(event: NewEvent | tuple[str, object]) -> str:
             "event_type": event.event_type,
             "content_type": event.content_type,
             "payload_base64": base64.b64encode(event.payload).decode(),
-            "idempotency_key": _idempotency_key(event),
-            **_tenant_refs_subscription(event),
+            "idempotency_key": _given_or_new_idempotency_key(event),
+            **_optional_event_fields(event),
         }
     )

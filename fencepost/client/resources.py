@@ -16,8 +16,8 @@ from uuid import UUID
 from fencepost import shapes
 from fencepost.client.connection import API_PATH_PREFIX, ApiConnection
 from fencepost.deliveries.filters import format_time_bound
-from fencepost.events import Id as OwnId
-from fencepost.events import check_event_type, check_tenant, require_text
+from fencepost.events import IdLike as OwnId
+from fencepost.events import check_event_type, check_tenant, require_str_argument
 from fencepost.shapes import (
     DeadTraits,
     DeliveryTraits,
@@ -30,15 +30,15 @@ from fencepost.shapes import (
 from fencepost.text import tenant_path_segment
 
 ResourceId: TypeAlias = UUID | str
-TimeBound: TypeAlias = datetime | timedelta | str | None
+TimeRangeBound: TypeAlias = datetime | timedelta | str | None
 """One end of a time range: a time, a duration before now, or a string in the API's format."""
 
 _FINISHED_REPLAY_STATES: Final = frozenset({"CANCELLED", "DONE", "FAILED"})
-_REPLAY_POLL_SECONDS: Final = 0.5
+_REPLAY_POLL_INTERVAL_SECONDS: Final = 0.5
 
 
 def scope(
-    since: TimeBound, until: TimeBound, traits: Mapping[str, object] | None = None
+    since: TimeRangeBound, until: TimeRangeBound, traits: Mapping[str, object] | None = None
 ) -> dict[str, object]:
     """Build the API's filter parameters."""
     bounds = {"from": since, "to": until}
@@ -49,22 +49,30 @@ def scope(
     return {**texts, **(traits or {})}
 
 
-class _Resource:
+class _ApiResourceBase:
     def __init__(self, connection: ApiConnection) -> None:
         self._api = connection
 
 
-class Deliveries(_Resource):
+class Deliveries(_ApiResourceBase):
     """Events on their way to subscriptions."""
 
     def list(
-        self, *, since: TimeBound = None, until: TimeBound = None, **traits: Unpack[DeliveryTraits]
+        self,
+        *,
+        since: TimeRangeBound = None,
+        until: TimeRangeBound = None,
+        **traits: Unpack[DeliveryTraits],
     ) -> Iterator[shapes.Delivery]:
         """List deliveries, newest first: ``list(state="dlq", since=timedelta(hours=1))``."""
         return self._api.list(shapes.Delivery, "deliveries", **scope(since, until, traits))
 
     def causes(
-        self, *, since: TimeBound = None, until: TimeBound = None, **traits: Unpack[DeadTraits]
+        self,
+        *,
+        since: TimeRangeBound = None,
+        until: TimeRangeBound = None,
+        **traits: Unpack[DeadTraits],
     ) -> shapes.DeadGroups:
         """Group dead letters by cause."""
         return self._api.get(shapes.DeadGroups, "dlq", **scope(since, until, traits))
@@ -111,7 +119,7 @@ class Deliveries(_Resource):
         return self._api.post(shapes.Delivery, "deliveries", delivery_id, "discard", reason=reason)
 
 
-class Incidents(_Resource):
+class Incidents(_ApiResourceBase):
     """Endpoints' trouble, each from its first failure until no event is missing."""
 
     def list(
@@ -120,8 +128,8 @@ class Incidents(_Resource):
         sub: ResourceId | None = None,
         tenant: OwnId | None = None,
         unsettled: bool = False,
-        since: TimeBound = None,
-        until: TimeBound = None,
+        since: TimeRangeBound = None,
+        until: TimeRangeBound = None,
     ) -> Iterator[shapes.Incident]:
         """List incidents, newest first. ``unsettled`` ones are ongoing or have missing events."""
         traits = {"sub": sub, "tenant": tenant, "unsettled": "1" if unsettled else None}
@@ -137,7 +145,7 @@ class Incidents(_Resource):
         return self._api.post(shapes.SentMissing, "incidents", incident_id, "send-missing")
 
 
-class Mail(_Resource):
+class Mail(_ApiResourceBase):
     """Test e-mails, which check the workers' mail server."""
 
     def test(self, recipient: str, *, idempotency_key: str | None = None) -> shapes.TestMail:
@@ -151,7 +159,7 @@ class Mail(_Resource):
         return self._api.get(shapes.TestMail, "mail", "tests", mail_id)
 
 
-class Sources(_Resource):
+class Sources(_ApiResourceBase):
     """The databases whose outbox tables are relayed."""
 
     def list(self) -> Sequence[shapes.Source]:
@@ -183,7 +191,7 @@ class Sources(_Resource):
         return self._api.post(shapes.ChosenRows, "sources", name, "discard", **choice)["count"]
 
 
-class Replays(_Resource):
+class Replays(_ApiResourceBase):
     """Bulk replays. Create a draft, check its counts, then start it."""
 
     def draft(
@@ -192,8 +200,8 @@ class Replays(_Resource):
         reason: str | None = None,
         rate_per_second: float | None = None,
         order: Order | None = None,
-        since: TimeBound = None,
-        until: TimeBound = None,
+        since: TimeRangeBound = None,
+        until: TimeRangeBound = None,
         idempotency_key: str | None = None,
         **traits: Unpack[DeliveryTraits],
     ) -> shapes.DetailedReplay:
@@ -250,7 +258,7 @@ class Replays(_Resource):
         while (replay := self.get(replay_id))["state"] not in _FINISHED_REPLAY_STATES:
             if time.monotonic() > deadline:
                 raise TimeoutError(f"replay {replay_id} is {replay['state']} after {timeout:g} s")
-            threading.Event().wait(_REPLAY_POLL_SECONDS)
+            threading.Event().wait(_REPLAY_POLL_INTERVAL_SECONDS)
         return replay
 
     def draft_backfill(
@@ -258,7 +266,7 @@ class Replays(_Resource):
         subscription_id: ResourceId,
         *,
         since: datetime | timedelta | str,
-        until: TimeBound = None,
+        until: TimeRangeBound = None,
         reason: str | None = None,
         rate_per_second: float | None = None,
         idempotency_key: str | None = None,
@@ -280,15 +288,15 @@ class Replays(_Resource):
         )
 
 
-class Discards(_Resource):
+class Discards(_ApiResourceBase):
     """Bulk discards. Create a draft, check its counts, then start it."""
 
     def draft(
         self,
         *,
         reason: str | None = None,
-        since: TimeBound = None,
-        until: TimeBound = None,
+        since: TimeRangeBound = None,
+        until: TimeRangeBound = None,
         idempotency_key: str | None = None,
         **traits: Unpack[DeliveryTraits],
     ) -> shapes.Discard:
@@ -323,7 +331,7 @@ class Discards(_Resource):
         return self._api.post(shapes.Discard, "discards", discard_id, "cancel")
 
 
-class Subscriptions(_Resource):
+class Subscriptions(_ApiResourceBase):
     """Endpoints and the events they receive."""
 
     def create(
@@ -441,7 +449,7 @@ class Subscriptions(_Resource):
         )
 
 
-class EventTypes(_Resource):
+class EventTypes(_ApiResourceBase):
     """The event catalogue."""
 
     def list(self) -> Iterator[shapes.CatalogueEntry]:
@@ -494,12 +502,12 @@ class EventTypes(_Resource):
 
     @staticmethod
     def _url_path_segments(name: str) -> tuple[str, ...]:
-        name = require_text("name", name)
+        name = require_str_argument("name", name)
         check_event_type(name)
         return "event-types", *name.split("/")
 
 
-class Tenants(_Resource):
+class Tenants(_ApiResourceBase):
     """Your customers, by your own ids for them."""
 
     def create(
@@ -576,7 +584,7 @@ class Tenants(_Resource):
         return "tenants", *map(unquote, tenant_path_segment(check_tenant(tenant)).split("/"))
 
 
-class Users(_Resource):
+class Users(_ApiResourceBase):
     """Dashboard users."""
 
     def add(
@@ -624,7 +632,7 @@ class Users(_Resource):
         return self._api.post(shapes.User, "users", user_id, "end-sessions", session_id=session_id)
 
 
-class Tokens(_Resource):
+class Tokens(_ApiResourceBase):
     """API tokens."""
 
     def create(

@@ -16,7 +16,7 @@ from fencepost.trust.adapter import SystemTrustAdapter
 
 MAX_HTTP_CONNECTIONS: Final = 8
 _PAGE_SIZE: Final = 250
-_TIMEOUTS_SECONDS: Final = (10, 60)
+_CONNECT_READ_TIMEOUT_SECONDS: Final = (10, 60)
 
 
 class SvixError(FencepostError):
@@ -72,7 +72,7 @@ class SvixClient:
             response = self._session.get(
                 self._url + path,
                 params=params,
-                timeout=_TIMEOUTS_SECONDS,
+                timeout=_CONNECT_READ_TIMEOUT_SECONDS,
                 allow_redirects=False,
             )
         except (requests.RequestException, ValueError) as error:

@@ -15,7 +15,7 @@ from fencepost.connections.server_errors import as_wrong_node_error, extract_pos
 from fencepost.connections.statements import (
     AnyConnection,
     AsyncStatementRunner,
-    Parameters,
+    NamedSqlParameters,
     Rows,
     StatementGenerator,
     StatementRunner,
@@ -26,13 +26,13 @@ from fencepost.connections.statements import (
 __all__ = [
     "AnyConnection",
     "AsyncStatementRunner",
-    "Parameters",
+    "NamedSqlParameters",
     "Rows",
     "StatementGenerator",
     "StatementRunner",
     "as_wrong_node_error",
     "connection_string",
-    "database_identity",
+    "database_cache_key",
     "extract_postgres_error",
     "join_transaction",
     "join_transaction_async",
@@ -120,16 +120,16 @@ def connection_string(connection: AnyConnection) -> str:
             return on_psycopg.connection_string(connection)
 
 
-def database_identity(connection: AnyConnection) -> object:
+def database_cache_key(connection: AnyConnection) -> object:
     """Return a hashable value that identifies a connection's database."""
     library, connection = _detect_library_and_unwrap(connection)
     match library:
         case "sqlalchemy" | "async sqlalchemy":
-            return on_sqlalchemy.database_identity(connection)
+            return on_sqlalchemy.database_cache_key(connection)
         case "django":
-            return on_django.database_identity(connection)
+            return on_django.database_cache_key(connection)
         case "asyncpg":
-            return on_asyncpg.database_identity(connection)
+            return on_asyncpg.database_cache_key(connection)
         case "psycopg2":
             info = connection.info
             return info.host, info.port, info.dbname
@@ -149,7 +149,7 @@ def _detect_library_and_unwrap(
     if isinstance(connection, psycopg.AsyncConnection):
         return "async psycopg", connection
     library = _library_of_class(connection.__class__)
-    if library is None or not _is_connection(library, connection):
+    if library is None or not _is_supported_connection(library, connection):
         raise _unsupported_type_error(handle, advice)
     if library == "sqlalchemy" and hasattr(connection, "run_sync"):
         return "async sqlalchemy", connection
@@ -171,7 +171,7 @@ def _unwrap_connection(handle: AnyConnection) -> AnyConnection:
             return handle
 
 
-def _is_connection(library: str, value: AnyConnection) -> bool:
+def _is_supported_connection(library: str, value: AnyConnection) -> bool:
     match library:
         case "psycopg2":
             return hasattr(value, "get_transaction_status") and not value.async_

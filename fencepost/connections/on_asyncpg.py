@@ -13,7 +13,7 @@ from psycopg.conninfo import make_conninfo
 from fencepost.connections.statements import (
     AnyConnection,
     AsyncStatementRunner,
-    Parameters,
+    NamedSqlParameters,
     Rows,
     translate_for_asyncpg,
 )
@@ -29,7 +29,7 @@ def join_transaction(connection: AnyConnection, *, in_transaction: bool) -> Asyn
             "the connection is in autocommit: call this inside `async with conn.transaction():`"
         )
 
-    async def run_statement(statement: str, parameters: Parameters) -> Rows:
+    async def run_statement(statement: str, parameters: NamedSqlParameters) -> Rows:
         text, arguments = translate_for_asyncpg(statement, parameters)
         rows: Rows = await connection.fetch(text, *arguments, record_class=Record)
         return rows
@@ -40,7 +40,7 @@ def join_transaction(connection: AnyConnection, *, in_transaction: bool) -> Asyn
 # asyncpg has no public API for a connection's address, so the functions below read private fields.
 
 
-def database_identity(connection: AnyConnection) -> object:
+def database_cache_key(connection: AnyConnection) -> object:
     """Return a hashable value that identifies the connection's database."""
     try:
         return connection._addr, connection._params.database  # noqa: SLF001

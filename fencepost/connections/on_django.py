@@ -7,10 +7,10 @@ from typing import Final
 
 import psycopg
 
-from fencepost.connections.on_psycopg import no_prepared_statements
+from fencepost.connections.on_psycopg import disable_prepared_statements
 from fencepost.connections.statements import (
     AnyConnection,
-    Parameters,
+    NamedSqlParameters,
     Rows,
     StatementRunner,
     translate_for_psycopg2,
@@ -30,10 +30,10 @@ def join_transaction(connection: AnyConnection, *, in_transaction: bool) -> Stat
     if in_transaction:
         _require_transaction(connection)
 
-    def run_statement(statement: str, parameters: Parameters) -> Rows:
+    def run_statement(statement: str, parameters: NamedSqlParameters) -> Rows:
         with connection.cursor() as cursor:
             if connection.Database is psycopg:
-                with no_prepared_statements(connection.connection):
+                with disable_prepared_statements(connection.connection):
                     cursor.execute(statement, parameters)
             else:
                 cursor.execute(*translate_for_psycopg2(statement, parameters))
@@ -50,7 +50,7 @@ def driver_connection_of(connection: AnyConnection) -> AnyConnection:
     return connection.connection
 
 
-def database_identity(connection: AnyConnection) -> object:
+def database_cache_key(connection: AnyConnection) -> object:
     """Return a hashable value that identifies the connection's database."""
     settings = connection.settings_dict
     return settings["HOST"], settings["PORT"], settings["NAME"]

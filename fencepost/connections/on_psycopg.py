@@ -16,10 +16,15 @@ from psycopg.adapt import Loader
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 
-from fencepost.connections.statements import AsyncStatementRunner, Parameters, Rows, StatementRunner
+from fencepost.connections.statements import (
+    AsyncStatementRunner,
+    NamedSqlParameters,
+    Rows,
+    StatementRunner,
+)
 from fencepost.errors import NotInTransactionError
 
-_Connection: TypeAlias = psycopg.Connection[Any] | psycopg.AsyncConnection[Any]
+_SyncOrAsyncConnection: TypeAlias = psycopg.Connection[Any] | psycopg.AsyncConnection[Any]
 
 
 def join_transaction(
@@ -29,7 +34,7 @@ def join_transaction(
     if in_transaction:
         _require_transaction(connection, "with")
 
-    def run_statement(statement: str, parameters: Parameters) -> Rows:
+    def run_statement(statement: str, parameters: NamedSqlParameters) -> Rows:
         # Avoid connection.cursor(): the caller may have set its own cursor and row factories.
         with psycopg.Cursor(connection, row_factory=tuple_row) as cursor:
             _load_text_columns_as_str(cursor)
@@ -45,7 +50,7 @@ def join_transaction_async(
     if in_transaction:
         _require_transaction(connection, "async with")
 
-    async def run_statement(statement: str, parameters: Parameters) -> Rows:
+    async def run_statement(statement: str, parameters: NamedSqlParameters) -> Rows:
         async with psycopg.AsyncCursor(connection, row_factory=tuple_row) as cursor:
             _load_text_columns_as_str(cursor)
             await cursor.execute(statement.encode(), parameters, prepare=False)
@@ -54,14 +59,14 @@ def join_transaction_async(
     return run_statement
 
 
-def connection_string(connection: _Connection) -> str:
+def connection_string(connection: _SyncOrAsyncConnection) -> str:
     """Return the connection string, including the password."""
     info = connection.info
     return psycopg.conninfo.make_conninfo(**info.get_parameters() | {"password": info.password})
 
 
 @contextmanager
-def no_prepared_statements(connection: _Connection) -> Iterator[None]:
+def disable_prepared_statements(connection: _SyncOrAsyncConnection) -> Iterator[None]:
     """Emulate ``prepare=False`` for the cursors of SQLAlchemy and Django, which lack it."""
     threshold = connection.prepare_threshold
     connection.prepare_threshold = None
@@ -82,7 +87,7 @@ def _load_text_columns_as_str(cursor: psycopg.Cursor[Any] | psycopg.AsyncCursor[
         cursor.adapters.register_loader("text", _Utf8Loader)
 
 
-def _require_transaction(connection: _Connection, keyword: str) -> None:
+def _require_transaction(connection: _SyncOrAsyncConnection, keyword: str) -> None:
     # Without autocommit, psycopg begins a transaction implicitly.
     if connection.autocommit and connection.info.transaction_status is TransactionStatus.IDLE:
         raise NotInTransactionError(

@@ -7,7 +7,7 @@ from psycopg.pq import Conninfo, TransactionStatus
 
 from fencepost.connections.statements import (
     AnyConnection,
-    Parameters,
+    NamedSqlParameters,
     Rows,
     StatementRunner,
     translate_for_psycopg2,
@@ -19,7 +19,7 @@ def join_transaction(connection: AnyConnection, *, in_transaction: bool) -> Stat
     """Return a function that runs statements on the connection."""
     from psycopg2 import extensions  # noqa: PLC0415 - not a dependency
 
-    def run_statement(statement: str, parameters: Parameters) -> Rows:
+    def run_statement(statement: str, parameters: NamedSqlParameters) -> Rows:
         # The caller may have chosen cursors that return dictionaries.
         with connection.cursor(cursor_factory=extensions.cursor) as cursor:
             cursor.execute(*translate_for_psycopg2(statement, parameters))

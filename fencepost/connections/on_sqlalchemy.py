@@ -6,11 +6,11 @@ sends BEGIN only with the first statement that it runs itself.
 
 from __future__ import annotations
 
-from fencepost.connections.on_psycopg import no_prepared_statements
+from fencepost.connections.on_psycopg import disable_prepared_statements
 from fencepost.connections.statements import (
     AnyConnection,
     AsyncStatementRunner,
-    Parameters,
+    NamedSqlParameters,
     Rows,
     StatementRunner,
     translate_for_asyncpg,
@@ -29,11 +29,11 @@ def join_transaction(
         rows: Rows = connection.exec_driver_sql(statement, arguments).fetchall()
         return rows
 
-    def run_on_psycopg(statement: str, parameters: Parameters) -> Rows:
-        with no_prepared_statements(connection.connection.driver_connection):
+    def run_on_psycopg(statement: str, parameters: NamedSqlParameters) -> Rows:
+        with disable_prepared_statements(connection.connection.driver_connection):
             return execute_and_fetch(statement, parameters)
 
-    def run_on_other_driver(statement: str, parameters: Parameters) -> Rows:
+    def run_on_other_driver(statement: str, parameters: NamedSqlParameters) -> Rows:
         translate = translate_for_asyncpg if dialect.driver == "asyncpg" else translate_for_psycopg2
         text, arguments = translate(statement, parameters)
         # Wrap the arguments in a list. Otherwise SQLAlchemy takes an array in the first argument
@@ -57,7 +57,7 @@ async def join_transaction_async(
     """Like ``join_transaction``, for an AsyncSession or AsyncConnection."""
     run = await session_or_conn.run_sync(join_transaction, advice, in_transaction=in_transaction)
 
-    async def run_statement_async(statement: str, parameters: Parameters) -> Rows:
+    async def run_statement_async(statement: str, parameters: NamedSqlParameters) -> Rows:
         rows: Rows = await session_or_conn.run_sync(lambda _: run(statement, parameters))
         return rows
 
@@ -69,7 +69,7 @@ def driver_connection_of(session_or_conn: AnyConnection) -> AnyConnection:
     return _connection_of_session(session_or_conn).connection.driver_connection
 
 
-def database_identity(session_or_conn: AnyConnection) -> object:
+def database_cache_key(session_or_conn: AnyConnection) -> object:
     """Return a hashable value that identifies the database."""
     if hasattr(session_or_conn, "get_bind"):
         session_or_conn = session_or_conn.get_bind()

@@ -13,46 +13,50 @@ from functools import cache
 from typing import Any, Final, TypeAlias, TypeVar, cast
 
 AnyConnection: TypeAlias = Any  # untyped, since the connection's library may not be installed
-Parameters: TypeAlias = Mapping[str, object]
+NamedSqlParameters: TypeAlias = Mapping[str, object]
 Rows: TypeAlias = Sequence[Sequence[Any]]
-StatementRunner: TypeAlias = Callable[[str, Parameters], Rows]
-AsyncStatementRunner: TypeAlias = Callable[[str, Parameters], Awaitable[Rows]]
-_T = TypeVar("_T")
-StatementGenerator: TypeAlias = Generator[tuple[str, Parameters], Rows, _T]
+StatementRunner: TypeAlias = Callable[[str, NamedSqlParameters], Rows]
+AsyncStatementRunner: TypeAlias = Callable[[str, NamedSqlParameters], Awaitable[Rows]]
+_ResultT = TypeVar("_ResultT")
+StatementGenerator: TypeAlias = Generator[tuple[str, NamedSqlParameters], Rows, _ResultT]
 """A generator that yields statements and receives their rows, so sync and async code share it."""
 
 _PLACEHOLDER_PATTERN: Final = re.compile(r"%%|%\((?P<name>\w+)\)[sb](?P<array>::\w+\[\])?")
 
 
-def run_statements(steps: StatementGenerator[_T], run: StatementRunner) -> _T:
+def run_statements(steps: StatementGenerator[_ResultT], run: StatementRunner) -> _ResultT:
     """Run the statements that ``steps`` yields, and return its result."""
     try:
         call = next(steps)
         while True:
             call = steps.send(run(*call))
     except StopIteration as end:
-        return cast("_T", end.value)
+        return cast("_ResultT", end.value)
 
 
-async def run_statements_async(steps: StatementGenerator[_T], run: AsyncStatementRunner) -> _T:
+async def run_statements_async(
+    steps: StatementGenerator[_ResultT], run: AsyncStatementRunner
+) -> _ResultT:
     """Await the statements that ``steps`` yields, and return its result."""
     try:
         call = next(steps)
         while True:
             call = steps.send(await run(*call))
     except StopIteration as end:
-        return cast("_T", end.value)
+        return cast("_ResultT", end.value)
 
 
 def translate_for_psycopg2(
-    statement: str, parameters: Parameters
+    statement: str, parameters: NamedSqlParameters
 ) -> tuple[str, tuple[object, ...]]:
     """Return the statement with ``%s`` placeholders, and its arguments."""
     text, names = _with_positional_placeholders(statement, "%s")
     return text, tuple(_parameter_as_text(parameters[name]) for name in names)
 
 
-def translate_for_asyncpg(statement: str, parameters: Parameters) -> tuple[str, tuple[object, ...]]:
+def translate_for_asyncpg(
+    statement: str, parameters: NamedSqlParameters
+) -> tuple[str, tuple[object, ...]]:
     """Return the statement with ``$1`` placeholders, and its arguments."""
     text, names = _with_positional_placeholders(statement, "${number}")
     return text, tuple(_parameter_as_text(parameters[name]) for name in names)

@@ -10,8 +10,8 @@ from uuid import UUID
 
 from fencepost.models import BulkAction, Replay, SubscriptionReplayProgress
 
-B = TypeVar("B", bound=BulkAction)
-_COUNT_FIELDS_BY_KIND: Final = {
+BulkActionT = TypeVar("BulkActionT", bound=BulkAction)
+_COUNT_FIELDS_BY_ACTION_KIND: Final = {
     "replay": ("skipped", "already_delivered", "requeued", "delivered", "failed", "passed_on"),
     "discard": ("skipped", "discarded"),
 }
@@ -19,7 +19,9 @@ _STATE_PRECEDENCE: Final = ("RUNNING", "UNKNOWN", "PAUSED", "FAILED", "CANCELLED
 """The combined action has the first of these states that any portion is in."""
 
 
-def merge_portions(portions_by_node: Mapping[str, B], fleet: Container[str]) -> B:
+def merge_portions(
+    portions_by_node: Mapping[str, BulkActionT], fleet: Container[str]
+) -> BulkActionT:
     """Combine the portions of the nodes that responded. ``fleet`` has the names of all nodes.
 
     The deliveries of a portion that cannot be read count as remaining.
@@ -46,8 +48,10 @@ def merge_portions(portions_by_node: Mapping[str, B], fleet: Container[str]) -> 
 
 
 def _portions_with_deliveries(
-    portions_by_node: Mapping[str, B], counts: Mapping[str, int | None], fleet: Container[str]
-) -> dict[str, B | None]:
+    portions_by_node: Mapping[str, BulkActionT],
+    counts: Mapping[str, int | None],
+    fleet: Container[str],
+) -> dict[str, BulkActionT | None]:
     """Return the portion of each node that has deliveries, or None if it did not respond."""
     node_names = [
         name
@@ -57,14 +61,14 @@ def _portions_with_deliveries(
     return {name: portions_by_node.get(name) for name in sorted(node_names or portions_by_node)}
 
 
-def _overall_state(portions: Iterable[B | None], parts: Sequence[B]) -> str:
+def _overall_state(portions: Iterable[BulkActionT | None], parts: Sequence[BulkActionT]) -> str:
     states = {each.state if each else "UNKNOWN" for each in portions}
     if "DRAFT" in states and any(each.started_at for each in parts):
         states.add("PAUSED")  # the bulk action was started on some nodes, but not on all
     return min(states, key=_STATE_PRECEDENCE.index)
 
 
-def _sum_portions(parts: Sequence[B]) -> B:
+def _sum_portions(parts: Sequence[BulkActionT]) -> BulkActionT:
     """Return a portion whose counts, filters and times are combined from all portions."""
     # Prefer a started portion with a reason: a tenant can read the bulk action's reason only on
     # the node that logged the start.
@@ -73,7 +77,7 @@ def _sum_portions(parts: Sequence[B]) -> B:
     def nonempty_field_values(name: str) -> list[Any]:
         return [value for each in parts if (value := getattr(each, name))]
 
-    counts = ("matched", "eligible", *_COUNT_FIELDS_BY_KIND[first.thing])
+    counts = ("matched", "eligible", *_COUNT_FIELDS_BY_ACTION_KIND[first.thing])
     sums: dict[str, Any] = {name: sum(nonempty_field_values(name)) for name in counts}
     return replace(
         first,
@@ -84,11 +88,11 @@ def _sum_portions(parts: Sequence[B]) -> B:
         started_at=min(nonempty_field_values("started_at"), default=None),
         finished_at=max(nonempty_field_values("finished_at"), default=None),
         **sums,
-        **_merge_replay_fields([each for each in parts if isinstance(each, Replay)]),
+        **_merge_replay_only_fields([each for each in parts if isinstance(each, Replay)]),
     )
 
 
-def _merge_replay_fields(parts: Sequence[Replay]) -> dict[str, Any]:
+def _merge_replay_only_fields(parts: Sequence[Replay]) -> dict[str, Any]:
     if not parts:
         return {}
     failures = [id_ for each in parts for id_ in each.first_failures]
@@ -123,7 +127,7 @@ def _sum_replay_parts(
     )
 
 
-def node_delivery_fractions(
+def node_fraction_by_subscription(
     node_counts: Mapping[UUID, int], counts_per_node: Iterable[Mapping[UUID, int]]
 ) -> dict[UUID, float]:
     """Return one node's fraction of the deliveries of each subscription that spans nodes."""

@@ -11,7 +11,7 @@ from typing import Final
 from urllib.parse import urlsplit
 from uuid import UUID
 
-from fencepost.deliveries.dead_letters import FailureTally
+from fencepost.deliveries.dead_letters import DeadLetterTally
 from fencepost.deliveries.filters import DeliveryFilter, StatusCodeRange
 from fencepost.models import ErrorClass
 
@@ -72,7 +72,7 @@ class FailureCause:
         return len(self.began)
 
     @property
-    def hosts_failing_together(self) -> int:
+    def peak_hosts_failing_together(self) -> int:
         """The largest number of hosts that began to fail within one ``FAILING_TOGETHER_WINDOW``."""
         starts = sorted(self.began.values())
         return max(bisect(starts, at + FAILING_TOGETHER_WINDOW) - n for n, at in enumerate(starts))
@@ -90,10 +90,10 @@ class FailureCause:
         if self.error in _CONFIG_ERROR_HINTS:
             return "Settings", _CONFIG_ERROR_HINTS[self.error]
         check = _MANY_HOSTS_FAILING_HINTS.get(self.status or self.error)
-        if check and self.hosts_failing_together >= MIN_HOSTS_TO_BLAME_SENDER:
+        if check and self.peak_hosts_failing_together >= MIN_HOSTS_TO_BLAME_SENDER:
             return (
                 "Likely us",
-                f"{self.hosts_failing_together} hosts began to fail together. Check {check}.",
+                f"{self.peak_hosts_failing_together} hosts began to fail together. Check {check}.",
             )
         if self.status:
             return "Likely them", "The request arrived, and this was the response."
@@ -102,7 +102,7 @@ class FailureCause:
             return "Likely them", f"Only {hosts} so far."
         return "Likely them", "The hosts began to fail at different times."
 
-    def narrow_filter(self, list_filter: DeliveryFilter) -> DeliveryFilter:
+    def narrow_list_filter(self, list_filter: DeliveryFilter) -> DeliveryFilter:
         """Narrow a list filter to the deliveries with this cause's error class and status."""
         return replace(
             list_filter,
@@ -120,8 +120,8 @@ class RankedCauses:
 
 
 def causes_from_tallies(
-    dead: Iterable[FailureTally],
-    retrying: Iterable[FailureTally],
+    dead: Iterable[DeadLetterTally],
+    retrying: Iterable[DeadLetterTally],
     origins: Mapping[UUID, str],
     removed: Container[UUID] = (),
 ) -> list[FailureCause]:
@@ -148,12 +148,12 @@ def causes_from_tallies(
             is_replayable=has_endpoint and error != ErrorClass.PAYLOAD_ERASED,
         )
         causes.append(cause)
-    return _most_widespread_first(causes)
+    return _sort_by_subscription_count(causes)
 
 
 def _group_tallies_by_cause(
-    tallies: Iterable[FailureTally], subscriptions: Container[UUID]
-) -> defaultdict[tuple[str, int], list[FailureTally]]:
+    tallies: Iterable[DeadLetterTally], subscriptions: Container[UUID]
+) -> defaultdict[tuple[str, int], list[DeadLetterTally]]:
     grouped = defaultdict(list)
     for tally in tallies:
         if tally.error and tally.subscription_id in subscriptions:
@@ -175,10 +175,10 @@ def _sum_and_rank_causes(causes: Iterable[FailureCause]) -> list[FailureCause]:
     by_cause: dict[tuple[str, int], list[FailureCause]] = defaultdict(list)
     for cause in causes:
         by_cause[cause.error, cause.status].append(cause)
-    return _most_widespread_first(map(_sum_identical_causes, by_cause.values()))
+    return _sort_by_subscription_count(map(_sum_identical_causes, by_cause.values()))
 
 
-def _most_widespread_first(causes: Iterable[FailureCause]) -> list[FailureCause]:
+def _sort_by_subscription_count(causes: Iterable[FailureCause]) -> list[FailureCause]:
     return sorted(causes, key=lambda each: (-each.subscription_count, each.error, each.status))
 
 

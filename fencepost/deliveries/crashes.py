@@ -20,30 +20,30 @@ EXPIRIES_UNTIL_CLAIMED_ALONE: Final = 8
 
 MAX_SUSPECTS_PER_CLAIM: Final = 2 ** (EXPIRIES_UNTIL_CLAIMED_ALONE - EXPIRIES_UNTIL_SUSPECT)
 
-CRASHES_WITHOUT_BACKOFF: Final = 5
+MAX_CRASHES_BEFORE_BACKOFF: Final = 5
 """For up to this many worker crashes in a row, a delivery is retried without delay."""
 
-EXPIRIES_WITHOUT_BACKOFF: Final = 20
+MAX_EXPIRIES_BEFORE_BACKOFF: Final = 20
 """For up to this many expired leases in a row, crash or not, a delivery is retried at once."""
 
 
-def wait_after_lease_expiry(
+def backoff_after_lease_expiry(
     policy: RetryPolicy, *, expiries: int, crashes: int, random: Random
 ) -> timedelta | None:
     """Return how long a delivery waits after its lease expired, or None to dead-letter it.
 
     ``expiries`` counts the leases that expired since its last outcome, and ``crashes`` those whose
-    workers never reported back. Beyond ``CRASHES_WITHOUT_BACKOFF`` or ``EXPIRIES_WITHOUT_BACKOFF``,
-    the waits follow the retry schedule from its start. Only crashes can exhaust the schedule, and
-    never in fewer steps than a default schedule has.
+    workers never reported back. Beyond ``MAX_CRASHES_BEFORE_BACKOFF`` or
+    ``MAX_EXPIRIES_BEFORE_BACKOFF``, the waits follow the retry schedule from its start. Only
+    crashes can exhaust the schedule, and never in fewer steps than a default schedule has.
     """
-    if _is_schedule_exhausted(policy, crashes - CRASHES_WITHOUT_BACKOFF):
+    if _is_retry_schedule_used_up(policy, crashes - MAX_CRASHES_BEFORE_BACKOFF):
         return None
-    step = max(crashes - CRASHES_WITHOUT_BACKOFF, expiries - EXPIRIES_WITHOUT_BACKOFF)
-    return policy.delay(step, random) if step > 0 else timedelta()
+    step = max(crashes - MAX_CRASHES_BEFORE_BACKOFF, expiries - MAX_EXPIRIES_BEFORE_BACKOFF)
+    return policy.delay_with_jitter(step, random) if step > 0 else timedelta()
 
 
-def _is_schedule_exhausted(policy: RetryPolicy, step: int) -> bool:
+def _is_retry_schedule_used_up(policy: RetryPolicy, step: int) -> bool:
     """Return whether the retry schedule is used up, by its planned delays, not by elapsed time."""
     if step > max(policy.max_attempts, DEFAULT_MAX_ATTEMPTS):
         return True

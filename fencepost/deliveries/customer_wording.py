@@ -8,17 +8,20 @@ from http import HTTPStatus
 from typing import Final
 
 from fencepost.deliveries.explanation import (
-    DeliveryContext,
     Explanation,
+    SendingConditions,
     format_duration,
-    unanswered_attempts,
+    possibly_duplicated_attempts,
 )
 from fencepost.deliveries.states import HELD, Fact, State
 from fencepost.deliveries.timeline import Timeline
 from fencepost.models import Delivery, ErrorClass, TrailRow
 from fencepost.text import escape_to_one_line, format_timestamp
 
-_OUR_FAULT_TEXTS: Final = ("There was a problem on our side", "You do not need to change anything.")
+_OUR_FAULT_TEXT_AND_ADVICE: Final = (
+    "There was a problem on our side",
+    "You do not need to change anything.",
+)
 _TEXTS_BY_ERROR_CLASS: Final[Mapping[str | None, tuple[str, str]]] = {
     ErrorClass.DNS: (
         "Your server's name was not found",
@@ -107,7 +110,7 @@ _HINTS_BY_HTTP_STATUS: Final[Mapping[int | None, str]] = {
 NO_TLS_MESSAGE: Final = "the server does not speak TLS on this port"
 OLD_TLS_MESSAGE: Final = "the server offers neither TLS 1.2 nor 1.3"
 NO_SHARED_CIPHER_MESSAGE: Final = "none of our ciphers"
-REQUEST_UNREAD_MESSAGE: Final = "but had not read the whole request"
+REQUEST_PARTLY_READ_MESSAGE: Final = "but had not read the whole request"
 CLIENT_CERT_REJECTED_MESSAGE: Final = "the server may have rejected the client certificate"
 _HINTS_BY_ERROR_MESSAGE: Final = {
     CLIENT_CERT_REJECTED_MESSAGE: (
@@ -115,7 +118,7 @@ _HINTS_BY_ERROR_MESSAGE: Final = {
     ),
     "its head is too long": "Answer with shorter headers.",
     "it has more than": "Answer with fewer headers.",
-    REQUEST_UNREAD_MESSAGE: "Read the request's body to its end, also if you answer first.",
+    REQUEST_PARTLY_READ_MESSAGE: "Read the request's body to its end, also if you answer first.",
     OLD_TLS_MESSAGE: "Turn on TLS 1.2 or 1.3.",
     NO_SHARED_CIPHER_MESSAGE: "Check that it serves this name, with TLS 1.3 or with ECDHE ciphers"
     " in TLS 1.2.",
@@ -137,9 +140,9 @@ _TEXT_BY_TRAIL_STATE: Final[Mapping[str, str]] = {
     State.ENCRYPTED: "It was queued for your endpoint",
     State.LEASED: "We prepared the request",
     State.DLQ: "We stopped trying",
-    Fact.LEASE_EXPIRED: _OUR_FAULT_TEXTS[0],
+    Fact.LEASE_EXPIRED: _OUR_FAULT_TEXT_AND_ADVICE[0],
 }
-FIXABLE_RELEASE_TEXTS: Final[Mapping[object, tuple[str, str]]] = {
+TEXT_AND_FIX_BY_RELEASE_REASON: Final[Mapping[object, tuple[str, str]]] = {
     "token_unavailable": (
         "We could not get an OAuth2 token from your token server",
         "Check that it is running, and the endpoint's token URL, client id and secret.",
@@ -152,7 +155,7 @@ FIXABLE_RELEASE_TEXTS: Final[Mapping[object, tuple[str, str]]] = {
 """Release reasons that the endpoint's owner can fix, with advice. A release uses no attempt."""
 FILTERED_OUT_TEXT: Final = "The endpoint's filter left this event out"
 _TEXT_BY_RELEASE_REASON: Final[Mapping[object, str]] = {
-    **{reason: text for reason, (text, _) in FIXABLE_RELEASE_TEXTS.items()},
+    **{reason: text for reason, (text, _) in TEXT_AND_FIX_BY_RELEASE_REASON.items()},
     "paused": "The endpoint was paused",
     "tenant_paused": "We had paused your deliveries",
     "limited": "A sending limit was reached",
@@ -160,7 +163,9 @@ _TEXT_BY_RELEASE_REASON: Final[Mapping[object, str]] = {
 FILTER_OR_TRANSFORM_ERRORS: Final = frozenset(
     {ErrorClass.FILTER_FAILED, ErrorClass.TRANSFORM_FAILED}
 )
-_ANONYMOUS_OPERATOR: Final = "an operator"  # tenants' views show this instead of an operator's name
+_MASKED_OPERATOR_NAME: Final = (
+    "an operator"  # tenants' views show this instead of an operator's name
+)
 
 
 def describe_attempt_outcome(status: int | None, error: str | None) -> str:
@@ -169,7 +174,7 @@ def describe_attempt_outcome(status: int | None, error: str | None) -> str:
         if error == ErrorClass.BAD_RESPONSE:
             return f"Your server answered {status}, but that answer does not count as a success"
         return f"Your server answered {status}"
-    return _TEXTS_BY_ERROR_CLASS.get(error, _OUR_FAULT_TEXTS)[0] if error else ""
+    return _TEXTS_BY_ERROR_CLASS.get(error, _OUR_FAULT_TEXT_AND_ADVICE)[0] if error else ""
 
 
 def suggest_fix(
@@ -196,7 +201,8 @@ def suggest_fix(
     if not error:
         return ""
     return (
-        _HINTS_BY_HTTP_STATUS.get(status) or _TEXTS_BY_ERROR_CLASS.get(error, _OUR_FAULT_TEXTS)[1]
+        _HINTS_BY_HTTP_STATUS.get(status)
+        or _TEXTS_BY_ERROR_CLASS.get(error, _OUR_FAULT_TEXT_AND_ADVICE)[1]
     )
 
 
@@ -214,12 +220,12 @@ def status_and_error_of(row: TrailRow) -> tuple[int | None, str | None]:
     return row.http_status_code, error
 
 
-def _describe_row_outcome(row: TrailRow) -> str:
+def _describe_trail_row_outcome(row: TrailRow) -> str:
     status, error = status_and_error_of(row)
-    if error == ErrorClass.TIMEOUT and REQUEST_UNREAD_MESSAGE in (row.error_message or ""):
+    if error == ErrorClass.TIMEOUT and REQUEST_PARTLY_READ_MESSAGE in (row.error_message or ""):
         return "Your server answered, but did not read the whole request in time"
     outcome = describe_attempt_outcome(status, error)
-    if row.is_closed_early:
+    if row.did_receiver_close_early:
         return f"{outcome}, and hung up without reading the whole request"
     is_custom_success = not error and (status or 0) >= HTTPStatus.MULTIPLE_CHOICES
     if is_custom_success:
@@ -237,7 +243,7 @@ def describe_trail_row(row: TrailRow) -> str:
         case State.ATTEMPTED:
             text = f"We tried to send it to {detail.get('url', 'your server')}"
         case State.DELIVERED | Fact.FAILED:
-            text = _describe_row_outcome(row)
+            text = _describe_trail_row_outcome(row)
         case State.RETRIED if isinstance(delay := detail.get("delay_ms"), int | float) and delay:
             retry_after_note = (
                 ", as your server asked" if detail.get("reason") == "retry_after" else ""
@@ -246,13 +252,13 @@ def describe_trail_row(row: TrailRow) -> str:
         case State.RETRIED:
             text = "It was queued again"
         case Fact.RELEASED:
-            text = _TEXT_BY_RELEASE_REASON.get(detail.get("reason"), _OUR_FAULT_TEXTS[0])
+            text = _TEXT_BY_RELEASE_REASON.get(detail.get("reason"), _OUR_FAULT_TEXT_AND_ADVICE[0])
         case Fact.DISCARDED if condition := failed_filter_condition(row):
             text = f"{FILTERED_OUT_TEXT}: {condition} is false"
         case State.DLQ if detail.get("reason") == "filtered":
             text = "Nothing was sent"
         case Fact.REPLAYED | Fact.DISCARDED:
-            who = "We" if detail.get("operator") == _ANONYMOUS_OPERATOR else "You"
+            who = "We" if detail.get("operator") == _MASKED_OPERATOR_NAME else "You"
             verb = "replayed" if row.state == Fact.REPLAYED else "cancelled"
             text = f"{who} {verb} it"
         case _:
@@ -260,15 +266,15 @@ def describe_trail_row(row: TrailRow) -> str:
     return escape_to_one_line(text)
 
 
-def describe_row_with_error(row: TrailRow) -> str:
+def describe_trail_row_with_error(row: TrailRow) -> str:
     """Describe a trail row, and append its error message unless that would repeat the text."""
-    if not row.error_message or REQUEST_UNREAD_MESSAGE in row.error_message:
+    if not row.error_message or REQUEST_PARTLY_READ_MESSAGE in row.error_message:
         return describe_trail_row(row)
     return f"{describe_trail_row(row)} ({row.error_message})"
 
 
 def explain_delivery(
-    delivery: Delivery, timeline: Timeline, context: DeliveryContext
+    delivery: Delivery, timeline: Timeline, context: SendingConditions
 ) -> Explanation:
     """Explain a delivery's state and next step to a customer. ``causes`` holds advice."""
     outcome_rows = (row for row in reversed(timeline.rows) if row.state in {*Fact, State.DELIVERED})
@@ -284,9 +290,9 @@ def explain_delivery(
     else:
         state, advice = _outcome_text_and_advice(last)
     hints = [advice] if advice else []
-    if last and last.is_closed_early:
+    if last and last.did_receiver_close_early:
         hints.append("It may lack a part of the payload. Read the body first.")
-    if unanswered_attempts(timeline):
+    if possibly_duplicated_attempts(timeline):
         hints.append("It may have arrived more than once. Ignore a webhook-id that you have seen.")
     return Explanation(f"{state}.", *_describe_next_step(delivery, context), tuple(hints))
 
@@ -298,7 +304,7 @@ def _outcome_text_and_advice(last: TrailRow) -> tuple[str, str]:
     if last.state in {Fact.FAILED, Fact.LEASE_EXPIRED}:
         advice = suggest_fix(status, error, last.error_message)
     elif last.state == Fact.RELEASED:
-        _, advice = FIXABLE_RELEASE_TEXTS.get((last.detail or {}).get("reason"), ("", ""))
+        _, advice = TEXT_AND_FIX_BY_RELEASE_REASON.get((last.detail or {}).get("reason"), ("", ""))
     state = describe_trail_row(last)
     # Error messages are safe to quote: a tenant's view shows only those about its own endpoint.
     quotable_errors = {*FILTER_OR_TRANSFORM_ERRORS, ErrorClass.TOKEN_UNAVAILABLE}
@@ -310,7 +316,7 @@ def _outcome_text_and_advice(last: TrailRow) -> tuple[str, str]:
 
 
 def _describe_next_step(
-    delivery: Delivery, context: DeliveryContext
+    delivery: Delivery, context: SendingConditions
 ) -> tuple[str, datetime | None]:
     state = delivery.current_state
     due = delivery.next_attempt_at
@@ -338,7 +344,7 @@ def _describe_next_step(
     return _describe_queued_delivery(context), None
 
 
-def _describe_queued_delivery(context: DeliveryContext) -> str:
+def _describe_queued_delivery(context: SendingConditions) -> str:
     if context.behind is not None:
         return "It waits for an earlier delivery, because the endpoint gets them in order."
     if slowdown := context.slowdown:

@@ -13,7 +13,7 @@ from fencepost.models import ErrorClass
 
 
 @dataclass(frozen=True, slots=True)
-class FailureTally:
+class DeadLetterTally:
     """The count and time range of a subscription's dead letters with one error class and status."""
 
     subscription_id: UUID
@@ -41,7 +41,7 @@ class DeadGroup:
     tenant: str | None = None  # the tenant of the example dead letter
 
     @property
-    def obstacle(self) -> str | None:
+    def why_not_replayable(self) -> str | None:
         """The reason the group cannot be replayed, if any."""
         if self.is_removed:
             return "The subscription was removed: there is nowhere to send them."
@@ -49,7 +49,7 @@ class DeadGroup:
             return "Their payloads were erased: there is nothing to send."
         return None
 
-    def narrow_filter(self, list_filter: DeliveryFilter) -> DeliveryFilter | None:
+    def narrow_filter_to_group(self, list_filter: DeliveryFilter) -> DeliveryFilter | None:
         """Narrow a list filter to this group. Return None if the group has no error class."""
         if not self.error:
             return None
@@ -69,19 +69,19 @@ class DeadGroups:
     as_of: datetime | None = None  # when the counts were taken; None if they are current
     newest: int | None = None  # if set, only this many of the newest dead letters were counted
     is_cut: bool = False  # the list was truncated, so the smallest groups are missing
-    tallies: Sequence[FailureTally] = ()
+    tallies: Sequence[DeadLetterTally] = ()
 
 
 def merge_groups(node_groups: Sequence[DeadGroups], maximum: int) -> DeadGroups:
     """Add up several nodes' groups. Counts come from the tallies, since ``rows`` may be cut off."""
     if len(node_groups) == 1:
         return node_groups[0]
-    tallies: dict[tuple[UUID, str, int], list[FailureTally]] = defaultdict(list)
+    tallies: dict[tuple[UUID, str, int], list[DeadLetterTally]] = defaultdict(list)
     for tally in (tally for each in node_groups for tally in each.tallies):
         tallies[_group_key(tally)].append(tally)
     by_age = sorted((row for each in node_groups for row in each.rows), key=lambda row: row.last_at)
     latest = {_group_key(row): row for row in by_age}
-    rows = [_with_totals(row, tallies[key]) for key, row in latest.items()]
+    rows = [_with_totals_from_tallies(row, tallies[key]) for key, row in latest.items()]
     return DeadGroups(
         sorted(rows, key=lambda row: (-row.count, _group_key(row)))[:maximum],
         as_of=min((each.as_of for each in node_groups if each.as_of), default=None),
@@ -90,7 +90,7 @@ def merge_groups(node_groups: Sequence[DeadGroups], maximum: int) -> DeadGroups:
     )
 
 
-def _with_totals(group: DeadGroup, tallies: Sequence[FailureTally]) -> DeadGroup:
+def _with_totals_from_tallies(group: DeadGroup, tallies: Sequence[DeadLetterTally]) -> DeadGroup:
     return replace(
         group,
         count=sum(tally.count for tally in tallies),
@@ -107,5 +107,5 @@ def merge_dead_letter_counts(
     return sum(count for count, _ in node_counts), oldest
 
 
-def _group_key(group: FailureTally | DeadGroup) -> tuple[UUID, str, int]:
+def _group_key(group: DeadLetterTally | DeadGroup) -> tuple[UUID, str, int]:
     return group.subscription_id, group.error, group.status

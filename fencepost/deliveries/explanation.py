@@ -17,12 +17,12 @@ from fencepost.deliveries.states import WAITING, Fact, State
 from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline
 from fencepost.models import (
     Delivery,
-    EndpointSlowdown,
+    EndpointThrottling,
     ErrorClass,
     FencedWrite,
     Subscription,
     TrailRow,
-    source_name_from_node,
+    source_name_from_event_host,
 )
 from fencepost.text import escape_to_one_line, format_timestamp
 
@@ -30,13 +30,13 @@ FENCED_OUT_LABEL: Final = "FENCED_OUT"  # shown in place of a state for a fenced
 _STATE_COLUMN_WIDTH: Final = 9
 _MIN_REPORTED_WAIT_MS: Final = 1_000
 _MAX_LEASE_EXPIRIES_SHOWN: Final = 3
-_MAX_ITEMS_PER_SUMMARY: Final = 4
+_MAX_ATTEMPTS_OR_ACTIONS_SHOWN: Final = 4
 # After these failures, the receiver may still have processed the request.
 _UNKNOWN_OUTCOME_ERRORS: Final = frozenset(
     {ErrorClass.TIMEOUT, ErrorClass.RESET, ErrorClass.BAD_RESPONSE}
 )
 
-WAIT_REASONS: Final[Mapping[str, str]] = {
+WAIT_REASON_PHRASES: Final[Mapping[str, str]] = {
     "worker": "a worker",
     "slot": "the concurrency limit",
     "rate": "the rate limit",
@@ -44,12 +44,12 @@ WAIT_REASONS: Final[Mapping[str, str]] = {
     "paused": "its subscription to be resumed",
 }
 """The words that complete "waiting for ...", for each value of ``WaitReason``."""
-_TENANT_WAIT_REASONS: Final[Mapping[str, str]] = {
+_TENANT_WAIT_PHRASES: Final[Mapping[str, str]] = {
     "slot": "its tenant's concurrency limit",
     "rate": "its tenant's rate limit",
     "paused": "its tenant to be resumed",
 }
-REPLAY_SKIP_REASONS: Final[Mapping[str, str]] = {
+REPLAY_SKIP_PHRASES: Final[Mapping[str, str]] = {
     "replayed": "already being replayed",
     "held": "in flight",
     "waiting": "not attempted yet",
@@ -61,7 +61,7 @@ REPLAY_SKIP_REASONS: Final[Mapping[str, str]] = {
 _NO_OAUTH2_TOKEN_TEXT: Final = (
     "no request was sent to the endpoint, because there was no OAuth2 token"  # noqa: S105
 )
-_DLQ_REASONS: Final[Mapping[str, str]] = {
+_DLQ_REASON_PHRASES: Final[Mapping[str, str]] = {
     "budget_spent": "The last attempt failed and no attempts remain",
     "not_retryable": "Not retried: the error is permanent",
     "crash_loop": "Every worker that claimed it crashed, until its retry schedule ended",
@@ -75,13 +75,13 @@ _DLQ_REASONS: Final[Mapping[str, str]] = {
     "transform_failed": "The transformation failed on this event; fix it, then replay",
     "filtered": "The subscription's filter leaves this event out",
 }
-_RETRY_REASONS: Final[Mapping[str, str]] = {
+_RETRY_REASON_PHRASES: Final[Mapping[str, str]] = {
     "retry_after": "the endpoint asked to wait",
     "local_error": "local error, not counted as an attempt",
     "stalled": "its worker was frozen meanwhile, so the attempt is not counted",
     "lease_expired": "it may be what keeps stopping workers",
 }
-_RELEASE_REASONS: Final[Mapping[str, str]] = {
+_RELEASE_REASON_PHRASES: Final[Mapping[str, str]] = {
     "key_unavailable": "its encryption key is unavailable",
     "paused": "its subscription is paused",
     "tenant_paused": "its tenant is paused",
@@ -98,7 +98,7 @@ _RELEASE_REASONS: Final[Mapping[str, str]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class DeliveryContext:
+class SendingConditions:
     """The conditions outside a delivery that determine what happens to it next."""
 
     now: datetime  # the database clock
@@ -112,7 +112,7 @@ class DeliveryContext:
     tenant_max_in_flight: int | None = None
     tenant_rate: float | None = None
     is_bound: bool = False  # the caller sees only one tenant, and gets the wording for customers
-    slowdown: EndpointSlowdown | None = (
+    slowdown: EndpointThrottling | None = (
         None  # the endpoint's slowdown, loaded only for due deliveries
     )
     backlog: str = ""  # describes the subscription's backlog; shown only during a slowdown
@@ -141,7 +141,7 @@ class Explanation:
 
 
 def explain_delivery(
-    delivery: Delivery, timeline: Timeline, context: DeliveryContext
+    delivery: Delivery, timeline: Timeline, context: SendingConditions
 ) -> Explanation:
     """Explain a delivery's state, its next step and any problems so far."""
     due: datetime | None = None
@@ -156,16 +156,16 @@ def explain_delivery(
             state = "It was received and is not encrypted yet."
             next_step = f"Fan-out encrypts it{_no_worker_caveat(context)}."
         case _:
-            state, next_step, due = _explain_waiting(delivery, timeline, context)
+            state, next_step, due = _explain_waiting_delivery(delivery, timeline, context)
     return Explanation(
         state,
         next_step,
         due,
-        (*describe_problems(timeline), *_allow_networks_hint(delivery, context)),
+        (*describe_failures_and_delays(timeline), *_allow_networks_hint(delivery, context)),
     )
 
 
-def _allow_networks_hint(delivery: Delivery, context: DeliveryContext) -> Iterator[str]:
+def _allow_networks_hint(delivery: Delivery, context: SendingConditions) -> Iterator[str]:
     """Yield the setting that would allow a tenant's blocked address, which the trail omits."""
     is_blocked = delivery.last_error in REFUSED_URL_ERRORS
     if is_blocked and context.subscription.tenant not in {None, "*"}:
@@ -176,7 +176,7 @@ def _allow_networks_hint(delivery: Delivery, context: DeliveryContext) -> Iterat
 
 
 def _explain_delivered(
-    delivery: Delivery, timeline: Timeline, context: DeliveryContext
+    delivery: Delivery, timeline: Timeline, context: SendingConditions
 ) -> tuple[str, str]:
     answer = f"answered {delivery.last_status}" if delivery.last_status else "accepted it"
     if (delivery.last_status or 0) >= HTTPStatus.MULTIPLE_CHOICES:
@@ -188,16 +188,16 @@ def _explain_delivered(
     state = (
         f"{context.subscription.name} {answer} on attempt {delivery.attempt_count}{duration_text}."
     )
-    if timeline.rows and timeline.rows[-1].is_closed_early:
+    if timeline.rows and timeline.rows[-1].did_receiver_close_early:
         state += " It hung up without reading the whole request."
     return state, "Nothing more, unless it is replayed."
 
 
-def _explain_dead_letter(delivery: Delivery, context: DeliveryContext) -> tuple[str, str]:
+def _explain_dead_letter(delivery: Delivery, context: SendingConditions) -> tuple[str, str]:
     reason = delivery.dead_reason or "unknown"
     if reason == "filtered":
         return (
-            f"{_DLQ_REASONS[reason]}.",
+            f"{_DLQ_REASON_PHRASES[reason]}.",
             "Nothing more: it is not sent, and this is not a failure.",
         )
     if delivery.discarded_at is not None:
@@ -208,7 +208,7 @@ def _explain_dead_letter(delivery: Delivery, context: DeliveryContext) -> tuple[
     outcome = (
         f" (last outcome: {last_outcome})" if last_outcome and str(last_outcome) != reason else ""
     )
-    state = f"{_DLQ_REASONS.get(reason, f'It was dead-lettered: {reason}')}{outcome}."
+    state = f"{_DLQ_REASON_PHRASES.get(reason, f'It was dead-lettered: {reason}')}{outcome}."
     if reason == "not_retryable" and delivery.last_status:
         state = f"Not retried: the endpoint returned {delivery.last_status}."
     if delivery.last_status and delivery.last_error == ErrorClass.BAD_RESPONSE:
@@ -222,7 +222,7 @@ def _explain_dead_letter(delivery: Delivery, context: DeliveryContext) -> tuple[
     return state, "It stays a dead letter until it is replayed or discarded."
 
 
-def _explain_leased(delivery: Delivery, context: DeliveryContext) -> tuple[str, str]:
+def _explain_leased(delivery: Delivery, context: SendingConditions) -> tuple[str, str]:
     holder = delivery.worker_id
     attempt = delivery.attempt_count
     if delivery.current_state is State.LEASED:
@@ -241,10 +241,10 @@ def _explain_leased(delivery: Delivery, context: DeliveryContext) -> tuple[str, 
     return state, next_step
 
 
-def _explain_waiting(
-    delivery: Delivery, timeline: Timeline, context: DeliveryContext
+def _explain_waiting_delivery(
+    delivery: Delivery, timeline: Timeline, context: SendingConditions
 ) -> tuple[str, str, datetime | None]:
-    state = _why_waiting(timeline)
+    state = _describe_why_queued(timeline)
     if context.tenant_paused_reason is not None:
         pause_text = f"It is held: its tenant is paused ({context.tenant_paused_reason})."
         return f"{state} {pause_text}", "Nothing happens until its tenant is resumed.", None
@@ -265,7 +265,7 @@ def _explain_waiting(
     return state, f"Attempt {attempt} is due. {_why_not_claimed(context)}", None
 
 
-def _why_waiting(timeline: Timeline) -> str:  # noqa: PLR0911 - one return per fact
+def _describe_why_queued(timeline: Timeline) -> str:  # noqa: PLR0911 - one return per fact
     """Explain why a delivery waits, from the trail row before its latest RETRIED row."""
     fact_row = timeline.rows[-2] if len(timeline.rows) > 1 else None
     if fact_row is None or fact_row.state not in set(Fact):
@@ -300,7 +300,7 @@ def _explain_missing_key(timeline: Timeline, last: TrailRow) -> str:
     return f"It has waited since {format_timestamp(since)} for a key: {last.error_message}."
 
 
-def _why_not_claimed(context: DeliveryContext) -> str:
+def _why_not_claimed(context: SendingConditions) -> str:
     """Guess why a due delivery is waiting. The real reason is recorded only when it is claimed."""
     subscription = context.subscription
     if not context.workers:
@@ -316,10 +316,10 @@ def _why_not_claimed(context: DeliveryContext) -> str:
             f"{context.backlog}"
         )
     limits = {
-        "subscription": _format_limits(
+        "subscription": _format_rate_and_concurrency(
             subscription.rate_limit_per_second, subscription.max_in_flight
         ),
-        "tenant": _format_limits(context.tenant_rate, context.tenant_max_in_flight),
+        "tenant": _format_rate_and_concurrency(context.tenant_rate, context.tenant_max_in_flight),
     }
     limit_clauses = [
         f"as its {whose}'s limit allows: {text}" for whose, text in limits.items() if text
@@ -329,7 +329,7 @@ def _why_not_claimed(context: DeliveryContext) -> str:
     return "The next worker with a free slot claims it."
 
 
-def _format_limits(rate: float | None, max_in_flight: int | None) -> str:
+def _format_rate_and_concurrency(rate: float | None, max_in_flight: int | None) -> str:
     limits = []
     if rate is not None:
         limits.append(f"{rate:g} per second")
@@ -338,19 +338,19 @@ def _format_limits(rate: float | None, max_in_flight: int | None) -> str:
     return ", ".join(limits)
 
 
-def _no_worker_caveat(context: DeliveryContext) -> str:
+def _no_worker_caveat(context: SendingConditions) -> str:
     if context.workers:
         return ""
     return f", if a worker runs by then. {_no_worker_text(context)[:-1]}"
 
 
-def _no_worker_text(context: DeliveryContext) -> str:
+def _no_worker_text(context: SendingConditions) -> str:
     if context.last_beat is None:
         return "No worker has been started yet."
     return f"No worker is running: the last one reported at {format_timestamp(context.last_beat)}."
 
 
-def why_not_sendable(context: DeliveryContext) -> str | None:
+def why_not_sendable(context: SendingConditions) -> str | None:
     """Return the reason the delivery can never be sent again, if any."""
     if context.is_subscription_removed:
         return "Its subscription was removed: there is nowhere to send it."
@@ -359,7 +359,7 @@ def why_not_sendable(context: DeliveryContext) -> str | None:
     return None
 
 
-def is_held_by_pause(delivery: Delivery, context: DeliveryContext) -> bool:
+def is_held_by_pause(delivery: Delivery, context: SendingConditions) -> bool:
     """Return whether the delivery is waiting for a paused subscription or tenant."""
     return context.is_paused and delivery.current_state in WAITING
 
@@ -367,10 +367,10 @@ def is_held_by_pause(delivery: Delivery, context: DeliveryContext) -> bool:
 # Causes of failures and delays
 
 
-def describe_problems(timeline: Timeline) -> Iterator[str]:
+def describe_failures_and_delays(timeline: Timeline) -> Iterator[str]:
     """Yield one sentence per failure or delay, most serious first."""
     yield from _describe_lease_expiries(timeline)
-    yield from _describe_failures(timeline)
+    yield from _summarize_failed_attempts(timeline)
     yield from _describe_duplicate_risk(timeline)
     yield from _describe_long_waits(timeline)
     yield from _describe_releases(timeline.rows)
@@ -381,7 +381,7 @@ def _describe_lease_expiries(timeline: Timeline) -> Iterator[str]:
     expiries = [
         (segment, ending)
         for segment in timeline.segments
-        if (ending := timeline.row_that_ended(segment)) is not None
+        if (ending := timeline.row_that_ended_segment(segment)) is not None
         and ending.state == Fact.LEASE_EXPIRED
     ]
     fenced_by_lease = {(write.worker_id, write.fencing_token): write for write in timeline.fenced}
@@ -404,12 +404,12 @@ def _describe_lease_expiries(timeline: Timeline) -> Iterator[str]:
         yield f"{len(expiries) - _MAX_LEASE_EXPIRIES_SHOWN} more leases expired without an outcome."
 
 
-def _describe_failures(timeline: Timeline) -> Iterator[str]:
+def _summarize_failed_attempts(timeline: Timeline) -> Iterator[str]:
     attempts: dict[str, list[int]] = defaultdict(list)
     newest: dict[str, TrailRow] = {}
     unsent: dict[str, TrailRow] = {}
     for segment in timeline.segments:
-        ending = timeline.row_that_ended(segment)
+        ending = timeline.row_that_ended_segment(segment)
         if ending is None or ending.state != Fact.FAILED:
             continue
         code = ending.http_status_code
@@ -442,24 +442,24 @@ def _format_attempt_numbers(numbers: list[int]) -> str:
         return f"Attempt {numbers[0]}"
     if numbers == list(range(numbers[0], numbers[-1] + 1)) and len(numbers) > 2:  # noqa: PLR2004
         return f"Attempts {numbers[0]} to {numbers[-1]}"
-    shown_numbers = [str(number) for number in numbers[:_MAX_ITEMS_PER_SUMMARY]]
-    if len(numbers) > _MAX_ITEMS_PER_SUMMARY:
+    shown_numbers = [str(number) for number in numbers[:_MAX_ATTEMPTS_OR_ACTIONS_SHOWN]]
+    if len(numbers) > _MAX_ATTEMPTS_OR_ACTIONS_SHOWN:
         return f"{len(numbers)} attempts ({', '.join(shown_numbers)}, …)"
     return f"Attempts {', '.join(shown_numbers[:-1])} and {shown_numbers[-1]}"
 
 
-def unanswered_attempts(timeline: Timeline) -> list[int]:
+def possibly_duplicated_attempts(timeline: Timeline) -> list[int]:
     """Return the attempts that were repeated although the receiver may have processed them."""
     request_segments = [each for each in timeline.segments if each.kind is SegmentKind.IN_FLIGHT]
     return [
         each.attempt or 0
         for each in request_segments[:-1]
-        if _is_outcome_unknown(timeline.row_that_ended(each))
+        if _is_outcome_unknown(timeline.row_that_ended_segment(each))
     ]
 
 
 def _describe_duplicate_risk(timeline: Timeline) -> Iterator[str]:
-    if attempts := unanswered_attempts(timeline):
+    if attempts := possibly_duplicated_attempts(timeline):
         yield (
             "The receiver may have seen it more than once:"
             f" {_format_attempt_numbers(attempts).lower()} had no"
@@ -477,7 +477,7 @@ def _is_outcome_unknown(ending: TrailRow | None) -> bool:
 
 def describe_wait_reason(waited_for: str, *, of_tenant: bool) -> str:
     """Complete "waiting for ..." for a value of ``WaitReason``."""
-    phrases = _TENANT_WAIT_REASONS if of_tenant else WAIT_REASONS
+    phrases = _TENANT_WAIT_PHRASES if of_tenant else WAIT_REASON_PHRASES
     return phrases.get(waited_for, waited_for)
 
 
@@ -516,7 +516,7 @@ def _describe_releases(rows: Iterable[TrailRow]) -> Iterator[str]:
 
 def _describe_operator_actions(rows: Iterable[TrailRow]) -> Iterator[str]:
     action_rows = [row for row in rows if row.state in (Fact.REPLAYED, Fact.DISCARDED)]
-    for row in action_rows[-_MAX_ITEMS_PER_SUMMARY:]:
+    for row in action_rows[-_MAX_ATTEMPTS_OR_ACTIONS_SHOWN:]:
         yield f"{describe_trail_row(row)}."
 
 
@@ -623,7 +623,7 @@ def _describe_received(row: TrailRow, detail: Mapping[str, object]) -> str:
         published = detail.get("published_at")
         return f"Created by backfill {backfill} for an event published at {published}"
     node = detail.get("node") or row.worker_id
-    if source := source_name_from_node(node):
+    if source := source_name_from_event_host(node):
         return f"Written to the outbox of source {source}"
     return f"Payload received by node {node}"
 
@@ -655,7 +655,7 @@ def _describe_attempted(_: TrailRow, detail: Mapping[str, object]) -> str:
     return f"{detail.get('method', 'POST')} {detail.get('url')} (attempt {detail.get('attempt')})"
 
 
-def _describe_failed(row: TrailRow, detail: Mapping[str, object]) -> str:
+def _describe_failed_row(row: TrailRow, detail: Mapping[str, object]) -> str:
     if row.http_status_code is not None:
         message = row.error_message or ""
         code = str(row.http_status_code)
@@ -673,7 +673,7 @@ def _describe_retried(detail: Mapping[str, object], before: TrailRow | None) -> 
     delay_ms = delay if isinstance(delay, int | float) else 0
     if delay_ms <= 0:
         return "Rescheduled, due immediately"
-    why = _RETRY_REASONS.get(str(detail.get("reason")))
+    why = _RETRY_REASON_PHRASES.get(str(detail.get("reason")))
     if why is None and before is not None and before.state == Fact.FAILED:
         why = "backoff with jitter"
     suffix = f" ({why})" if why else ""
@@ -684,7 +684,7 @@ def _describe_delivered(row: TrailRow, _: Mapping[str, object]) -> str:
     text = f"HTTP {_format_http_status(row.http_status_code)}{_latency_suffix(row)}"
     if not row.error_message:
         return text
-    if row.is_closed_early:
+    if row.did_receiver_close_early:
         return f"{text}; {row.error_message}"
     return f"{text}; its body: {row.error_message}"
 
@@ -715,7 +715,8 @@ def _describe_released(row: TrailRow, detail: Mapping[str, object]) -> str:
     reason = str(detail.get("reason"))
     has_cause = row.error_message and reason in {"token_unavailable", "expression_postponed"}
     why = f" ({row.error_message})" if has_cause else ""
-    return f"Released unsent by worker {row.worker_id}: {_RELEASE_REASONS.get(reason, reason)}{why}"
+    phrase = _RELEASE_REASON_PHRASES.get(reason, reason)
+    return f"Released unsent by worker {row.worker_id}: {phrase}{why}"
 
 
 def _describe_replayed(row: TrailRow, detail: Mapping[str, object]) -> str:
@@ -740,7 +741,7 @@ _DESCRIBER_BY_STATE: Final[Mapping[str, Callable[[TrailRow, Mapping[str, object]
     State.ATTEMPTED: _describe_attempted,
     State.DELIVERED: _describe_delivered,
     State.DLQ: _describe_dead_lettered,
-    Fact.FAILED: _describe_failed,
+    Fact.FAILED: _describe_failed_row,
     Fact.LEASE_EXPIRED: _describe_lease_expired,
     Fact.RELEASED: _describe_released,
     Fact.REPLAYED: _describe_replayed,
@@ -751,4 +752,4 @@ _DESCRIBER_BY_STATE: Final[Mapping[str, Callable[[TrailRow, Mapping[str, object]
 def summarize_skip_reasons(not_eligible: Mapping[str, int]) -> str:
     """Summarize skip reasons, most frequent first: ``7 payload erased, 2 discarded``."""
     by_number = sorted(not_eligible.items(), key=lambda item: -item[1])
-    return ", ".join(f"{number:,} {REPLAY_SKIP_REASONS[reason]}" for reason, number in by_number)
+    return ", ".join(f"{number:,} {REPLAY_SKIP_PHRASES[reason]}" for reason, number in by_number)

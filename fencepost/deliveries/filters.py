@@ -27,27 +27,27 @@ AUDIT_FILTER_NAMES: Final = ("actor", "action", "target", "outcome", "from", "to
 AuditOutcome: TypeAlias = Literal["done", "denied", "refused"]
 AUDIT_OUTCOMES: Final[tuple[str, ...]] = get_args(AuditOutcome)
 
-COUNT_STATISTICS: Final = ("delivered", "failed", "dead", "replayed")
-DURATION_STATISTICS: Final = (
+COUNT_STATISTIC_NAMES: Final = ("delivered", "failed", "dead", "replayed")
+DURATION_STATISTIC_NAMES: Final = (
     *(str(kind) for kind in SegmentKind if kind is not SegmentKind.FENCED),
     "total",
 )
-LISTABLE_STATISTICS: Final = (*COUNT_STATISTICS, *DURATION_STATISTICS)
+FILTERABLE_STATISTIC_NAMES: Final = (*COUNT_STATISTIC_NAMES, *DURATION_STATISTIC_NAMES)
 """The statistics for which the ``counted`` filter can list the deliveries behind the number."""
 
 MAX_INTEGER_FILTER_VALUE: Final = 2**31 - 1
 MAX_SEARCH_TEXT_LENGTH: Final = 200
 MAX_VALUES_PER_FILTER: Final = 100  # how often one query parameter may be repeated
 
-Value = TypeVar("Value")
-Row = TypeVar("Row")
+ParsedT = TypeVar("ParsedT")
+RowT = TypeVar("RowT")
 
 _UUID_REGEX: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 RELATIVE_TIME_PATTERN: Final = r"^-([0-9]{1,6}[sm]|[0-9]{1,5}h|[0-9]{1,4}d)$"
 STATUS_CODE_PATTERN: Final = r"^(none|[1-9]xx|[1-9][0-9]{2}(-[1-9][0-9]{2})?)$"
 _RELATIVE_TIME_REGEX: Final = re.compile(RELATIVE_TIME_PATTERN)
 _STATUS_CODE_REGEX: Final = re.compile(STATUS_CODE_PATTERN)
-_SPACED_UTC_OFFSET_REGEX: Final = re.compile(r"(:\d\d(?:\.\d+)?) (\d\d:\d\d)$")
+_OFFSET_PLUS_AS_SPACE_REGEX: Final = re.compile(r"(:\d\d(?:\.\d+)?) (\d\d:\d\d)$")
 """A UTC offset whose unescaped ``+`` was decoded from a URL as a space."""
 _TIME_UNIT_BY_SUFFIX: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 _MIN_TIME_BOUND_YEAR: Final = 1970
@@ -106,7 +106,7 @@ class DeliveryFilter:
         """
         selected_params = _validated_params(
             params,
-            known_names=PARAMETER_NAMES,
+            known_names=DELIVERY_FILTER_PARAM_NAMES,
             repeatable=_REPEATABLE_PARAMETERS,
             known_only=known_only,
             also=also,
@@ -168,11 +168,11 @@ class DeliveryFilter:
 
         Each error's own name is included too, so that a later release can store that name instead.
         """
-        stored = [error.stored_as for error in self.err]
+        stored = [error.stored_error_class for error in self.err]
         return tuple(dict.fromkeys([*stored, *self.err]))
 
     @property
-    def requires_http_status(self) -> bool | None:
+    def must_5xx_have_status(self) -> bool | None:
         """Whether matching ``http_5xx`` rows must have an HTTP status, or None if either will do.
 
         ``token_unavailable`` is stored as ``http_5xx`` without a status.
@@ -216,7 +216,7 @@ class DeliveryFilter:
             self, since=_to_absolute_time(self.since, now), until=_to_absolute_time(self.until, now)
         )
 
-    def with_indexable_times(self) -> DeliveryFilter:
+    def without_unindexable_bounds(self) -> DeliveryFilter:
         """Keep only the time bounds that an index of deliveries can apply.
 
         With ``counted``, the bounds apply to trail rows, and the delivery itself may be much older.
@@ -226,7 +226,7 @@ class DeliveryFilter:
         until = None if self.is_sorted_by_dlq_time else self.until
         return replace(self, since=None, until=until)
 
-    def with_dlq_as_default(self) -> DeliveryFilter:
+    def with_dlq_as_default_state(self) -> DeliveryFilter:
         """Default the state to the DLQ, as bulk actions do."""
         return self if self.state else replace(self, state=(State.DLQ,))
 
@@ -256,7 +256,7 @@ class StatusCodeRange:
     high: int
 
     def __str__(self) -> str:
-        if self == NO_RESPONSE_RANGE:
+        if self == NO_RESPONSE_STATUS_RANGE:
             return "none"
         if self.low == self.high:
             return str(self.low)
@@ -265,7 +265,7 @@ class StatusCodeRange:
         return f"{self.low}-{self.high}"
 
 
-NO_RESPONSE_RANGE: Final = StatusCodeRange(0, 0)
+NO_RESPONSE_STATUS_RANGE: Final = StatusCodeRange(0, 0)
 
 
 def _validated_params(
@@ -298,7 +298,9 @@ def parse_id(text: str) -> UUID | None:
 
 def parse_ids(name: str, texts: Iterable[str]) -> tuple[UUID, ...]:
     """Parse a parameter's values as UUIDs, sorted and without duplicates."""
-    return _parse_sorted_unique(texts, lambda text: _require_parsed(name, parse_id(text), "a UUID"))
+    return _parse_sorted_unique(
+        texts, lambda text: _parsed_value_or_raise(name, parse_id(text), "a UUID")
+    )
 
 
 def parse_states(name: str, texts: Iterable[str]) -> tuple[State, ...]:
@@ -307,7 +309,7 @@ def parse_states(name: str, texts: Iterable[str]) -> tuple[State, ...]:
     expected = f"one of {' '.join(state_by_name)}"
     state_by_name |= {state.value: state for state in State}
     return _parse_sorted_unique(
-        texts, lambda text: _require_parsed(name, state_by_name.get(text), expected)
+        texts, lambda text: _parsed_value_or_raise(name, state_by_name.get(text), expected)
     )
 
 
@@ -316,7 +318,9 @@ def parse_phase(name: str, text: str | None) -> Phase | None:
     if text is None:
         return None
     phase_by_name = {item.value: item for item in Phase}
-    return _require_parsed(name, phase_by_name.get(text), f"one of {' '.join(phase_by_name)}")
+    return _parsed_value_or_raise(
+        name, phase_by_name.get(text), f"one of {' '.join(phase_by_name)}"
+    )
 
 
 def parse_error_classes(name: str, texts: Iterable[str]) -> tuple[ErrorClass, ...]:
@@ -324,7 +328,7 @@ def parse_error_classes(name: str, texts: Iterable[str]) -> tuple[ErrorClass, ..
     class_by_name = {item.value: item for item in ErrorClass}
     expected = f"one of {' '.join(class_by_name)}"
     return _parse_sorted_unique(
-        texts, lambda text: _require_parsed(name, class_by_name.get(text), expected)
+        texts, lambda text: _parsed_value_or_raise(name, class_by_name.get(text), expected)
     )
 
 
@@ -332,13 +336,13 @@ def parse_status_ranges(name: str, texts: Iterable[str]) -> tuple[StatusCodeRang
     """Parse status codes: ``503``, ``5xx``, ``400-499`` or ``none``."""
     expected = "a status such as 503, 5xx or 400-499, or none"
     return _parse_sorted_unique(
-        texts, lambda text: _require_parsed(name, _parse_status_range(text), expected)
+        texts, lambda text: _parsed_value_or_raise(name, _parse_status_range(text), expected)
     )
 
 
 def _parse_status_range(text: str) -> StatusCodeRange | None:
     if text == "none":
-        return NO_RESPONSE_RANGE
+        return NO_RESPONSE_STATUS_RANGE
     if not _STATUS_CODE_REGEX.fullmatch(text):
         return None
     first = text.replace("xx", "00")
@@ -355,7 +359,7 @@ def parse_time_bound(name: str, text: str | None) -> datetime | timedelta | None
         return timedelta(**{_TIME_UNIT_BY_SUFFIX[text[-1]]: int(text[1:-1])})
     try:
         # Converting to UTC can overflow on the first or last representable day.
-        at = datetime.fromisoformat(_SPACED_UTC_OFFSET_REGEX.sub(r"\1+\2", text))
+        at = datetime.fromisoformat(_OFFSET_PLUS_AS_SPACE_REGEX.sub(r"\1+\2", text))
         at = at.replace(tzinfo=UTC) if at.tzinfo is None else at.astimezone(UTC)
     except (ValueError, OverflowError):
         at = None
@@ -380,7 +384,7 @@ def format_time_bound(bound: datetime | timedelta | None) -> list[str]:
     return [f"-{seconds}s"]
 
 
-def parse_count(name: str, text: str | None) -> int | None:
+def parse_non_negative_int(name: str, text: str | None) -> int | None:
     """Parse a non-negative integer."""
     if text is None:
         return None
@@ -403,20 +407,22 @@ def parse_search_text(name: str, value: str | None) -> str | None:
     )
 
 
-def parse_flag(name: str, text: str | None) -> bool | None:
+def parse_0_or_1_as_bool(name: str, text: str | None) -> bool | None:
     """Parse ``0`` or ``1``."""
     if text is None:
         return None
-    return _require_parsed(name, {"0": False, "1": True}.get(text), "0 or 1")
+    return _parsed_value_or_raise(name, {"0": False, "1": True}.get(text), "0 or 1")
 
 
-def _require_parsed(name: str, parsed: Value | None, expected: str) -> Value:
+def _parsed_value_or_raise(name: str, parsed: ParsedT | None, expected: str) -> ParsedT:
     if parsed is None:
         raise InvalidInputError(name, f"{name} must be {expected}")
     return parsed
 
 
-def _parse_sorted_unique(texts: Iterable[str], parse: Callable[[str], Value]) -> tuple[Value, ...]:
+def _parse_sorted_unique(
+    texts: Iterable[str], parse: Callable[[str], ParsedT]
+) -> tuple[ParsedT, ...]:
     """Parse, deduplicate and sort, so that equivalent filters compare equal."""
     return tuple(sorted({parse(text) for text in texts}))  # type: ignore[type-var]
 
@@ -481,8 +487,8 @@ def _parse_globs(name: str, texts: Sequence[str]) -> tuple[str, ...]:
 
 
 def _parse_statistic_name(name: str, text: str) -> str:
-    statistic = text if text in LISTABLE_STATISTICS else None
-    return _require_parsed(name, statistic, f"one of {' '.join(LISTABLE_STATISTICS)}")
+    statistic = text if text in FILTERABLE_STATISTIC_NAMES else None
+    return _parsed_value_or_raise(name, statistic, f"one of {' '.join(FILTERABLE_STATISTIC_NAMES)}")
 
 
 def _parse_single_id(name: str, text: str) -> UUID:
@@ -565,7 +571,7 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
         ),
         FilterParameter(
             "min_attempts",
-            parse_count,
+            parse_non_negative_int,
             "N",
             "min. attempts",
             "at least this many attempts",
@@ -573,7 +579,7 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
         ),
         FilterParameter(
             "max_attempts",
-            parse_count,
+            parse_non_negative_int,
             "N",
             "max. attempts",
             "at most this many attempts",
@@ -581,7 +587,7 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
         ),
         FilterParameter(
             "min_ms",
-            parse_count,
+            parse_non_negative_int,
             "N",
             "min. duration (ms)",
             "finished, and took at least this many milliseconds",
@@ -622,11 +628,15 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
             needs_scan=True,
         ),
         FilterParameter(
-            "fenced", parse_flag, "0|1", "fenced out", "whether fencing refused a write to it"
+            "fenced",
+            parse_0_or_1_as_bool,
+            "0|1",
+            "fenced out",
+            "whether fencing refused a write to it",
         ),
         FilterParameter(
             "discarded",
-            parse_flag,
+            parse_0_or_1_as_bool,
             "0|1",
             "discarded",
             "whether an operator discarded it",
@@ -645,7 +655,7 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
     )
 }
 """The filters of delivery lists. ``store/lists.py`` has their SQL."""
-PARAMETER_NAMES: Final = tuple(FILTER_PARAMETERS)
+DELIVERY_FILTER_PARAM_NAMES: Final = tuple(FILTER_PARAMETERS)
 _REPEATABLE_PARAMETERS: Final = frozenset(
     name for name, each in FILTER_PARAMETERS.items() if each.is_repeatable
 )
@@ -717,10 +727,10 @@ class KeysetPosition:
 
 
 @dataclass(frozen=True, slots=True)
-class Page(Generic[Row]):
+class Page(Generic[RowT]):
     """One page of a list. Pass ``next`` as ``after``, or ``prev`` as ``before``, to get another."""
 
-    rows: Sequence[Row]
+    rows: Sequence[RowT]
     next: KeysetPosition | None
     prev: KeysetPosition | None
 

@@ -6,17 +6,17 @@ import operator
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from fencepost.deliveries.filters import KeysetPosition, Page, Row
+from fencepost.deliveries.filters import KeysetPosition, Page, RowT
 
 
 def merge_pages(
-    pages: Sequence[Page[Row]],
-    position: Callable[[Row], KeysetPosition],
+    pages: Sequence[Page[RowT]],
+    position: Callable[[RowT], KeysetPosition],
     *,
     limit: int,
     is_backwards: bool = False,
     is_oldest_first: bool = False,
-) -> Page[Row]:
+) -> Page[RowT]:
     """Return the page that one database with all of these rows would return.
 
     ``is_backwards`` means that the pages were read with ``before``, or from the end. The result
@@ -28,22 +28,22 @@ def merge_pages(
     if is_backwards:
         reversed_pages = [_reverse_page(page) for page in pages]
         return _reverse_page(
-            _merge_next_pages(reversed_pages, position, limit, is_descending=is_oldest_first)
+            _merge_pages_forward(reversed_pages, position, limit, is_descending=is_oldest_first)
         )
-    return _merge_next_pages(pages, position, limit, is_descending=not is_oldest_first)
+    return _merge_pages_forward(pages, position, limit, is_descending=not is_oldest_first)
 
 
-def _reverse_page(page: Page[Row]) -> Page[Row]:
+def _reverse_page(page: Page[RowT]) -> Page[RowT]:
     return Page(page.rows[::-1], page.prev, page.next)
 
 
-def _merge_next_pages(
-    pages: Sequence[Page[Row]],
-    position: Callable[[Row], KeysetPosition],
+def _merge_pages_forward(
+    pages: Sequence[Page[RowT]],
+    position: Callable[[RowT], KeysetPosition],
     limit: int,
     *,
     is_descending: bool,
-) -> Page[Row]:
+) -> Page[RowT]:
     stops = [page.next for page in pages if page.next is not None]
     earliest = max if is_descending else min
     stop = earliest(stops, key=_sort_key, default=None)

@@ -26,7 +26,7 @@ class ResponsibleParty(StrEnum):
     NOBODY = "nobody"  # nothing is broken: the cause is intentional, such as a pause or a limit
 
 
-class DeliveryEffect(StrEnum):
+class EffectOnDelivery(StrEnum):
     """What becomes of the delivery."""
 
     SCHEDULE = "is retried until its schedule ends"
@@ -35,7 +35,7 @@ class DeliveryEffect(StrEnum):
     ITSELF = "waits briefly; counts after a minute"
 
 
-class ReasonOrigin(StrEnum):
+class WhereDetected(StrEnum):
     """Where a reason is detected."""
 
     FAILURE = "failure"  # the error class of a failed attempt or a refusal
@@ -55,15 +55,15 @@ class Reason:
 
     code: str
     whose: ResponsibleParty
-    source: ReasonOrigin
-    end: DeliveryEffect
+    source: WhereDetected
+    end: EffectOnDelivery
     alert: str
     detail: str
     advice: str
     stops: bool = True
 
     @property
-    def operators_advice(self) -> str:
+    def advice_for_operator(self) -> str:
         """The advice, plus the settings that only an operator can change."""
         if self.code not in REFUSED_URL_ERRORS:
             return self.advice
@@ -80,12 +80,12 @@ _READ_LOGS_ADVICE: Final = "read the workers' logs"
 
 
 def _receiver_fault_reason(
-    code: str, detail: str, advice: str, end: DeliveryEffect = DeliveryEffect.SCHEDULE
+    code: str, detail: str, advice: str, end: EffectOnDelivery = EffectOnDelivery.SCHEDULE
 ) -> Reason:
     return Reason(
         str(code),
         ResponsibleParty.RECEIVER,
-        ReasonOrigin.FAILURE,
+        WhereDetected.FAILURE,
         end,
         _SUBSCRIPTION_FAILING_ALERT,
         detail,
@@ -95,10 +95,10 @@ def _receiver_fault_reason(
 
 def _sender_fault_reason(
     code: str,
-    source: ReasonOrigin,
+    source: WhereDetected,
     detail: str,
     advice: str,
-    end: DeliveryEffect = DeliveryEffect.FIX,
+    end: EffectOnDelivery = EffectOnDelivery.FIX,
 ) -> Reason:
     return Reason(
         str(code), ResponsibleParty.SENDER, source, end, _DELIVERIES_BLOCKED_ALERT, detail, advice
@@ -109,8 +109,8 @@ def _queue_delay_reason(code: str, whose: ResponsibleParty, detail: str, advice:
     return Reason(
         code,
         whose,
-        ReasonOrigin.QUEUE,
-        DeliveryEffect.FIX,
+        WhereDetected.QUEUE,
+        EffectOnDelivery.FIX,
         "queue.old",
         detail,
         advice,
@@ -123,13 +123,13 @@ _ALL_REASONS: Final = (
         ErrorClass.HTTP_5XX, "the endpoint answers with an error", "read its log"
     ),
     _receiver_fault_reason(
-        ErrorClass.HTTP_4XX, "the endpoint rejects requests", "read its log", DeliveryEffect.DLQ
+        ErrorClass.HTTP_4XX, "the endpoint rejects requests", "read its log", EffectOnDelivery.DLQ
     ),
     _receiver_fault_reason(
         ErrorClass.REDIRECT,
         "the endpoint redirects elsewhere",
         "use the final URL",
-        DeliveryEffect.DLQ,
+        EffectOnDelivery.DLQ,
     ),
     _receiver_fault_reason(
         ErrorClass.BAD_RESPONSE,
@@ -161,25 +161,25 @@ _ALL_REASONS: Final = (
         ErrorClass.INVALID_URL,
         "the URL cannot be used",
         "correct it, then replay",
-        DeliveryEffect.DLQ,
+        EffectOnDelivery.DLQ,
     ),
     _receiver_fault_reason(
         ErrorClass.INVALID_HEADER,
         "a custom header cannot be sent",
         "correct it, then replay",
-        DeliveryEffect.DLQ,
+        EffectOnDelivery.DLQ,
     ),
     _receiver_fault_reason(
         ErrorClass.FILTER_FAILED,
         "the filter could not be evaluated for an event",
         "replay once it is correct",
-        DeliveryEffect.DLQ,
+        EffectOnDelivery.DLQ,
     ),
     _receiver_fault_reason(
         ErrorClass.TRANSFORM_FAILED,
         "the transformation could not be evaluated for an event",
         "replay once it is correct",
-        DeliveryEffect.DLQ,
+        EffectOnDelivery.DLQ,
     ),
     _receiver_fault_reason(
         "failed", "attempts have failed lately", "see the timelines of its deliveries"
@@ -187,96 +187,96 @@ _ALL_REASONS: Final = (
     Reason(
         "expression_postponed",
         ResponsibleParty.RECEIVER,
-        ReasonOrigin.RELEASE,
-        DeliveryEffect.ITSELF,
+        WhereDetected.RELEASE,
+        EffectOnDelivery.ITSELF,
         _DELIVERIES_BLOCKED_ALERT,
         "the filter or transformation has to wait for its turn",
         "make it simpler",
     ),
     _sender_fault_reason(
         ErrorClass.KEY_UNAVAILABLE,
-        ReasonOrigin.RELEASE,
+        WhereDetected.RELEASE,
         "workers lack an encryption key",
         "add it to every worker's keys, or check AWS KMS",
     ),
     _sender_fault_reason(
         ErrorClass.LOCAL_ERROR,
-        ReasonOrigin.RELEASE,
+        WhereDetected.RELEASE,
         "requests cannot leave the worker",
         "check the proxy, and the workers' open files, ports and memory",
     ),
     _sender_fault_reason(
         "unsupported",
-        ReasonOrigin.RELEASE,
+        WhereDetected.RELEASE,
         "a worker cannot prepare the request",
         f"upgrade every worker, or {_READ_LOGS_ADVICE}",
     ),
     _sender_fault_reason(
         "unstored",
-        ReasonOrigin.RELEASE,
+        WhereDetected.RELEASE,
         "the transformed body cannot be stored",
         _READ_LOGS_ADVICE,
     ),
     _sender_fault_reason(
         "refused",
-        ReasonOrigin.RELEASE,
+        WhereDetected.RELEASE,
         "the database refuses to record the attempt",
         "fix the cause in the database",
     ),
     _sender_fault_reason(
         "locked",
-        ReasonOrigin.RELEASE,
+        WhereDetected.RELEASE,
         "another session keeps locking deliveries",
         "find it in pg_stat_activity",
-        DeliveryEffect.ITSELF,
+        EffectOnDelivery.ITSELF,
     ),
     _sender_fault_reason(
         "stalled",
-        ReasonOrigin.RELEASE,
+        WhereDetected.RELEASE,
         "workers keep freezing during requests",
         "look for swapping or paused machines",
-        DeliveryEffect.ITSELF,
+        EffectOnDelivery.ITSELF,
     ),
     _sender_fault_reason(
         "edited",
-        ReasonOrigin.RELEASE,
+        WhereDetected.RELEASE,
         "the endpoint keeps changing while deliveries wait for a token",
         "find out what edits it in the audit log",
-        DeliveryEffect.ITSELF,
+        EffectOnDelivery.ITSELF,
     ),
     _sender_fault_reason(
         "draining",
-        ReasonOrigin.RELEASE,
+        WhereDetected.RELEASE,
         "workers keep stopping",
         _READ_LOGS_ADVICE,
-        DeliveryEffect.ITSELF,
+        EffectOnDelivery.ITSELF,
     ),
     _sender_fault_reason(
         ErrorClass.PAYLOAD_UNDECRYPTABLE,
-        ReasonOrigin.FAILURE,
+        WhereDetected.FAILURE,
         "stored data cannot be decrypted",
         "restore it from a backup, then replay",
-        DeliveryEffect.DLQ,
+        EffectOnDelivery.DLQ,
     ),
     _sender_fault_reason(
         ErrorClass.LEASE_EXPIRED,
-        ReasonOrigin.FAILURE,
+        WhereDetected.FAILURE,
         "workers died or stalled on a last attempt",
         f"{_READ_LOGS_ADVICE}, then replay",
-        DeliveryEffect.DLQ,
+        EffectOnDelivery.DLQ,
     ),
     _sender_fault_reason(
         ErrorClass.CRASH_LOOP,
-        ReasonOrigin.FAILURE,
+        WhereDetected.FAILURE,
         "a delivery kept crashing workers",
         f"{_READ_LOGS_ADVICE}, then replay",
-        DeliveryEffect.DLQ,
+        EffectOnDelivery.DLQ,
     ),
     Reason(
         "crash_suspect",
         ResponsibleParty.SENDER,
-        ReasonOrigin.QUEUE,
-        DeliveryEffect.SCHEDULE,
+        WhereDetected.QUEUE,
+        EffectOnDelivery.SCHEDULE,
         _DELIVERIES_BLOCKED_ALERT,
         "a delivery is suspected of crashing workers",
         _READ_LOGS_ADVICE,
@@ -284,15 +284,15 @@ _ALL_REASONS: Final = (
     ),
     _sender_fault_reason(
         "set_aside",
-        ReasonOrigin.QUEUE,
+        WhereDetected.QUEUE,
         "the database refuses to write a delivery or its event",
         "fix the cause in the database",
     ),
     Reason(
         "moving",
         ResponsibleParty.SENDER,
-        ReasonOrigin.QUEUE,
-        DeliveryEffect.FIX,
+        WhereDetected.QUEUE,
+        EffectOnDelivery.FIX,
         _DELIVERIES_BLOCKED_ALERT,
         "the tenant is between nodes",
         "`fencepost tenant show` says how far its move is",
@@ -300,13 +300,13 @@ _ALL_REASONS: Final = (
     ),
     _sender_fault_reason(
         "node_behind",
-        ReasonOrigin.QUEUE,
+        WhereDetected.QUEUE,
         "the node waits for an edit that its copies lack",
         "see `fencepost node list`; `fencepost node join` renews the copies",
     ),
     _sender_fault_reason(
         "workers_too_old",
-        ReasonOrigin.QUEUE,
+        WhereDetected.QUEUE,
         "no running worker knows one of its options",
         "upgrade a worker, or remove the option",
     ),
@@ -315,8 +315,8 @@ _ALL_REASONS: Final = (
     Reason(
         "no_worker",
         ResponsibleParty.SENDER,
-        ReasonOrigin.QUEUE,
-        DeliveryEffect.FIX,
+        WhereDetected.QUEUE,
+        EffectOnDelivery.FIX,
         "workers.gone",
         "no worker is running",
         "start one: fencepost worker",
@@ -324,8 +324,8 @@ _ALL_REASONS: Final = (
     Reason(
         "kms_away",
         ResponsibleParty.SENDER,
-        ReasonOrigin.QUEUE,
-        DeliveryEffect.FIX,
+        WhereDetected.QUEUE,
+        EffectOnDelivery.FIX,
         "queue.old",
         "no worker can send",
         "check AWS KMS or the environment, as fencepost doctor says",
@@ -360,8 +360,8 @@ _ALL_REASONS: Final = (
     Reason(
         ErrorClass.PAYLOAD_ERASED.value,
         ResponsibleParty.NOBODY,
-        ReasonOrigin.FAILURE,
-        DeliveryEffect.DLQ,
+        WhereDetected.FAILURE,
+        EffectOnDelivery.DLQ,
         "dlq.growing",
         "the payload was erased",
         "nothing has to be done",
@@ -369,8 +369,8 @@ _ALL_REASONS: Final = (
     Reason(
         ErrorClass.SUBSCRIPTION_REMOVED.value,
         ResponsibleParty.NOBODY,
-        ReasonOrigin.FAILURE,
-        DeliveryEffect.DLQ,
+        WhereDetected.FAILURE,
+        EffectOnDelivery.DLQ,
         "dlq.growing",
         "the subscription was removed",
         "nothing has to be done",
@@ -378,8 +378,8 @@ _ALL_REASONS: Final = (
     Reason(
         "paused",
         ResponsibleParty.NOBODY,
-        ReasonOrigin.PAUSE,
-        DeliveryEffect.FIX,
+        WhereDetected.PAUSE,
+        EffectOnDelivery.FIX,
         "subscription.paused",
         "the endpoint is paused",
         "resume it",
@@ -387,8 +387,8 @@ _ALL_REASONS: Final = (
     Reason(
         "off",
         ResponsibleParty.NOBODY,
-        ReasonOrigin.PAUSE,
-        DeliveryEffect.FIX,
+        WhereDetected.PAUSE,
+        EffectOnDelivery.FIX,
         "subscription.paused",
         "the endpoint is turned off, and gets no events",
         "turn it on if it is to get them",
@@ -396,26 +396,28 @@ _ALL_REASONS: Final = (
     Reason(
         "tenant_paused",
         ResponsibleParty.NOBODY,
-        ReasonOrigin.PAUSE,
-        DeliveryEffect.FIX,
+        WhereDetected.PAUSE,
+        EffectOnDelivery.FIX,
         "tenant.paused",
         "all deliveries of the tenant are paused",
         "an operator has to resume it",
     ),
 )
 
-REASONS: Final[Mapping[str, Reason]] = MappingProxyType({each.code: each for each in _ALL_REASONS})
+REASON_BY_CODE: Final[Mapping[str, Reason]] = MappingProxyType(
+    {each.code: each for each in _ALL_REASONS}
+)
 
-GENERIC_SENDER_REASON: Final = _sender_fault_reason(
-    "sender", ReasonOrigin.QUEUE, "there is a problem on our side", "you need not change anything"
+GENERIC_SENDER_FAULT_REASON: Final = _sender_fault_reason(
+    "sender", WhereDetected.QUEUE, "there is a problem on our side", "you need not change anything"
 )
 """The reason that a tenant sees in place of any reason that only the operator can fix."""
 
 
 def reason_for_code(code: str) -> Reason:
     """Look up a reason. An unknown code, from a newer worker, counts as the sender's problem."""
-    return REASONS.get(code) or _sender_fault_reason(
-        code, ReasonOrigin.RELEASE, f"workers report {code}", _READ_LOGS_ADVICE
+    return REASON_BY_CODE.get(code) or _sender_fault_reason(
+        code, WhereDetected.RELEASE, f"workers report {code}", _READ_LOGS_ADVICE
     )
 
 

@@ -28,7 +28,7 @@ MAX_ERROR_TEXT_LENGTH: Final = 500
 
 
 _RETRY_AFTER_SECONDS_PATTERN: Final = re.compile(r"[0-9]+")
-_MONTHS: Final = (
+_MONTH_ABBREVIATIONS: Final = (
     *("jan", "feb", "mar", "apr", "may", "jun"),
     *("jul", "aug", "sep", "oct", "nov", "dec"),
 )
@@ -104,7 +104,7 @@ class RetryPolicy:
     cap: timedelta = DEFAULT_BACKOFF_CAP
     preset: str | None = None  # a key of PRESETS, whose delays replace the exponential backoff
 
-    def delay(self, attempt_of_budget: int, random: Random) -> timedelta:
+    def delay_with_jitter(self, attempt_of_budget: int, random: Random) -> timedelta:
         """Return the delay after a failed attempt, with jitter."""
         return self.delay_before_jitter(attempt_of_budget) * random.uniform(*self.jitter_range)
 
@@ -126,7 +126,7 @@ class RetryPolicy:
             return self.cap
         return self.base * (1 << doublings)
 
-    def next_delay(
+    def next_delay_unless_exhausted(
         self,
         attempt_of_budget: int,
         first_attempt_at: datetime,
@@ -137,7 +137,7 @@ class RetryPolicy:
         """Return the next delay, at least ``floor``, or None if attempts or time have run out."""
         if attempt_of_budget >= self.max_attempts:
             return None
-        wait = max(self.delay(attempt_of_budget, random), floor or timedelta(0))
+        wait = max(self.delay_with_jitter(attempt_of_budget, random), floor or timedelta(0))
         horizon = None if self.preset is None else RETRY_PRESETS[self.preset].horizon
         if horizon is not None and now + wait > first_attempt_at + horizon:
             return None
@@ -166,13 +166,13 @@ def parse_retry_after(value: str | None, now: datetime) -> timedelta | None:
 def _parse_http_date(text: str, now: datetime) -> datetime | None:
     matches = (pattern.fullmatch(text) for pattern in _HTTP_DATE_PATTERNS)
     parts = next(filter(None, matches), None)
-    if parts is None or parts["month"].lower() not in _MONTHS:
+    if parts is None or parts["month"].lower() not in _MONTH_ABBREVIATIONS:
         return None
     year = int(parts["year"])
     if len(parts["year"]) == 2:  # noqa: PLR2004 - RFC 850 has two-digit years
         latest_year = now.year + 50
         year = latest_year - (latest_year - year) % 100
-    month = _MONTHS.index(parts["month"].lower()) + 1
+    month = _MONTH_ABBREVIATIONS.index(parts["month"].lower()) + 1
     day, hour, minute, second = map(int, parts.group("day", "hour", "minute", "second"))
     try:
         return datetime(year, month, day, hour, minute, second, tzinfo=UTC)
@@ -224,7 +224,7 @@ class SuccessCriteria:
         return None
 
 
-def classify_reply(
+def classify_attempt_result(
     reply: AttemptResult,
     *,
     retry_statuses: Collection[int] = (),

@@ -36,7 +36,7 @@ class WaitReason(StrEnum):
     PAUSED = "paused"  # the subscription or its tenant was paused
 
 
-class RowIntervalPart(StrEnum):
+class PartOfTimeBetweenRows(StrEnum):
     """A part of the time between two trail rows."""
 
     WHOLE = "whole"
@@ -44,24 +44,24 @@ class RowIntervalPart(StrEnum):
     SINCE_DUE = "since_due"  # from the due time to the next row; none if that row came earlier
 
 
-class SegmentRule(NamedTuple):
+class SegmentKindRule(NamedTuple):
     """Assigns ``kind`` to one part of the time that follows a row in ``state``."""
 
     state: State
-    part: RowIntervalPart
+    part: PartOfTimeBetweenRows
     kind: SegmentKind
 
 
 SEGMENT_RULES: Final = (
-    SegmentRule(State.RECEIVED, RowIntervalPart.WHOLE, SegmentKind.INGEST),
-    SegmentRule(State.ENCRYPTED, RowIntervalPart.UNTIL_DUE, SegmentKind.SLEEPING),
-    SegmentRule(State.ENCRYPTED, RowIntervalPart.SINCE_DUE, SegmentKind.WAITING),
-    SegmentRule(State.RETRIED, RowIntervalPart.UNTIL_DUE, SegmentKind.SLEEPING),
-    SegmentRule(State.RETRIED, RowIntervalPart.SINCE_DUE, SegmentKind.WAITING),
-    SegmentRule(State.LEASED, RowIntervalPart.WHOLE, SegmentKind.PREPARING),
-    SegmentRule(State.ATTEMPTED, RowIntervalPart.WHOLE, SegmentKind.IN_FLIGHT),
-    SegmentRule(State.DELIVERED, RowIntervalPart.WHOLE, SegmentKind.PARKED),
-    SegmentRule(State.DLQ, RowIntervalPart.WHOLE, SegmentKind.PARKED),
+    SegmentKindRule(State.RECEIVED, PartOfTimeBetweenRows.WHOLE, SegmentKind.INGEST),
+    SegmentKindRule(State.ENCRYPTED, PartOfTimeBetweenRows.UNTIL_DUE, SegmentKind.SLEEPING),
+    SegmentKindRule(State.ENCRYPTED, PartOfTimeBetweenRows.SINCE_DUE, SegmentKind.WAITING),
+    SegmentKindRule(State.RETRIED, PartOfTimeBetweenRows.UNTIL_DUE, SegmentKind.SLEEPING),
+    SegmentKindRule(State.RETRIED, PartOfTimeBetweenRows.SINCE_DUE, SegmentKind.WAITING),
+    SegmentKindRule(State.LEASED, PartOfTimeBetweenRows.WHOLE, SegmentKind.PREPARING),
+    SegmentKindRule(State.ATTEMPTED, PartOfTimeBetweenRows.WHOLE, SegmentKind.IN_FLIGHT),
+    SegmentKindRule(State.DELIVERED, PartOfTimeBetweenRows.WHOLE, SegmentKind.PARKED),
+    SegmentKindRule(State.DLQ, PartOfTimeBetweenRows.WHOLE, SegmentKind.PARKED),
 )
 """The kinds of segment that follow each state, in time order. The SQL rollups use these rules too.
 
@@ -69,7 +69,7 @@ Facts have no rule: a fact ends a segment, and the row written with it starts th
 """
 
 
-class SegmentSpan(NamedTuple):
+class SegmentKindAndTimes(NamedTuple):
     """A segment's kind, start time and end time."""
 
     kind: SegmentKind
@@ -77,9 +77,9 @@ class SegmentSpan(NamedTuple):
     end: datetime
 
 
-def split_into_spans(
+def split_time_between_rows(
     state: State, *, begin: datetime, end: datetime, due: datetime | None, waited_for: str | None
-) -> tuple[SegmentSpan, ...]:
+) -> tuple[SegmentKindAndTimes, ...]:
     """Split the time from a row (``begin``) to the next row or now (``end``) into spans.
 
     A ``due`` of None means due immediately. The spans are contiguous, and there is at least one. A
@@ -89,17 +89,19 @@ def split_into_spans(
     for rule in SEGMENT_RULES:
         if rule.state is not state:
             continue
-        if rule.part is RowIntervalPart.UNTIL_DUE:
+        if rule.part is PartOfTimeBetweenRows.UNTIL_DUE:
             if due is not None and due > begin:
-                spans.append(SegmentSpan(rule.kind, begin, min(due, end)))
-        elif rule.part is RowIntervalPart.WHOLE or due is None or due <= begin:
-            spans.append(SegmentSpan(_kind_considering_pause(rule.kind, waited_for), begin, end))
+                spans.append(SegmentKindAndTimes(rule.kind, begin, min(due, end)))
+        elif rule.part is PartOfTimeBetweenRows.WHOLE or due is None or due <= begin:
+            spans.append(
+                SegmentKindAndTimes(_held_kind_if_paused(rule.kind, waited_for), begin, end)
+            )
         elif due <= end:
-            spans.append(SegmentSpan(_kind_considering_pause(rule.kind, waited_for), due, end))
+            spans.append(SegmentKindAndTimes(_held_kind_if_paused(rule.kind, waited_for), due, end))
     return tuple(spans)
 
 
-def _kind_considering_pause(kind: SegmentKind, waited_for: str | None) -> SegmentKind:
+def _held_kind_if_paused(kind: SegmentKind, waited_for: str | None) -> SegmentKind:
     is_held = kind is SegmentKind.WAITING and waited_for == WaitReason.PAUSED
     return SegmentKind.HELD if is_held else kind
 
@@ -146,11 +148,11 @@ class Timeline:
     fenced: tuple[FencedWrite, ...]  # the writes that fencing refused, oldest first
     total_ms: int  # the combined duration of all segments except the fenced ones
 
-    def offset_ms(self, moment: datetime) -> int:
+    def ms_since_first_row(self, moment: datetime) -> int:
         """Return the milliseconds since the first trail row."""
         return 0 if self.origin is None else (moment - self.origin) // timedelta(milliseconds=1)
 
-    def row_that_ended(self, segment: Segment) -> TrailRow | None:
+    def row_that_ended_segment(self, segment: Segment) -> TrailRow | None:
         """Return the row that ended a segment, if any."""
         if segment.outcome is None or segment.seq is None or segment.kind is SegmentKind.FENCED:
             return None
@@ -158,7 +160,7 @@ class Timeline:
 
 
 @dataclass(frozen=True, slots=True)
-class TrailPagePosition:
+class PagePlaceInTrail:
     """The position of one page of rows within a long trail."""
 
     origin: datetime  # time of the first row of the whole trail
@@ -182,7 +184,7 @@ def build_timeline(
     now: datetime,
     is_paused: bool = False,
     is_tenant_paused: bool = False,
-    excerpt: TrailPagePosition | None = None,
+    excerpt: PagePlaceInTrail | None = None,
 ) -> Timeline:
     """Build a timeline from trail rows sorted by ``seq``.
 
@@ -193,7 +195,7 @@ def build_timeline(
     fenced_writes = tuple(sorted(fenced, key=lambda write: write.noted_at))
     if not rows:
         return Timeline(None, (), (), fenced_writes, 0)
-    page = excerpt or TrailPagePosition(rows[0].created_at, attempts=0, is_last=True)
+    page = excerpt or PagePlaceInTrail(rows[0].created_at, attempts=0, is_last=True)
     segment_list = _SegmentList(page.origin, begins=rows[0].created_at)
     attempts = page.attempts
     for row, ending in zip_longest(rows, rows[1:]):
@@ -205,11 +207,11 @@ def build_timeline(
             break  # the last row starts no segment if it is DELIVERED or another page follows
         waited_for = _read_wait_reason(ending, is_paused=is_paused or is_tenant_paused)
         end = now if ending is None else ending.created_at
-        *earlier_spans, last = split_into_spans(
+        *earlier_spans, last = split_time_between_rows(
             State(row.state),
             begin=row.created_at,
             end=end,
-            due=_due_at(row, delivery),
+            due=_next_attempt_due_at(row, delivery),
             waited_for=waited_for,
         )
         for span in earlier_spans:
@@ -217,7 +219,7 @@ def build_timeline(
         segment = _begin_segment(row, last.kind, attempts)
         if ending is None:
             segment_list.append_ending_at(
-                _mark_tenant_wait(segment, is_held=is_tenant_paused), now, is_open=True
+                _mark_wait_caused_by_tenant(segment, is_held=is_tenant_paused), now, is_open=True
             )
         else:
             _add_ended_segment(segment_list, segment, ending, waited_for)
@@ -235,14 +237,14 @@ def build_timeline(
 def _add_ended_segment(
     segment_list: _SegmentList, segment: Segment, ending: TrailRow, waited_for: str | None
 ) -> None:
-    segment = _mark_tenant_wait(segment, is_held="tenant_wait" in (ending.detail or {}))
+    segment = _mark_wait_caused_by_tenant(segment, is_held="tenant_wait" in (ending.detail or {}))
     reason = waited_for if segment.kind in _WAITING_KINDS else None
     segment_list.append_ending_at(
         segment, ending.created_at, outcome=ending.state, waited_for=reason
     )
 
 
-def _mark_tenant_wait(segment: Segment, *, is_held: bool) -> Segment:
+def _mark_wait_caused_by_tenant(segment: Segment, *, is_held: bool) -> Segment:
     """Mark a wait that the tenant's pause or limits caused, rather than the subscription's."""
     if is_held and segment.kind in _WAITING_KINDS:
         return replace(segment, is_tenant_wait=True)
@@ -261,7 +263,7 @@ class _SegmentList:
 
     def __init__(self, origin: datetime, *, begins: datetime) -> None:
         self._origin = origin
-        self._begins_ms = self.offset_ms(begins)
+        self._begins_ms = self.ms_since_first_row(begins)
         self.end_ms = self._begins_ms
         self.segments: list[Segment] = []
 
@@ -270,14 +272,14 @@ class _SegmentList:
         """The combined duration of the segments."""
         return self.end_ms - self._begins_ms
 
-    def offset_ms(self, moment: datetime) -> int:
+    def ms_since_first_row(self, moment: datetime) -> int:
         """Return the offset from the first row, rounded down so that segments meet exactly."""
         return (moment - self._origin) // timedelta(milliseconds=1)
 
     def append_ending_at(self, segment: Segment, moment: datetime, **fields: Any) -> None:  # noqa: ANN401
         """Append a segment that ends at ``moment``, with zero length if that has passed."""
         start = self.end_ms
-        self.end_ms = max(start, self.offset_ms(moment))
+        self.end_ms = max(start, self.ms_since_first_row(moment))
         length = self.end_ms - start
         self.segments.append(replace(segment, start_ms=start, duration_ms=length, **fields))
 
@@ -296,7 +298,7 @@ def _begin_segment(row: TrailRow, kind: SegmentKind, attempts: int) -> Segment:
     )
 
 
-def _due_at(row: TrailRow, delivery: Delivery) -> datetime | None:
+def _next_attempt_due_at(row: TrailRow, delivery: Delivery) -> datetime | None:
     detail = row.detail or {}
     due = detail.get("due_at")
     delay = detail.get("delay_ms")
@@ -320,7 +322,7 @@ def _insert_fenced_segments(
     """Insert each refused write after the segment during which its lease expired."""
     segments = list(segment_list.segments)
     for write in reversed(fenced_writes):
-        start = segment_list.offset_ms(write.noted_at)
+        start = segment_list.ms_since_first_row(write.noted_at)
         attempt = None
         insert_index = len(segments)
         seq = None
@@ -333,7 +335,7 @@ def _insert_fenced_segments(
         fenced = Segment(
             SegmentKind.FENCED,
             start_ms=start,
-            duration_ms=max(0, segment_list.offset_ms(write.noted_at) - start),
+            duration_ms=max(0, segment_list.ms_since_first_row(write.noted_at) - start),
             worker_id=write.worker_id,
             fencing_token=write.fencing_token,
             attempt=attempt,

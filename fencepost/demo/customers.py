@@ -26,7 +26,7 @@ EVENT_TYPES: Final[Mapping[str, tuple[str, Mapping[str, str | int]]]] = {
 RETRY_SCHEDULE: Final = {"max_attempts": 5, "backoff_base_seconds": 2, "backoff_cap_seconds": 8}
 """The retry schedule of the demo's subscriptions, short enough for the user to watch it run out."""
 
-_ALWAYS_SUCCESSFUL_ATTEMPT: Final = 3  # the attempt on which even a flaky endpoint succeeds
+_FLAKY_SUCCEEDS_BY_ATTEMPT: Final = 3  # the attempt on which even a flaky endpoint succeeds
 _GOLDEN_RATIO_FRACTION: Final = 0.618034
 
 
@@ -77,7 +77,7 @@ class Endpoint:
 
     def simulate_response(self, roll: float, attempt: int) -> SimulatedResponse:
         """Return the response outside an outage. ``roll``, from 0 to 1, acts as a random number."""
-        if roll < self.flaky / attempt**3 and attempt < _ALWAYS_SUCCESSFUL_ATTEMPT:
+        if roll < self.flaky / attempt**3 and attempt < _FLAKY_SUCCEEDS_BY_ATTEMPT:
             return SimulatedResponse(503, b"the upstream is restarting\n")
         return SimulatedResponse(
             200, b'{"received": true}\n', self.delay * (0.5 + roll + 2 * roll**16)
@@ -107,14 +107,14 @@ _RECOVERED_ENDPOINT: Final = Endpoint(
         timedelta(hours=16.5),
     ),
 )
-_SMALL_TENANTS: Final = """
+_LOW_TRAFFIC_TENANTS: Final = """
     alder-books birch-bikes brightwater cedar-clinic cobalt-tools copperleaf dunmore-hotels
     elmstead fernhill foxglove granite-gym harbor-tea heron-travel ironbark juniper-hotels
     kestrel-air larkspur linden-labs maple-motors marlow-freight nettle-foods northgate
     orchard-pay pinebrook quarry-coffee redwing sable-outdoor tidewater upland-farms vesper-wines
     willow-kids yarrow-health
 """.split()  # noqa: SIM905 - a list would take a line for each
-_ENDPOINT_NAMES: Final = ("orders", "accounting", "crm", "shop", "shipping")
+_GENERIC_ENDPOINT_NAMES: Final = ("orders", "accounting", "crm", "shop", "shipping")
 
 ENDPOINTS: Final = (
     FLAKY_ENDPOINT,
@@ -136,8 +136,12 @@ ENDPOINTS: Final = (
         },
     ),
     *(
-        Endpoint(tenant, _ENDPOINT_NAMES[n % len(_ENDPOINT_NAMES)], delay=0.03 + 0.02 * (n % 7))
-        for n, tenant in enumerate(_SMALL_TENANTS)
+        Endpoint(
+            tenant,
+            _GENERIC_ENDPOINT_NAMES[n % len(_GENERIC_ENDPOINT_NAMES)],
+            delay=0.03 + 0.02 * (n % 7),
+        )
+        for n, tenant in enumerate(_LOW_TRAFFIC_TENANTS)
     ),
 )
 TENANTS_WITH_PORTAL_LINKS: Final = (FLAKY_ENDPOINT.tenant, DOWN_ENDPOINT.tenant)
@@ -148,7 +152,7 @@ _EVENT_WEIGHT_BY_TENANT: Final = {
     DOWN_ENDPOINT.tenant: 12,
     SLOW_ENDPOINT.tenant: 3,
     _RECOVERED_ENDPOINT.tenant: 16,
-} | {tenant: 1 + 4 / (n + 1) for n, tenant in enumerate(_SMALL_TENANTS)}
+} | {tenant: 1 + 4 / (n + 1) for n, tenant in enumerate(_LOW_TRAFFIC_TENANTS)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,7 +164,7 @@ class Event:
     order: str
 
     @classmethod
-    def random_at_time(cls, time: datetime, tenant: str, random: Random) -> Event:
+    def make_random(cls, time: datetime, tenant: str, random: Random) -> Event:
         """Invent an event. Order numbers follow the clock, so that no run repeats one."""
         order = int(time.timestamp() * 2) % 900_000 + 100_000
         return cls(tenant, random.choice(list(EVENT_TYPES)), str(order))

@@ -18,7 +18,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.deliveries.retry import RetryPolicy, classify_reply
+from fencepost.deliveries.retry import RetryPolicy, classify_attempt_result
 from fencepost.deliveries.states import Fact, State
 from fencepost.demo.customers import (
     EVENT_INTERVAL,
@@ -35,13 +35,13 @@ from fencepost.models import AttemptResult
 from fencepost.publish import uuid7
 from fencepost.store.history.deliveries import seal_response
 from fencepost.store.history.events import index_refs
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
 FAKE_NODE_AND_WORKER_NAME: Final = "generated"
 HISTORY_DURATION: Final = timedelta(days=1)
 
-_SQL: Final = load_sql_file("demo.sql")
-_BATCH_ROWS: Final = 1000
+_SQL: Final = load_named_statements("demo.sql")
+_ROWS_PER_BATCH: Final = 1000
 _JSON_CONTENT_TYPE: Final = "application/json"
 _HOUR: Final = timedelta(hours=1)
 _MILLISECOND: Final = timedelta(milliseconds=1)
@@ -53,7 +53,7 @@ _RETRY_POLICY: Final = RetryPolicy(
 
 
 @dataclass(frozen=True, slots=True)
-class DemoInstallation:
+class HistoryInputs:
     """The subscriptions, keys and settings that the generated rows refer to."""
 
     subscriptions: Mapping[Endpoint, UUID]
@@ -64,7 +64,7 @@ class DemoInstallation:
     is_down: bool  # False if the user repaired the broken endpoint in an earlier run
 
 
-def write_history(conn: Connection[Any], installation: DemoInstallation) -> None:
+def write_history(conn: Connection[Any], installation: HistoryInputs) -> None:
     """Generate history for the time since the last event, at most a day.
 
     ``conn`` needs the owner role and no open transaction. The rows are generated before the
@@ -76,7 +76,7 @@ def write_history(conn: Connection[Any], installation: DemoInstallation) -> None
     for at, tenant in zip(
         _event_times(since, now, random), weighted_tenant_sequence(), strict=False
     ):
-        history.add_event(Event.random_at_time(at, tenant, random), at, random)
+        history.add_event(Event.make_random(at, tenant, random), at, random)
     params = {
         "since": since,
         "subs": [id_ for one, id_ in installation.subscriptions.items() if not one.expressions],
@@ -95,21 +95,23 @@ def write_history(conn: Connection[Any], installation: DemoInstallation) -> None
 
 def _split_into_batches(rows: list[tuple[Any, ...]]) -> Iterator[list[tuple[Any, ...]]]:
     """Split rows, to stay well within the statement and idle-in-transaction timeouts."""
-    for start in range(0, len(rows), _BATCH_ROWS):
-        yield rows[start : start + _BATCH_ROWS]
+    for start in range(0, len(rows), _ROWS_PER_BATCH):
+        yield rows[start : start + _ROWS_PER_BATCH]
 
 
 def _event_times(since: datetime, now: datetime, random: Random) -> Iterator[datetime]:
     """Yield the times of past events. Their rate rises until it matches that of the live demo."""
     at = since
     while True:
-        at += EVENT_INTERVAL * (random.uniform(0.4, 1.6) / _relative_traffic((now - at) / _HOUR))
+        at += EVENT_INTERVAL * (
+            random.uniform(0.4, 1.6) / _traffic_relative_to_now((now - at) / _HOUR)
+        )
         if at > now - EVENT_INTERVAL:
             return
         yield at
 
 
-def _relative_traffic(hours_ago: float) -> float:
+def _traffic_relative_to_now(hours_ago: float) -> float:
     """Return the traffic relative to now: a daily wave, plus a rush in the last few hours."""
     wave = math.cos(math.pi * (hours_ago - 20) / 24) ** 2
     return 0.12 + 0.3 * wave + 0.65 * math.exp(-((hours_ago / 2.2) ** 2))
@@ -118,7 +120,7 @@ def _relative_traffic(hours_ago: float) -> float:
 class _HistoryRows:
     """Collects the rows of each table, in the order of the columns in ``demo.sql``."""
 
-    def __init__(self, installation: DemoInstallation, now: datetime) -> None:
+    def __init__(self, installation: HistoryInputs, now: datetime) -> None:
         self._installation = installation
         self._now = now
         self._endpoints = defaultdict(list)
@@ -258,7 +260,7 @@ class _SimulatedDelivery:
         )
 
     def record_attempt_result(self, reply: AttemptResult, at: datetime, random: Random) -> None:
-        outcome = classify_reply(reply)
+        outcome = classify_attempt_result(reply)
         self._status = reply.status
         self.error = outcome.error and outcome.error.value
         self.due = None
@@ -270,7 +272,9 @@ class _SimulatedDelivery:
         self.add_trail_row(
             Fact.FAILED, at, timing | {"code": "status", "class": self.error}, response_columns
         )
-        delay = _RETRY_POLICY.next_delay(self.attempts, self.first_attempt_at or at, at, random)
+        delay = _RETRY_POLICY.next_delay_unless_exhausted(
+            self.attempts, self.first_attempt_at or at, at, random
+        )
         if delay is None:
             self.add_trail_row(State.DLQ, at, {"reason": "budget_spent"})
             return

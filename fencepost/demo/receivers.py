@@ -64,7 +64,7 @@ class ReceiverServer(ThreadingHTTPServer):
         # The "customer" field of each received payload, by the endpoint's tenant and the event id.
         self._customers: dict[tuple[str, str], str] = {}
 
-    def save_state(self) -> None:
+    def save_port_and_down_flag(self) -> None:
         """Save the port and ``is_down`` for the next run."""
         if self._state_file is not None:
             self._state_file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -132,7 +132,7 @@ class _Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
         if self.path in {"/repair", "/break"}:
             self.server.is_down = self.path == "/break"
-            self.server.save_state()
+            self.server.save_port_and_down_flag()
             location = "/" if self.server.is_down else self.server.back_url
             self._send_reply(HTTPStatus.SEE_OTHER, b"done\n", {"Location": location})
             return

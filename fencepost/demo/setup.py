@@ -13,7 +13,7 @@ from fencepost.catalogue.entries import ImportFileContents
 from fencepost.demo.customers import ENDPOINTS, EVENT_TYPES, RETRY_SCHEDULE, Endpoint, Event
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError
-from fencepost.events import EVERY_TENANT
+from fencepost.events import TENANT_WILDCARD
 from fencepost.models import Subscription
 from fencepost.store.configuration import subscriptions as store
 from fencepost.store.configuration.event_types import import_event_types, list_event_types
@@ -70,7 +70,7 @@ def subscribe_receivers(
     demo_subscriptions = {
         endpoint: subscription
         for subscription in existing
-        if (endpoint := _endpoint_of(subscription))
+        if (endpoint := _find_demo_endpoint(subscription))
     }
     retired = [
         subscription for subscription in existing if subscription.name in _LEGACY_SUBSCRIPTION_NAMES
@@ -98,7 +98,7 @@ def subscribe_receivers(
 def _refuse_non_demo_subscriptions(others: Sequence[Subscription], *, has_run_before: bool) -> None:
     # Allow subscriptions that the user added in an earlier run, except those for every tenant.
     if has_run_before:
-        others = [one for one in others if one.tenant == EVERY_TENANT]
+        others = [one for one in others if one.tenant == TENANT_WILDCARD]
     if others:
         raise ConflictError(
             f"this database has a subscription of its own ({others[0].name}), which would get"
@@ -107,7 +107,7 @@ def _refuse_non_demo_subscriptions(others: Sequence[Subscription], *, has_run_be
         )
 
 
-def _endpoint_of(subscription: Subscription) -> Endpoint | None:
+def _find_demo_endpoint(subscription: Subscription) -> Endpoint | None:
     url = urlsplit(subscription.endpoint_masked)
     address = (url.hostname, url.path, subscription.tenant)
     return next(

@@ -11,7 +11,7 @@ from typing import Any, Final
 from psycopg import Connection
 
 from fencepost.access.accounts import PORTAL_LINKS_SCOPE
-from fencepost.local.processes import Program
+from fencepost.local.processes import ProcessSpec
 from fencepost.resources import resource_path
 from fencepost.store.access.accounts import create_token, list_tokens, revoke_token
 
@@ -29,8 +29,8 @@ def create_shop_api_token(conn: Connection[Any], *, actor: str) -> str:
     )[1]
 
 
-def build_shop_program(environ: Mapping[str, str], port: int, log: Path | None) -> Program:
+def shop_process_spec(environ: Mapping[str, str], port: int, log: Path | None) -> ProcessSpec:
     """Return the program that serves the example shop on a loopback port."""
     app = resource_path("examples/portal") / "shop.py"
     argv = [sys.executable, "-m", "flask", "--app", str(app), "run", "--port", str(port)]
-    return Program("shop", argv, environ, log)
+    return ProcessSpec("shop", argv, environ, log)

@@ -36,25 +36,29 @@ def run_takeover_scenario(
     """
     event_id = publish()
 
-    def wait_for_delivery(is_done: Callable[[Delivery], object]) -> Generator[None, None, Delivery]:
+    def poll_delivery_until(
+        is_done: Callable[[Delivery], object],
+    ) -> Generator[None, None, Delivery]:
         while True:
             rows = list_event_deliveries(conn(), event_id)
             if rows and is_done(rows[0]):
                 return rows[0]
             yield
 
-    before_freeze = yield from wait_for_delivery(lambda delivery: delivery.attempt_count)
+    before_freeze = yield from poll_delivery_until(lambda delivery: delivery.attempt_count)
     if before_freeze.worker_id is None:
         return None
     with freeze_process(pid_of(before_freeze.worker_id)):
         tell(f"Worker {before_freeze.worker_id} is frozen in the middle of a request.")
         until = time.monotonic() + _MAX_FREEZE_SECONDS
-        after_freeze = yield from wait_for_delivery(
+        after_freeze = yield from poll_delivery_until(
             lambda one: one.current_state is State.DELIVERED or time.monotonic() > until
         )
     if after_freeze.fencing_token == before_freeze.fencing_token:
         return None
-    return (yield from wait_for_delivery(lambda delivery: read_fenced_writes(conn(), delivery.id)))
+    return (
+        yield from poll_delivery_until(lambda delivery: read_fenced_writes(conn(), delivery.id))
+    )
 
 
 @contextmanager

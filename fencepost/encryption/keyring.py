@@ -14,7 +14,13 @@ from typing import Any, Final, Self, TypeVar, cast
 from uuid import UUID
 
 from fencepost.encryption import sealing
-from fencepost.encryption.kms import SETTING_NAME_BY_PURPOSE, KeyPurpose, KeyStore, Kms, WrappedKeys
+from fencepost.encryption.kms import (
+    SETTING_NAME_BY_PURPOSE,
+    KeyPurpose,
+    Kms,
+    KmsKeyCache,
+    WrappedKeyStore,
+)
 from fencepost.errors import KeyUnavailableError, SettingsError, UndecryptableError
 
 AWS_KMS_PREFIX: Final = "aws-kms:"
@@ -23,20 +29,20 @@ _KMS_KEY_PATTERN: Final = re.compile(
     r"|alias/[A-Za-z0-9/_-]+|(mrk-)?[0-9a-f-]{32,36}",
     re.ASCII,
 )
-_ENTRY_SEPARATOR_PATTERN: Final = re.compile(r"\s*[,\n]\s*")
+_KEY_LIST_SEPARATOR_PATTERN: Final = re.compile(r"\s*[,\n]\s*")
 _MIN_DISTINCT_KEY_BYTES: Final = 8
 """A key with fewer distinct bytes is rejected as not random, such as a constant or a word.
 
 For 32 random bytes, the odds of that are 1 in 10^37.
 """
-_DUPLICATE_ID_SUFFIX: Final = " (another)"
+_DUPLICATE_KEY_ID_SUFFIX: Final = " (another)"
 _T = TypeVar("_T")
 
 # The constant parts of a payload's associated data (AAD) are computed only once: the prefixes
 # before the event id, and the encoded content type and event type after it.
 _DATA_KEY_AAD_PREFIX: Final = sealing.join_length_prefixed("fencepost.event.v1", bytes(16))[:-16]
 _PAYLOAD_AAD_PREFIX: Final = sealing.join_length_prefixed("fencepost.payload.v1", bytes(16))[:-16]
-_encode_types_for_aad: Final = lru_cache(maxsize=1024)(sealing.join_length_prefixed)
+_join_content_and_event_type: Final = lru_cache(maxsize=1024)(sealing.join_length_prefixed)
 
 
 class Keyring:
@@ -52,7 +58,7 @@ class Keyring:
     def __init__(
         self,
         keys: Sequence[tuple[str, bytes]],
-        wrapped: WrappedKeys | None = None,
+        wrapped: KmsKeyCache | None = None,
         *,
         is_kms_first: bool = False,
         setting: str = "the keyring",
@@ -66,7 +72,11 @@ class Keyring:
 
     @classmethod
     def parse(
-        cls, text: str, *, purpose: KeyPurpose = "payloads", key_store: KeyStore | None = None
+        cls,
+        text: str,
+        *,
+        purpose: KeyPurpose = "payloads",
+        key_store: WrappedKeyStore | None = None,
     ) -> Self:
         """Build a keyring from the text of the setting for ``purpose``.
 
@@ -76,7 +86,7 @@ class Keyring:
         entries = ParsedKeySetting.parse(text, name=name)
         wrapped = None
         if entries.kms_keys:
-            wrapped = WrappedKeys(entries.kms_keys, purpose, kms=Kms(), key_store=key_store)
+            wrapped = KmsKeyCache(entries.kms_keys, purpose, kms=Kms(), key_store=key_store)
         return cls(entries.keys, wrapped, is_kms_first=entries.is_kms_first, setting=name)
 
     @staticmethod
@@ -91,7 +101,7 @@ class Keyring:
         wrapped = () if self.wrapped is None else self.wrapped.loaded_key_ids
         first_key_by_id = dict(reversed(self._keys))
         labels = (
-            id_ if first_key_by_id[id_] == key else id_ + _DUPLICATE_ID_SUFFIX
+            id_ if first_key_by_id[id_] == key else id_ + _DUPLICATE_KEY_ID_SUFFIX
             for id_, key in self._keys
         )
         local_ids = dict.fromkeys(labels)
@@ -104,9 +114,11 @@ class Keyring:
 
     def key_check_values(self, purpose: KeyPurpose) -> Sequence[str]:
         """Return a check value for each local key, which identifies it without revealing it."""
-        return [_key_check_string(purpose, *key) for key in self._keys]
+        return [_labelled_key_check_value(purpose, *key) for key in self._keys]
 
-    def with_workers_key_first(self, rows: Sequence[Sequence[Any]], purpose: KeyPurpose) -> Self:
+    def with_sealing_key_workers_have(
+        self, rows: Sequence[Sequence[Any]], purpose: KeyPurpose
+    ) -> Self:
         """Return a keyring that seals with the first key the workers also have.
 
         During a rollout, other processes may get a new key before the workers do. ``rows`` holds
@@ -117,7 +129,7 @@ class Keyring:
             return self
         worker_checks = {check for (checks,) in rows for check in checks}
         for first in self._keys:
-            if _key_check_string(purpose, *first) in worker_checks:
+            if _labelled_key_check_value(purpose, *first) in worker_checks:
                 others = [key for key in self._keys if key != first]
                 return type(self)([first, *others], self.wrapped, setting=self._setting)
         our_key_id = self._local_sealing_key[0]
@@ -186,7 +198,8 @@ class Keyring:
     def rewrap_payload(self, blob: bytes, *, event_id: UUID) -> tuple[str, bytes]:
         """Rewrap a payload's data key with the sealing key. Raises like ``unseal_payload``.
 
-        The payload is not decrypted, so the first ``sealing.MAX_HEADER_BYTES`` bytes are enough.
+        The payload is not decrypted, so the first ``sealing.MAX_BLOB_HEADER_BYTES`` bytes are
+        enough.
         """
         return self.sealing_key_id, self._rewrap(blob, _data_key_aad(event_id))
 
@@ -217,7 +230,7 @@ class Keyring:
 
     def verify_mac(self, mac: bytes, *parts: str | bytes) -> bool:
         """Return whether ``mac`` is a fingerprint of ``parts``. Raises like ``unseal_payload``."""
-        key_id = mac_key_id(mac)
+        key_id = key_id_of_mac(mac)
         data = sealing.join_length_prefixed(*parts)
         digest = mac[1 + len(key_id) :]
         return any(
@@ -232,28 +245,28 @@ class Keyring:
             for key in self._keys_with_id(key_id)
         ]
 
-    def key_id_of(self, blob: bytes) -> str:
+    def key_id_of_blob(self, blob: bytes) -> str:
         """Return the id of the key that wraps ``blob``, as ``key_ids`` lists it.
 
         If several keys share the id, blobs from releases up to 0.2.0 count as "id (another)".
         """
-        key_id = sealing.key_id_of(blob)
+        key_id = sealing.key_id_of_blob(blob)
         keys = self._by_id.get(key_id, [])
         is_first = len(keys) < 2 or sealing.is_wrapped_by(keys[0], blob)  # noqa: PLR2004
-        return key_id if is_first else key_id + _DUPLICATE_ID_SUFFIX
+        return key_id if is_first else key_id + _DUPLICATE_KEY_ID_SUFFIX
 
-    def may_have_wrong_key(self, blob: bytes) -> bool:
+    def may_have_wrong_key_for_blob(self, blob: bytes) -> bool:
         """Return whether the keyring has ``blob``'s key id, but apparently with a different key.
 
         Only decrypting tells for sure, because the oldest blobs have no check value.
         """
-        keys = self._by_id.get(sealing.key_id_of(blob), [])
+        keys = self._by_id.get(sealing.key_id_of_blob(blob), [])
         return bool(keys) and not any(sealing.is_wrapped_by(key, blob) for key in keys)
 
     def has_key(self, key_id: str) -> bool:
         """Return whether a key is available."""
         try:
-            self._keys_with_id(key_id.removesuffix(_DUPLICATE_ID_SUFFIX))
+            self._keys_with_id(key_id.removesuffix(_DUPLICATE_KEY_ID_SUFFIX))
         except KeyUnavailableError:
             return False
         return True
@@ -267,13 +280,13 @@ class Keyring:
     def _sealing_key(self) -> tuple[str, bytes]:
         if self._local_sealing_key is not None:
             return self._local_sealing_key
-        wrapped = cast("WrappedKeys", self.wrapped)
+        wrapped = cast("KmsKeyCache", self.wrapped)
         key_id = wrapped.sealing_key_id()
         return key_id, wrapped.get_key(key_id)
 
     def _try_each_key(self, blob: bytes, use: Callable[[bytes], _T]) -> _T:
         """Call ``use`` with each key that has ``blob``'s key id, until one is the right key."""
-        *others, last = self._keys_with_id(sealing.key_id_of(blob))
+        *others, last = self._keys_with_id(sealing.key_id_of_blob(blob))
         for key in others:
             with suppress(sealing.WrongKeyError):
                 return use(key)
@@ -298,7 +311,7 @@ class Keyring:
         return self._mac_keys[key]
 
 
-def mac_key_id(mac: bytes) -> str:
+def key_id_of_mac(mac: bytes) -> str:
     """Return the id of the key that made a fingerprint, or raise UndecryptableError."""
     key_id = mac[1 : 1 + mac[0]].decode("ascii", "replace") if mac else ""
     if not sealing.KEY_ID_PATTERN.fullmatch(key_id):
@@ -306,7 +319,7 @@ def mac_key_id(mac: bytes) -> str:
     return key_id
 
 
-def _key_check_string(purpose: KeyPurpose, key_id: str, key: bytes) -> str:
+def _labelled_key_check_value(purpose: KeyPurpose, key_id: str, key: bytes) -> str:
     return f"{purpose}:{key_id}:{sealing.key_check_value(key).hex()}"
 
 
@@ -315,7 +328,11 @@ def _data_key_aad(event_id: UUID) -> bytes:
 
 
 def _payload_aad(event_id: UUID, content_type: str, event_type: str) -> bytes:
-    return _PAYLOAD_AAD_PREFIX + event_id.bytes + _encode_types_for_aad(content_type, event_type)
+    return (
+        _PAYLOAD_AAD_PREFIX
+        + event_id.bytes
+        + _join_content_and_event_type(content_type, event_type)
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -335,7 +352,7 @@ class ParsedKeySetting:
         keys: list[tuple[str, bytes]] = []
         kms_keys: list[str] = []
         errors = []
-        entries = _ENTRY_SEPARATOR_PATTERN.split(text.strip())
+        entries = _KEY_LIST_SEPARATOR_PATTERN.split(text.strip())
         for position, entry in enumerate(entries, start=1):
             try:
                 if entry.startswith(AWS_KMS_PREFIX):

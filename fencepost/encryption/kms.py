@@ -21,7 +21,7 @@ from fencepost.errors import DatabaseUnavailableError, KeyUnavailableError, Sett
 log = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
-Client = Any  # a boto3 KMS client; boto3 has no type hints
+Boto3KmsClient = Any  # a boto3 KMS client; boto3 has no type hints
 
 KeyPurpose = Literal["payloads", "endpoints"]
 """What a keyring encrypts. Producers get the payload keys, but never the endpoint keys."""
@@ -33,15 +33,17 @@ SETTING_NAME_BY_PURPOSE: Final[Mapping[KeyPurpose, str]] = MappingProxyType(
 _CONNECT_TIMEOUT_SECONDS: Final = 2
 _READ_TIMEOUT_SECONDS: Final = 3
 _MAX_CALL_ATTEMPTS: Final = 2
-_CALL_TIMEOUT_SECONDS: Final = 10  # includes fetching credentials from AWS STS or another program
-_KEY_REFRESH_SECONDS: Final = 300.0  # how often to check for a rotated key
+_TOTAL_CALL_TIMEOUT_SECONDS: Final = (
+    10  # includes fetching credentials from AWS STS or another program
+)
+_KEY_REFRESH_INTERVAL_SECONDS: Final = 300.0  # how often to check for a rotated key
 # After a failure, KMS is not called for this long, so that not every page and batch waits for it.
 _FAILURE_BACKOFF_SECONDS: Final = 5.0
-_PREFETCH_RETRY_WAIT_SECONDS: Final = (
+_PREFETCH_RETRY_TIMEOUT_SECONDS: Final = (
     1.0  # how long ``prefetch`` waits when it retries a failed key
 )
 
-_KEY_ERROR_HINTS: Final = MappingProxyType(
+_HINT_BY_REFUSAL_CODE: Final = MappingProxyType(
     {
         "AccessDeniedException": "allow this process's role kms:{action} on it",
         "DisabledException": "it is disabled: enable it",
@@ -54,7 +56,7 @@ _KEY_ERROR_HINTS: Final = MappingProxyType(
 )
 """Advice for each KMS error code about a key. Any other error counts as KMS being unavailable."""
 
-_CLIENT_ERROR_HINTS: Final = MappingProxyType(
+_HINT_BY_UNAVAILABLE_CODE: Final = MappingProxyType(
     {
         "ExpiredTokenException": "renew the credentials of this process",
         "InvalidSignatureException": "correct the credentials of this process, or its clock",
@@ -83,7 +85,7 @@ class WrappedKey:
     wrapped: bytes = field(repr=False)
 
 
-class KeyStore(Protocol):
+class WrappedKeyStore(Protocol):
     """Storage for wrapped keys."""
 
     def read(self, purpose: KeyPurpose) -> Sequence[WrappedKey]:
@@ -112,13 +114,13 @@ class Kms:
 
     def __init__(
         self,
-        make_client: Callable[[str | None], Client] | None = None,
+        make_client: Callable[[str | None], Boto3KmsClient] | None = None,
         *,
-        limit: float = _CALL_TIMEOUT_SECONDS,
+        limit: float = _TOTAL_CALL_TIMEOUT_SECONDS,
     ) -> None:
         self._make_client = make_client or _make_client
         self._timeout_seconds = limit
-        self._clients: dict[str | None, Client] = {}
+        self._clients: dict[str | None, Boto3KmsClient] = {}
 
     def generate_data_key(self, kms_key: str, context: Mapping[str, str]) -> DataKey:
         """Generate a key that is bound to ``context``. Requires kms:GenerateDataKey."""
@@ -159,9 +161,9 @@ class Kms:
             ) from None
         except exceptions.ClientError as error:
             code = error.response["Error"]["Code"]
-            if code not in _KEY_ERROR_HINTS:
+            if code not in _HINT_BY_REFUSAL_CODE:
                 raise _unavailable_error(code, "the service returned an error") from error
-            hint = _KEY_ERROR_HINTS[code].format(action=action)
+            hint = _HINT_BY_REFUSAL_CODE[code].format(action=action)
             raise KmsRefusedError(
                 f"AWS KMS refuses {action} with {kms_key} ({code}): {hint}"
             ) from error
@@ -175,7 +177,7 @@ class Kms:
 
 def _unavailable_error(code: str, detail: str) -> KmsUnavailableError:
     return KmsUnavailableError(
-        f"AWS KMS is unavailable ({code}): {_CLIENT_ERROR_HINTS.get(code, detail)}"
+        f"AWS KMS is unavailable ({code}): {_HINT_BY_UNAVAILABLE_CODE.get(code, detail)}"
     )
 
 
@@ -193,7 +195,7 @@ def _run_in_daemon_thread(call: Callable[[], _T]) -> Future[_T]:
     return future
 
 
-def _make_client(region: str | None) -> Client:
+def _make_client(region: str | None) -> Boto3KmsClient:
     boto3, botocore = _import_boto3()
     config = botocore.config.Config(
         connect_timeout=_CONNECT_TIMEOUT_SECONDS,
@@ -216,7 +218,7 @@ def _import_boto3() -> tuple[Any, Any]:
     return boto3, botocore
 
 
-class WrappedKeys:
+class KmsKeyCache:
     """The KMS-wrapped keys of one setting. The first of ``kms_keys`` wraps new keys.
 
     Producers have no key store (``key_store``). They read the keys themselves and call ``load``.
@@ -229,7 +231,7 @@ class WrappedKeys:
         purpose: KeyPurpose,
         *,
         kms: Kms,
-        key_store: KeyStore | None = None,
+        key_store: WrappedKeyStore | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._kms_keys = tuple(kms_keys)
@@ -266,7 +268,7 @@ class WrappedKeys:
         return (*first, *(key_id for key_id in self._unwrapped_keys if key_id not in first))
 
     @property
-    def needs_load(self) -> bool:
+    def needs_load_before_sealing(self) -> bool:
         """Whether ``load`` should be called before sealing."""
         return self._store is None and self._should_refresh(None)
 
@@ -300,7 +302,7 @@ class WrappedKeys:
         future = self._prefetching
         if future is None or future.done():
             future = self._prefetching = _run_in_daemon_thread(refresh_due_keys)
-        timeout = _PREFETCH_RETRY_WAIT_SECONDS if is_retry else None
+        timeout = _PREFETCH_RETRY_TIMEOUT_SECONDS if is_retry else None
         if wait([future], timeout).done:
             future.result()
 
@@ -358,7 +360,7 @@ class WrappedKeys:
                 return  # another thread refreshed the keys while this one waited for the lock
             try:
                 self._unwrap_and_pick_sealing_key(
-                    self._restore_sealing_key(read(self._purpose)), missing
+                    self._store_sealing_key_if_lost(read(self._purpose)), missing
                 )
             except (KmsUnavailableError, DatabaseUnavailableError) as error:
                 self._record_failure(None, str(error))
@@ -367,14 +369,14 @@ class WrappedKeys:
             else:
                 if self._failures.pop(None, None):
                     log.info("keys.available purpose=%s", self._purpose)
-                self._refresh_at = self._clock() + _KEY_REFRESH_SECONDS
+                self._refresh_at = self._clock() + _KEY_REFRESH_INTERVAL_SECONDS
 
     def _record_failure(self, missing: str | None, why: str) -> None:
         if self._failures.get(missing, (0, ""))[1] != why:
             log.warning("keys.unavailable purpose=%s key=%s error=%s", self._purpose, missing, why)
         self._failures[missing] = (self._clock() + _FAILURE_BACKOFF_SECONDS, why)
 
-    def _restore_sealing_key(self, stored: Sequence[WrappedKey]) -> Sequence[WrappedKey]:
+    def _store_sealing_key_if_lost(self, stored: Sequence[WrappedKey]) -> Sequence[WrappedKey]:
         """Store the sealing key again if a failover or a restored backup has lost it.
 
         Otherwise other processes could never decrypt the data that it sealed since.
@@ -393,7 +395,7 @@ class WrappedKeys:
         self, stored: Sequence[WrappedKey], missing: str | None
     ) -> None:
         """Unwrap newer keys and the missing one, then choose the sealing key."""
-        refused = self._unwrap_new_and_missing(stored, missing)
+        refused = self._unwrap_new_and_requested_keys(stored, missing)
         if missing is not None and missing not in self._unwrapped_keys:
             raise KeyUnavailableError("it is neither in the settings nor in the database")
         self._sealing_key = next(
@@ -407,7 +409,7 @@ class WrappedKeys:
                 )
             self._create_key(self._store, stored, refused)
 
-    def _unwrap_new_and_missing(
+    def _unwrap_new_and_requested_keys(
         self, stored: Sequence[WrappedKey], missing: str | None
     ) -> dict[str, KmsRefusedError]:
         """Unwrap the newer keys and ``missing``, and return KMS's refusals by KMS key.
@@ -444,7 +446,7 @@ class WrappedKeys:
 
     def _create_key(
         self,
-        key_store: KeyStore,
+        key_store: WrappedKeyStore,
         stored: Sequence[WrappedKey],
         refused: Mapping[str, KmsRefusedError],
     ) -> None:

@@ -45,11 +45,11 @@ _FORMAT_VERSION: Final = 1
 _NONCE_BYTES: Final = 12
 _TAG_BYTES: Final = 16
 _WRAPPED_KEY_BYTES: Final = KEY_BYTES + _TAG_BYTES
-MAX_HEADER_BYTES: Final = 6 + MAX_KEY_ID_LENGTH + _NONCE_BYTES + _WRAPPED_KEY_BYTES
+MAX_BLOB_HEADER_BYTES: Final = 6 + MAX_KEY_ID_LENGTH + _NONCE_BYTES + _WRAPPED_KEY_BYTES
 """The maximum header size. Rewrapping needs only this many bytes of a blob."""
 
 _KEY_CHECK_VALUE_BYTES: Final = 4
-_MAX_CORRUPT_CHECK_BITS: Final = 4
+_MAX_BIT_FLIPS_IN_CHECK_VALUE: Final = 4
 """A check value that differs in at most this many bits counts as corrupted, not as another key's.
 
 The check values of two different keys are this close only once in 100,000 times.
@@ -76,13 +76,13 @@ def hmac_sha256(key: bytes, data: bytes) -> bytes:
 
     ``hmac.digest`` is slower: on every call it sets up the key and releases the GIL.
     """
-    mac = _hmac_with_key(key).copy()
+    mac = _new_hmac_context(key).copy()
     mac.update(data)
     return mac.finalize()
 
 
 @lru_cache(maxsize=1024)
-def _hmac_with_key(key: bytes) -> HMAC:
+def _new_hmac_context(key: bytes) -> HMAC:
     return HMAC(key, SHA256())
 
 
@@ -111,7 +111,7 @@ def seal(data: bytes, *, key: bytes, key_id: str, place: bytes, aad: bytes) -> b
 
 def unseal(blob: bytes, *, key: bytes, place: bytes, aad: bytes) -> bytes:
     """Decrypt the result of ``seal``, or raise UndecryptableError or WrongKeyError."""
-    key_id = key_id_of(blob)
+    key_id = key_id_of_blob(blob)
     start = 6 + len(key_id) + _NONCE_BYTES + _WRAPPED_KEY_BYTES
     if len(blob) < start + _NONCE_BYTES + _TAG_BYTES:
         raise UndecryptableError(_DAMAGED_CIPHERTEXT_MESSAGE)
@@ -125,18 +125,18 @@ def unseal(blob: bytes, *, key: bytes, place: bytes, aad: bytes) -> bytes:
 
 def rewrap(blob: bytes, *, old_key: bytes, key: bytes, key_id: str, place: bytes) -> bytes:
     """Wrap a blob's data key with a different key, leaving the bytes after the header unchanged."""
-    data_key = _unwrap_data_key(blob, old_key, key_id_of(blob), place)
+    data_key = _unwrap_data_key(blob, old_key, key_id_of_blob(blob), place)
     rest = blob[_offset_after_key_id(blob) + _NONCE_BYTES + _WRAPPED_KEY_BYTES :]
     return _wrap_data_key(data_key, key=key, key_id=key_id, place=place) + rest
 
 
-def key_id_of(blob: bytes) -> str:
+def key_id_of_blob(blob: bytes) -> str:
     """Return the id of the key that wraps ``blob``, after checking the header and its version."""
-    return _read_key_id(blob[: 6 + int.from_bytes(blob[5:6])])
+    return _key_id_from_header(blob[: 6 + int.from_bytes(blob[5:6])])
 
 
 @lru_cache(maxsize=64)
-def _read_key_id(blob: bytes) -> str:
+def _key_id_from_header(blob: bytes) -> str:
     end = _offset_after_key_id(blob)
     if blob[0] > _FORMAT_VERSION:
         raise KeyUnavailableError(
@@ -182,7 +182,7 @@ def _unwrap_data_key(blob: bytes, key: bytes, key_id: str, place: bytes) -> byte
         # A few flipped bits in the check value mean corruption, not a different key.
         key_check = int.from_bytes(key_check_value(key)[:_KEY_CHECK_VALUE_BYTES], "big")
         blob_check = int.from_bytes(blob[start : start + _KEY_CHECK_VALUE_BYTES], "big")
-        if (key_check ^ blob_check).bit_count() <= _MAX_CORRUPT_CHECK_BITS:
+        if (key_check ^ blob_check).bit_count() <= _MAX_BIT_FLIPS_IN_CHECK_VALUE:
             raise UndecryptableError(_DAMAGED_CIPHERTEXT_MESSAGE) from None
         raise WrongKeyError(f"another key that is also called {key_id} sealed this") from None
 

@@ -20,7 +20,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError, KeyUnavailableError, UndecryptableError
 
 _HPKE_SUITE: Final = hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
-_KEY_PURPOSE_LABEL: Final = "fencepost.transfer.v1"
+_DOMAIN_SEPARATION_LABEL: Final = "fencepost.transfer.v1"
 # Marks public keys, so that a secret key pasted by mistake is refused.
 _PUBLIC_KEY_PREFIX: Final = "fppk:"
 
@@ -57,7 +57,8 @@ class RecipientPublicKey:
     def seal(self, text: str) -> str:
         """Encrypt text so that only the installation with this key can read it."""
         return _join_key_id_and_data(
-            self.key_id, _HPKE_SUITE.encrypt(text.encode(), self.key, _KEY_PURPOSE_LABEL.encode())
+            self.key_id,
+            _HPKE_SUITE.encrypt(text.encode(), self.key, _DOMAIN_SEPARATION_LABEL.encode()),
         )
 
     def __str__(self) -> str:
@@ -70,7 +71,7 @@ def unseal(keyring: Keyring, sealed: str) -> str:
         key_id, blob = _split_key_id_and_data(sealed)
         for key in _derive_private_keys(keyring, key_id):
             with suppress(InvalidTag):
-                return _HPKE_SUITE.decrypt(blob, key, _KEY_PURPOSE_LABEL.encode()).decode()
+                return _HPKE_SUITE.decrypt(blob, key, _DOMAIN_SEPARATION_LABEL.encode()).decode()
     raise UndecryptableError(
         "this is damaged, or sealed for a key that is not here; export it again with --seal-for"
         " and the output of `fencepost keys public`"
@@ -80,7 +81,7 @@ def unseal(keyring: Keyring, sealed: str) -> str:
 def _derive_private_keys(keyring: Keyring, key_id: str) -> list[X25519PrivateKey]:
     return [
         X25519PrivateKey.from_private_bytes(key)
-        for key in keyring.derive_subkeys(key_id, _KEY_PURPOSE_LABEL)
+        for key in keyring.derive_subkeys(key_id, _DOMAIN_SEPARATION_LABEL)
     ]
 
 

@@ -7,18 +7,23 @@ import re
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from fencepost.expressions.signatures import DATE_PART_METHODS, JSON_TYPES, SIGNATURES, CelTypes
+from fencepost.expressions.signatures import (
+    DATE_PART_METHODS,
+    JSON_TYPES,
+    SIGNATURES_BY_FUNCTION,
+    CelTypeSet,
+)
 from fencepost.expressions.syntax import RELATIONAL_OPERATORS, ExpressionError, Node, tokenize
 
 NOT_A_CONDITION_MESSAGE: Final = (
     "a filter must be true or false, such as payload.total > 100 or payload.coupon != null"
 )
-NOT_A_BODY_MESSAGE: Final = 'the result must be a map, list or string: {"id": event.id}'
+BAD_BODY_TYPE_MESSAGE: Final = 'the result must be a map, list or string: {"id": event.id}'
 
-_SYNTAX_ERROR_PATTERN: Final = re.compile(
+_POSITION_AND_MESSAGE_PATTERN: Final = re.compile(
     r"ERROR: <input>:(\d+):(\d+): (?:Syntax error: )?(.*?)(?: expecting|\n|$)"
 )
-_PARSER_ERROR_PATTERN: Final = re.compile(
+_OFFENDING_TEXT_PATTERN: Final = re.compile(
     r"(?:missing (?P<missing>'.+?') at|(?P<unknown>token recognition error at:)|[a-z ]+ input)"
     r" '(?P<text>.*)'"
 )
@@ -56,7 +61,7 @@ _ARGUMENT_ADVICE_BY_FUNCTION: Final = {
 
 def syntax_error(text: str, error: ValueError) -> ExpressionError:
     """Convert the CEL library's syntax error, adding advice if it is another language's syntax."""
-    match = _SYNTAX_ERROR_PATTERN.search(str(error))
+    match = _POSITION_AND_MESSAGE_PATTERN.search(str(error))
     message = "it cannot be read"
     if match:
         message = f"line {match[1]}, column {match[2]}: {_reword_parser_error(match[3])}"
@@ -73,7 +78,7 @@ def syntax_error(text: str, error: ValueError) -> ExpressionError:
 
 def _reword_parser_error(complaint: str) -> str:
     """Reword a message of the CEL parser in plain English."""
-    match = _PARSER_ERROR_PATTERN.fullmatch(complaint)
+    match = _OFFENDING_TEXT_PATTERN.fullmatch(complaint)
     if match is None:
         return "this cannot be read"
     if match["missing"]:
@@ -100,7 +105,7 @@ def unknown_name_error(node: Node, what: str, known: Collection[str]) -> Express
     return ExpressionError(f"there is no {what} {node.name!r}; {fix}", node.at)
 
 
-def describe_types(types: CelTypes) -> str:
+def describe_types(types: CelTypeSet) -> str:
     """Describe a set of CEL types for an error message, such as ``int or string``."""
     if types >= JSON_TYPES:
         return "a JSON value"
@@ -108,7 +113,7 @@ def describe_types(types: CelTypes) -> str:
     return " or ".join(sorted(names))
 
 
-def not_a_condition_error(part: Node, types: CelTypes) -> ExpressionError:
+def not_a_condition_error(part: Node, types: CelTypeSet) -> ExpressionError:
     """Return the error for a non-boolean value that is used as a condition."""
     fix = "write out each comparison" if part.kind == "literal" else "compare it with == or != null"
     return ExpressionError(
@@ -117,12 +122,12 @@ def not_a_condition_error(part: Node, types: CelTypes) -> ExpressionError:
     )
 
 
-def operand_type_error(node: Node, types: Sequence[CelTypes]) -> ExpressionError:
+def operand_type_error(node: Node, types: Sequence[CelTypeSet]) -> ExpressionError:
     """Return the error for an operator or function whose operands have the wrong types."""
     return ExpressionError(_operand_type_message(node, types), node.at)
 
 
-def _operand_type_message(node: Node, types: Sequence[CelTypes]) -> str:  # noqa: PLR0911 - a return per mistake
+def _operand_type_message(node: Node, types: Sequence[CelTypeSet]) -> str:  # noqa: PLR0911 - a return per mistake
     for part, part_types in zip(node.parts, types, strict=False):
         if part_types == {"null"} and part.kind != "literal":
             return f"{part.source_excerpt} is null; test {part.source_excerpt} != null first"
@@ -140,7 +145,9 @@ def _operand_type_message(node: Node, types: Sequence[CelTypes]) -> str:  # noqa
         )
     type_texts = [describe_types(part_types) for part_types in types]
     if node.kind == "call":
-        forms = " or ".join(f"({form.partition(':')[0]})" for form in SIGNATURES[node.name])
+        forms = " or ".join(
+            f"({form.partition(':')[0]})" for form in SIGNATURES_BY_FUNCTION[node.name]
+        )
         return f"{node.name}() takes {forms}, not ({', '.join(type_texts)})"
     if node.name == "[]":
         type_text = _describe_types_with_article(types[0])
@@ -149,10 +156,10 @@ def _operand_type_message(node: Node, types: Sequence[CelTypes]) -> str:  # noqa
     operation = (
         f" {node.name} ".join(type_texts) if len(type_texts) > 1 else f"{node.name}{type_texts[0]}"
     )
-    return f"{operation} is not defined; {_conversion_advice(node, types)}"
+    return f"{operation} is not defined; {_type_mismatch_advice(node, types)}"
 
 
-def _conversion_advice(node: Node, types: Sequence[CelTypes]) -> str:
+def _type_mismatch_advice(node: Node, types: Sequence[CelTypeSet]) -> str:
     if node.name in RELATIONAL_OPERATORS and node.parts[0].name in RELATIONAL_OPERATORS:
         return "join two comparisons with &&"
     if node.name == "in" and types[1] == {"string"}:
@@ -178,7 +185,7 @@ def operand_value_error(node: Node) -> ExpressionError:
     return ExpressionError(message, node.at)
 
 
-def _describe_types_with_article(types: CelTypes) -> str:
+def _describe_types_with_article(types: CelTypeSet) -> str:
     words = describe_types(types)
     if words.startswith(("a ", "null")):
         return words

@@ -11,7 +11,7 @@ import msgspec
 from fencepost.events import is_any_json_media_type
 from fencepost.expressions import advice
 from fencepost.expressions.syntax import ExpressionError
-from fencepost.expressions.values import to_json
+from fencepost.expressions.values import cel_value_to_json_bytes
 
 _FORM_CONTENT_TYPE: Final = "application/x-www-form-urlencoded"
 
@@ -21,12 +21,12 @@ def encode_request_body(value: object, content_type: str | None) -> tuple[str, b
     if isinstance(value, str):
         return content_type or "text/plain; charset=utf-8", value.encode()
     if not isinstance(value, dict | list):
-        raise ExpressionError(advice.NOT_A_BODY_MESSAGE)
+        raise ExpressionError(advice.BAD_BODY_TYPE_MESSAGE)
     if content_type is None or is_any_json_media_type(content_type):
-        return content_type or "application/json", to_json(value)
+        return content_type or "application/json", cel_value_to_json_bytes(value)
     is_form = content_type.partition(";")[0].strip().lower() == _FORM_CONTENT_TYPE
     if is_form and isinstance(value, dict):
-        fields = _flatten_form_fields("", msgspec.json.decode(to_json(value)))
+        fields = _flatten_form_fields("", msgspec.json.decode(cel_value_to_json_bytes(value)))
         return content_type, urlencode(list(fields)).encode()
     needed = "a map or a string" if is_form else "a string"
     raise ExpressionError(f"for {content_type} the result must be {needed}")
@@ -49,4 +49,4 @@ def _flatten_form_fields(name: str, value: object) -> Iterator[tuple[str, str]]:
     elif isinstance(value, str | None):
         yield name, value or ""
     else:
-        yield name, to_json(value).decode()
+        yield name, cel_value_to_json_bytes(value).decode()

@@ -14,8 +14,8 @@ from fencepost.expressions.signatures import (
     DATE_PART_METHODS,
     JSON_TYPES,
     NUMBER_TYPES,
-    SIGNATURES,
-    CelTypes,
+    SIGNATURES_BY_FUNCTION,
+    CelTypeSet,
     result_types_of,
 )
 from fencepost.expressions.syntax import (
@@ -25,26 +25,26 @@ from fencepost.expressions.syntax import (
     strip_parentheses,
     uint_literal_map_keys,
 )
-from fencepost.expressions.values import to_json
+from fencepost.expressions.values import cel_value_to_json_bytes
 
-_BOOL_TYPE = CelTypes({"bool"})
-_STRING_TYPE = CelTypes({"string"})
+_BOOL_TYPE = CelTypeSet({"bool"})
+_STRING_TYPE = CelTypeSet({"string"})
 _EVENT_FIELD_TYPES: Final = {
     "id": _STRING_TYPE,
-    "refs": CelTypes({"map"}),
+    "refs": CelTypeSet({"map"}),
     "tenant": _STRING_TYPE | {"null"},
-    "time": CelTypes({"timestamp"}),
+    "time": CelTypeSet({"timestamp"}),
     "type": _STRING_TYPE,
 }
 # The type of the variable `event`. It is compared with `is`, to tell the event from other maps.
-_EVENT_VARIABLE_TYPE: Final = CelTypes({"map"})
+_EVENT_VARIABLE_TYPE: Final = CelTypeSet({"map"})
 _VARIABLE_TYPES: Final = {"event": _EVENT_VARIABLE_TYPE, "payload": JSON_TYPES | {"bytes"}}
-_TYPE_NAMES: Final = "bool bytes double int list map null_type string type uint".split()  # noqa: SIM905
-_FUNCTION_NAMES: Final = {name for name in SIGNATURES if name[0].isalpha()} - {"in"} | {
+_CEL_TYPE_IDENTIFIERS: Final = "bool bytes double int list map null_type string type uint".split()  # noqa: SIM905
+_FUNCTION_NAMES: Final = {name for name in SIGNATURES_BY_FUNCTION if name[0].isalpha()} - {"in"} | {
     "has",
     *LOOP_MACROS,
 }
-_SAMPLE_VALUE_BY_METHOD: Final[dict[str, object]] = {
+_SAMPLE_TARGET_BY_METHOD: Final[dict[str, object]] = {
     "matches": "",
     **dict.fromkeys(DATE_PART_METHODS.split(), datetime(2000, 1, 1, tzinfo=UTC)),
 }
@@ -60,46 +60,46 @@ def check_statically(purpose: str, text: str) -> None:
         raise ExpressionError(advice.NOT_A_CONDITION_MESSAGE)
     if purpose == "transform":
         if not types & {"map", "list", "string"}:
-            raise ExpressionError(advice.NOT_A_BODY_MESSAGE)
+            raise ExpressionError(advice.BAD_BODY_TYPE_MESSAGE)
         _check_result_fits_json(tree)
-    _evaluate_constant_parts(tree)
+    _check_constant_subexpressions(tree)
 
 
-def _infer_types(node: Node, variables: Mapping[str, CelTypes]) -> CelTypes:
+def _infer_types(node: Node, variables: Mapping[str, CelTypeSet]) -> CelTypeSet:
     """Return the types that a node may have."""
     if node.kind == "loop":
-        return _infer_loop_types(node, variables)
-    if node.kind == "call" and node.name not in SIGNATURES:
+        return _infer_loop_result_types(node, variables)
+    if node.kind == "call" and node.name not in SIGNATURES_BY_FUNCTION:
         if node.name in _FUNCTION_NAMES:
             usage = "has(payload.a), or payload.lines.exists(line, line.total > 1)"
             raise ExpressionError(f"{node.name}() is used as in {usage}", node.at)
         raise advice.unknown_name_error(node, "function", _FUNCTION_NAMES)
     short_circuit_text = {"&&": "false", "||": "true"}.get(node.name)
-    if any(part.text == short_circuit_text for part in node.parts) and _is_constant(node):
+    if any(part.source_text == short_circuit_text for part in node.parts) and _is_constant(node):
         return _BOOL_TYPE  # a constant && or || short-circuits, so skip its other operands
     keys = uint_literal_map_keys(node)
     types = tuple(
-        CelTypes({"int"}) if p in keys else _infer_types(p, variables) for p in node.parts
+        CelTypeSet({"int"}) if p in keys else _infer_types(p, variables) for p in node.parts
     )
     return _infer_types_from_operands(node, types, variables)
 
 
 def _infer_types_from_operands(  # noqa: PLR0911 - a return per kind of node
-    node: Node, types: tuple[CelTypes, ...], variables: Mapping[str, CelTypes]
-) -> CelTypes:
+    node: Node, types: tuple[CelTypeSet, ...], variables: Mapping[str, CelTypeSet]
+) -> CelTypeSet:
     match node.kind:
         case "literal":
-            return CelTypes({node.name})
+            return CelTypeSet({node.name})
         case "name" if node.name in variables:
             return variables[node.name]
-        case "name" if node.name in _TYPE_NAMES:
-            return CelTypes({"type"})
+        case "name" if node.name in _CEL_TYPE_IDENTIFIERS:
+            return CelTypeSet({"type"})
         case "name":
             raise advice.unknown_name_error(node, "variable", variables)
         case "group":
             return types[0]
         case "list":
-            return CelTypes({"list"})
+            return CelTypeSet({"list"})
         case "map":
             return _infer_map_types(node, types)
         case "field" | "has":
@@ -108,7 +108,7 @@ def _infer_types_from_operands(  # noqa: PLR0911 - a return per kind of node
             return _infer_call_types(node, types)
 
 
-def _infer_field_types(node: Node, container_types: CelTypes) -> CelTypes:
+def _infer_field_types(node: Node, container_types: CelTypeSet) -> CelTypeSet:
     if "map" not in container_types:
         raise advice.operand_type_error(node, [container_types])
     if container_types is _EVENT_VARIABLE_TYPE and node.name not in _EVENT_FIELD_TYPES:
@@ -120,12 +120,12 @@ def _infer_field_types(node: Node, container_types: CelTypes) -> CelTypes:
     return _infer_item_types(container_types)
 
 
-def _infer_item_types(container_types: CelTypes) -> CelTypes:
+def _infer_item_types(container_types: CelTypeSet) -> CelTypeSet:
     """Return the possible types of a list's or map's items: JSON in the payload, otherwise any."""
     return JSON_TYPES if container_types in (JSON_TYPES, _VARIABLE_TYPES["payload"]) else ALL_TYPES
 
 
-def _infer_loop_types(node: Node, variables: Mapping[str, CelTypes]) -> CelTypes:
+def _infer_loop_result_types(node: Node, variables: Mapping[str, CelTypeSet]) -> CelTypeSet:
     collection, variable, *bodies = node.parts
     types = _infer_types(collection, variables)
     if not types & {"list", "map"}:
@@ -138,10 +138,10 @@ def _infer_loop_types(node: Node, variables: Mapping[str, CelTypes]) -> CelTypes
         _infer_types(bodies.pop(), loop_variables)
     for body in bodies:
         _require_bool_type(body, _infer_types(body, loop_variables))
-    return CelTypes({"list"}) if node.name in {"map", "filter"} else _BOOL_TYPE
+    return CelTypeSet({"list"}) if node.name in {"map", "filter"} else _BOOL_TYPE
 
 
-def _infer_map_types(node: Node, types: tuple[CelTypes, ...]) -> CelTypes:
+def _infer_map_types(node: Node, types: tuple[CelTypeSet, ...]) -> CelTypeSet:
     literal_keys = set()
     for key, key_types in zip(node.parts[::2], types[::2], strict=True):
         # Refuse uint keys in a map, because the CEL library treats 1u and 1 as different keys.
@@ -152,10 +152,10 @@ def _infer_map_types(node: Node, types: tuple[CelTypes, ...]) -> CelTypes:
             if value in literal_keys:
                 raise ExpressionError(f"the key {key.source_excerpt} is repeated", key.start)
             literal_keys.add(value)
-    return CelTypes({"map"})
+    return CelTypeSet({"map"})
 
 
-def _infer_call_types(node: Node, types: tuple[CelTypes, ...]) -> CelTypes:
+def _infer_call_types(node: Node, types: tuple[CelTypeSet, ...]) -> CelTypeSet:
     if node.name in {"&&", "||", "!", "?"}:
         return _infer_logical_op_types(node, types)
     result = result_types_of(node.name, types)
@@ -169,7 +169,7 @@ def _infer_call_types(node: Node, types: tuple[CelTypes, ...]) -> CelTypes:
     return types[0] if node.name == "dyn" else result
 
 
-def _infer_logical_op_types(node: Node, types: tuple[CelTypes, ...]) -> CelTypes:
+def _infer_logical_op_types(node: Node, types: tuple[CelTypeSet, ...]) -> CelTypeSet:
     if node.name == "?":
         _require_bool_type(node.parts[0], types[0])
         return types[1] | types[2]
@@ -178,7 +178,7 @@ def _infer_logical_op_types(node: Node, types: tuple[CelTypes, ...]) -> CelTypes
     return _BOOL_TYPE
 
 
-def _refuse_misleading_calls(node: Node, types: tuple[CelTypes, ...], result: CelTypes) -> None:
+def _refuse_misleading_calls(node: Node, types: tuple[CelTypeSet, ...], result: CelTypeSet) -> None:
     """Refuse calls whose types fit, but that cannot do what their author expects."""
     if node.name in _ROUNDING_FUNCTIONS and types[0] == {"int"}:
         raise ExpressionError("an int is whole already; use double() before dividing", node.at)
@@ -187,17 +187,17 @@ def _refuse_misleading_calls(node: Node, types: tuple[CelTypes, ...], result: Ce
     is_fixed_span = node.kind == "operator" and result == {"duration"} and _is_constant(node)
     if is_fixed_span and abs(evaluate(node, {})) > MAX_CEL_DURATION:
         raise ExpressionError("a duration is at most 292 years long", node.at)
-    if node.name in {"/", "%"} and node.parts[1].text == "0":
+    if node.name in {"/", "%"} and node.parts[1].source_text == "0":
         raise advice.operand_value_error(node)
 
 
-def _may_be_equal(left: CelTypes, right: CelTypes) -> bool:
+def _may_be_equal(left: CelTypeSet, right: CelTypeSet) -> bool:
     return bool(
         left & right or (left & NUMBER_TYPES and right & NUMBER_TYPES) or {"null"} in (left, right)
     )
 
 
-def _require_bool_type(node: Node, types: CelTypes) -> None:
+def _require_bool_type(node: Node, types: CelTypeSet) -> None:
     if "bool" not in types:
         raise advice.not_a_condition_error(node, types)
 
@@ -206,7 +206,7 @@ def _check_result_fits_json(node: Node) -> None:
     """Refuse map keys and constants in a transformation's result that JSON cannot represent."""
     node = strip_parentheses(node)
     if _is_constant(node):
-        to_json(evaluate(node, {}))
+        cel_value_to_json_bytes(evaluate(node, {}))
     elif node.kind in {"list", "map"}:
         keys = node.parts[::2] if node.kind == "map" else ()
         for key in keys:
@@ -216,19 +216,19 @@ def _check_result_fits_json(node: Node) -> None:
             _check_result_fits_json(part)
 
 
-def _evaluate_constant_parts(node: Node) -> None:
+def _check_constant_subexpressions(node: Node) -> None:
     """Evaluate the largest constant subexpressions, to raise their errors now."""
     if _is_constant(node):
         evaluate(node, {})
         return
     for part in node.parts:
-        _evaluate_constant_parts(part)
+        _check_constant_subexpressions(part)
     has_argument = node.kind == "call" and len(node.parts) > 1
-    if has_argument and node.name in _SAMPLE_VALUE_BY_METHOD and _is_constant(node.parts[1]):
+    if has_argument and node.name in _SAMPLE_TARGET_BY_METHOD and _is_constant(node.parts[1]):
         try:
             evaluate(
-                parse_expression(f"it.{node.name}({node.parts[1].text})"),
-                {"it": _SAMPLE_VALUE_BY_METHOD[node.name]},
+                parse_expression(f"it.{node.name}({node.parts[1].source_text})"),
+                {"it": _SAMPLE_TARGET_BY_METHOD[node.name]},
             )
         except ExpressionError:
             raise advice.operand_value_error(node) from None

@@ -14,17 +14,17 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from fencepost.expressions.sandbox import (
-    MATCHED_RESULT,
+    FILTER_MATCHED_RESULT,
     EvaluationJob,
     FilterMatched,
-    FilterRejected,
+    FilterNotMatched,
     build_event_variable,
 )
 from fencepost.expressions.source import find_fields_used
 from fencepost.expressions.syntax import ExpressionError, Node, parse
 from fencepost.expressions.values import decode_payload
 
-_MAX_SIMPLE_FILTER_LENGTH = 200
+_MAX_FAST_PATH_FILTER_CHARS = 200
 _MAX_FAST_PATH_PAYLOAD_BYTES = 16_384
 _LITERAL_PATTERN: Final = re.compile(r"""true|false|-?(?:0|[1-9][0-9]{0,14})|"[^"\\]*"|'[^'\\]*'""")
 _COMPARISON_FUNCTIONS: Final[Mapping[tuple[str, type], Callable[[Any, Any], bool]]] = {
@@ -42,12 +42,12 @@ class _Comparison(NamedTuple):
     path: tuple[str, ...]
     test: Callable[[Any, Any], bool]
     constant: object
-    if_false: FilterRejected
+    if_false: FilterNotMatched
 
 
-def evaluate_simple_filter(job: EvaluationJob) -> FilterMatched | FilterRejected | None:
+def evaluate_simple_filter(job: EvaluationJob) -> FilterMatched | FilterNotMatched | None:
     """Return a simple filter's result, or None if the evaluator process is needed."""
-    if job.purpose != "filter" or len(job.text) > _MAX_SIMPLE_FILTER_LENGTH:
+    if job.purpose != "filter" or len(job.text) > _MAX_FAST_PATH_FILTER_CHARS:
         return None
     if len(job.subject.payload) > _MAX_FAST_PATH_PAYLOAD_BYTES:
         return None
@@ -66,7 +66,7 @@ def evaluate_simple_filter(job: EvaluationJob) -> FilterMatched | FilterRejected
             return None
         if not test(value, constant):
             return if_false
-    return MATCHED_RESULT
+    return FILTER_MATCHED_RESULT
 
 
 @lru_cache(maxsize=4096)
@@ -86,10 +86,10 @@ def _node_to_comparison(node: Node) -> _Comparison:
     while field.kind == "field":
         path.insert(0, field.name)
         (field,) = field.parts
-    text = literal.text
+    text = literal.source_text
     is_function = node.at == node.start
     if field.kind != "name" or not path or is_function or not _LITERAL_PATTERN.fullmatch(text):
-        raise ValueError(node.text)
+        raise ValueError(node.source_text)
     constant = text[1:-1] if literal.name == "string" else json.loads(text)
     test = _COMPARISON_FUNCTIONS[node.name, type(constant)]
-    return _Comparison((field.name, *path), test, constant, FilterRejected(node.text))
+    return _Comparison((field.name, *path), test, constant, FilterNotMatched(node.source_text))

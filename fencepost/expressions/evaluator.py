@@ -27,11 +27,11 @@ from fencepost.expressions.bodies import encode_request_body
 from fencepost.expressions.checking import check_statically
 from fencepost.expressions.functions import CEL_FUNCTIONS
 from fencepost.expressions.library import cel
-from fencepost.expressions.programs import FailureFinder, compile_program, parse_expression
+from fencepost.expressions.programs import FailureCauseFinder, compile_program, parse_expression
 from fencepost.expressions.syntax import ExpressionError, Node
 from fencepost.expressions.values import payload_to_cel_value
 
-_LARGE_PAYLOAD_BYTES: Final = 16_384
+_EXTRA_LOAD_TIME_ABOVE_BYTES: Final = 16_384
 _UNCHARGED_COMPILE_SECONDS = 0.01
 """This much compile time is not charged to a job, because later jobs reuse the compiled program."""
 _MAX_COMPILE_SECONDS = 0.25
@@ -46,7 +46,7 @@ _RSS_UNIT_BYTES: Final = 1 if sys.platform == "darwin" else 1024
 
 
 @lru_cache(maxsize=4096)
-def _compile_programs(
+def _compile_expression_parts(
     purpose: str, text: str, *, has_large: bool
 ) -> list[tuple[Node, cel.Program]]:
     """Compile a transformation, or each condition of a filter's outermost ``&&``."""
@@ -71,7 +71,7 @@ class Evaluator:
         self._fields: list[str] | None = None
         self._has_large_ints = False
 
-    def run(
+    def run_job(
         self, job: Sequence[Any], payload: bytes, limits: Sequence[float]
     ) -> tuple[str, object, float]:
         """Return ``ok``, ``error`` or ``memory``, a value, and the seconds to charge.
@@ -87,11 +87,11 @@ class Evaluator:
             _set_cpu_time_limit(compile_limit)
             work = self._compile(purpose, text, content_type, overhead_seconds)
             began = min(began + _UNCHARGED_COMPILE_SECONDS, time.thread_time())
-            is_large = len(payload) > _LARGE_PAYLOAD_BYTES
+            is_large = len(payload) > _EXTRA_LOAD_TIME_ABOVE_BYTES
             load_limit = overhead_seconds if is_large else seconds
             _set_cpu_time_limit(load_limit)
             if purpose in {"filter", "transform"}:
-                self._load_variables(event, payload, fields)
+                self._load_event_and_payload(event, payload, fields)
             if is_large:
                 _set_cpu_time_limit(seconds)
             kind = "ok"
@@ -128,12 +128,12 @@ class Evaluator:
         if purpose.startswith("check "):
             parse_expression(text)
             return lambda _: check_statically(purpose.removeprefix("check "), text)
-        _compile_programs(purpose, text, has_large=False)
+        _compile_expression_parts(purpose, text, has_large=False)
         if purpose == "filter":
             return lambda _: self._evaluate_filter(text, overhead_seconds)
         return lambda _: self._evaluate_transform(text, content_type, overhead_seconds)
 
-    def _load_variables(
+    def _load_event_and_payload(
         self, event: dict[str, Any], payload: bytes, fields: list[str] | None
     ) -> None:
         """Set ``event`` and ``payload``, skipping the costly conversion if they are unchanged."""
@@ -157,14 +157,16 @@ class Evaluator:
         """Return the first false condition, or None. As in CEL, false wins over errors."""
         failed_node = None
         is_boolean = True
-        for node, condition in _compile_programs("filter", text, has_large=self._has_large_ints):
+        for node, condition in _compile_expression_parts(
+            "filter", text, has_large=self._has_large_ints
+        ):
             try:
                 value = condition.execute(self._context)
             except Exception:  # noqa: BLE001 - the cause is looked for below
                 failed_node = failed_node or node
                 continue
             if value is False:
-                return node.text
+                return node.source_text
             is_boolean &= value is True
         if failed_node:
             raise self._find_failure_cause(failed_node, overhead_seconds)
@@ -176,7 +178,7 @@ class Evaluator:
         self, text: str, configured_type: str | None, overhead_seconds: float
     ) -> tuple[str, bytes]:
         """Run a transformation, and return the content type and body of the request."""
-        ((node, transformation),) = _compile_programs(
+        ((node, transformation),) = _compile_expression_parts(
             "transform", text, has_large=self._has_large_ints
         )
         try:
@@ -190,7 +192,7 @@ class Evaluator:
 
     def _find_failure_cause(self, node: Node, overhead_seconds: float) -> ExpressionError:
         _set_cpu_time_limit(overhead_seconds)
-        return FailureFinder(self._variables, has_large=self._has_large_ints).find_cause(node)
+        return FailureCauseFinder(self._variables, has_large=self._has_large_ints).find_cause(node)
 
 
 def _send_result(parent: socket.socket, kind: str, value: object, seconds: float) -> None:
@@ -211,7 +213,7 @@ def _serve_job_batches(
                     _send_result(parent, "late", None, 0)
                     break
                 is_busy[0] = True
-                kind, value, seconds = evaluator.run(job, payloads[payload_index], limits)
+                kind, value, seconds = evaluator.run_job(job, payloads[payload_index], limits)
                 is_busy[0] = False
                 _send_result(parent, kind, value, seconds)
                 if kind == "memory":
@@ -239,7 +241,7 @@ def main(memory_bytes: int, result_bytes: int, niceness: int) -> None:
     sys.setrecursionlimit(5000)  # a sum of 1,000 terms parses into a tree 1,000 levels deep
     evaluator = Evaluator(result_bytes)
     # Run a dummy filter before forking, so that every fork starts with the CEL library warmed up.
-    evaluator.run(("filter", "payload.a.size() > 0", None, {}, None), b"{}", (0, 0))
+    evaluator.run_job(("filter", "payload.a.size() > 0", None, {}, None), b"{}", (0, 0))
     if niceness:
         with suppress(OSError):
             os.nice(niceness)

@@ -17,13 +17,13 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from fencepost.expressions.library import stdlib
-from fencepost.expressions.signatures import CelTypes, result_types_of
+from fencepost.expressions.signatures import CelTypeSet, result_types_of
 from fencepost.expressions.values import (
-    EXACT_INTEGER_RANGE,
+    CEL_NATIVE_INT_RANGE,
     are_equal,
     cel_type_name,
+    cel_value_to_json_bytes,
     is_wrapped_large_int,
-    to_json,
     unwrap_large_ints,
 )
 
@@ -34,7 +34,7 @@ _TIMESTAMP_PATTERN: Final = re.compile(
     r"(\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d)(\.\d+)?(Z|[+-]\d\d:\d\d)"
 )
 _UTC_OFFSET_PATTERN: Final = re.compile(r"([+-]?)(\d\d):([0-5]\d)")
-_DURATION_PART_PATTERN: Final = re.compile(r"(\d+\.?\d*|\.\d+)(ns|us|µs|ms|s|m|h)")
+_NUMBER_AND_TIME_UNIT_PATTERN: Final = re.compile(r"(\d+\.?\d*|\.\d+)(ns|us|µs|ms|s|m|h)")
 _NANOSECONDS_PER_UNIT: Final = {
     "ns": 1, "us": 10**3, "µs": 10**3, "ms": 10**6, "s": 10**9, "m": 60 * 10**9, "h": 3600 * 10**9,
 }  # fmt: skip
@@ -78,11 +78,11 @@ def _format_utc_timestamp(value: object, text: str) -> str:
 def _duration_nanoseconds(text: str) -> int:
     """Return the length of a duration, without its sign."""
     spans = text[1:] if text.startswith(("+", "-")) else text
-    _fail_unless(spans == "0" or (spans and not _DURATION_PART_PATTERN.sub("", spans)))
+    _fail_unless(spans == "0" or (spans and not _NUMBER_AND_TIME_UNIT_PATTERN.sub("", spans)))
     return int(
         sum(
             Decimal(count) * _NANOSECONDS_PER_UNIT[unit]
-            for count, unit in _DURATION_PART_PATTERN.findall(spans)
+            for count, unit in _NUMBER_AND_TIME_UNIT_PATTERN.findall(spans)
         )
     )
 
@@ -97,7 +97,7 @@ def _is_duration_text(value: str | timedelta) -> bool:
     return _fail_unless(_duration_nanoseconds(value) in _INT64_RANGE)
 
 
-def _fix_string_conversion(value: object, text: str) -> str:
+def _correct_cel_string_result(value: object, text: str) -> str:
     """Fix ``text``, the result of the CEL library's ``string(value)``."""
     if isinstance(value, bytes):
         return str(unwrap_large_ints(value)) if is_wrapped_large_int(value) else value.decode()
@@ -140,7 +140,7 @@ def _distinct_items(items: list[object]) -> list[object]:
     return unique_items
 
 
-def _call_if_comparable(function: Callable[[list[Any]], object], *arguments: Any) -> object:  # noqa: ANN401
+def _call_on_orderable_items(function: Callable[[list[Any]], object], *arguments: Any) -> object:  # noqa: ANN401
     """Call min, max or sort, rejecting large integers and booleans mixed with other types."""
     items = arguments[0] if len(arguments) == 1 and isinstance(arguments[0], list) else arguments
     _fail_unless(len({isinstance(item, bool) for item in items}) <= 1)
@@ -148,10 +148,10 @@ def _call_if_comparable(function: Callable[[list[Any]], object], *arguments: Any
     return function(list(items))
 
 
-def _compare(one: object, other: object) -> float:
+def _three_way_compare(one: object, other: object) -> float:
     """Return -1, 0 or 1 by the order of two values, or NaN. Handles integers beyond 64 bits."""
     _fail_unless(
-        result_types_of("<", (CelTypes({cel_type_name(one)}), CelTypes({cel_type_name(other)})))
+        result_types_of("<", (CelTypeSet({cel_type_name(one)}), CelTypeSet({cel_type_name(other)})))
     )
     left = unwrap_large_ints(one)
     right = unwrap_large_ints(other)
@@ -162,7 +162,7 @@ def _compare(one: object, other: object) -> float:
     return -1.0 if left < right else float("nan")
 
 
-def _truncate(text: str, max_length: int) -> str:
+def _truncate_with_ellipsis(text: str, max_length: int) -> str:
     if len(text) <= max_length:
         return text
     return text[: max(0, max_length - 1)] + "…"
@@ -173,11 +173,11 @@ def _with_type_checks(name: str, function: Callable[..., object]) -> Callable[..
 
     def checked_call(*arguments: object) -> object:
         _fail_unless(
-            result_types_of(name, tuple(CelTypes({cel_type_name(one)}) for one in arguments))
+            result_types_of(name, tuple(CelTypeSet({cel_type_name(one)}) for one in arguments))
         )
         result = function(*arguments)
         if isinstance(result, int) and result not in _INT64_RANGE:
-            _fail_unless(result in EXACT_INTEGER_RANGE and name not in {"math.abs", "sum"})
+            _fail_unless(result in CEL_NATIVE_INT_RANGE and name not in {"math.abs", "sum"})
         return result
 
     return checked_call
@@ -186,9 +186,9 @@ def _with_type_checks(name: str, function: Callable[..., object]) -> Callable[..
 _USER_CALLABLE_FUNCTIONS: Final[dict[str, Callable[..., Any]]] = {
     **stdlib.STDLIB_FUNCTIONS,
     **{name: partial(_get_date_part_in_zone, read) for name, read in _DATE_PART_GETTERS.items()},
-    **dict.fromkeys(("min", "math.least"), partial(_call_if_comparable, min)),
-    **dict.fromkeys(("max", "math.greatest"), partial(_call_if_comparable, max)),
-    "sort": partial(_call_if_comparable, sorted),
+    **dict.fromkeys(("min", "math.least"), partial(_call_on_orderable_items, min)),
+    **dict.fromkeys(("max", "math.greatest"), partial(_call_on_orderable_items, max)),
+    "sort": partial(_call_on_orderable_items, sorted),
     "contains": _contains,
     "distinct": _distinct_items,
     "first": lambda items: items[0],
@@ -201,8 +201,8 @@ _USER_CALLABLE_FUNCTIONS: Final[dict[str, Callable[..., Any]]] = {
     "double": lambda large: float(unwrap_large_ints(large)),
     "int": lambda at: (at - _EPOCH) // timedelta(seconds=1),
     "string": lambda truth: str(truth).lower(),
-    "toJson": lambda value: msgspec.json.format(to_json(value), indent=2).decode(),
-    "truncate": _truncate,
+    "toJson": lambda value: msgspec.json.format(cel_value_to_json_bytes(value), indent=2).decode(),
+    "truncate": _truncate_with_ellipsis,
 }
 
 CEL_FUNCTIONS: Final[dict[str, Callable[..., Any]]] = {
@@ -212,7 +212,7 @@ CEL_FUNCTIONS: Final[dict[str, Callable[..., Any]]] = {
     },
     "_size": len,
     "_position": list.index,
-    "_string": _fix_string_conversion,
+    "_string": _correct_cel_string_result,
     "_timestamp": _format_utc_timestamp,
     "_is_duration_text": _is_duration_text,
     "_can_negate": lambda value: _fail_unless(
@@ -220,6 +220,6 @@ CEL_FUNCTIONS: Final[dict[str, Callable[..., Any]]] = {
     ),
     "_are_distinct": lambda keys: _fail_unless(len(_distinct_items(keys)) == len(keys)),
     "_is_large": is_wrapped_large_int,
-    "_compare": _compare,
+    "_compare": _three_way_compare,
     "_equal": are_equal,
 }

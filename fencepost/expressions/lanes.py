@@ -32,13 +32,13 @@ QUICK_JOB_MAX_SECONDS: Final = 0.005
 TIME_SLICE_SECONDS: Final = 0.002
 """A lane picks the next tenant after this much processor time, or after one longer job."""
 
-UNCHARGED_SECONDS_PER_JOB = 0.0005
+FREE_CPU_SECONDS_PER_JOB = 0.0005
 """Processor time per job that ``evaluate_quick_jobs`` does not count: about a delivery's cost."""
 QUICK_BATCH_BUDGET_SECONDS = 0.01
 """The total processor time that one call of ``evaluate_quick_jobs`` may count before it stops."""
 
 _MIN_JOB_COST_SECONDS: Final = 0.00002
-_ASSUMED_STORE_BYTES_PER_SECOND: Final = (
+_BODY_WRITE_BYTES_PER_SECOND: Final = (
     50_000_000  # the assumed rate of encrypting and storing a body
 )
 _COST_DECAY_FACTOR: Final = 0.75
@@ -95,7 +95,7 @@ class _FairJobQueue:
     used: dict[str | None, float] = field(default_factory=dict)
     level: float = 0.0
 
-    def queue_of_owner(self, owner: str | None) -> deque[QueuedJob]:
+    def queue_of_tenant(self, owner: str | None) -> deque[QueuedJob]:
         if owner not in self.queues:
             self.queues[owner] = deque()
             self.used[owner] = max(self.used.get(owner, 0), self.level)
@@ -140,9 +140,9 @@ class EvaluationScheduler:
         with self._changed:
             for task in tasks:
                 task.is_slow |= not self._cost_if_quick(task.job)
-                self._lanes[task.is_slow].queue_of_owner(task.job.owner).append(task)
+                self._lanes[task.is_slow].queue_of_tenant(task.job.owner).append(task)
 
-    def withdraw_waiting_tasks(self, tasks: Iterable[QueuedJob]) -> list[QueuedJob]:
+    def withdraw_queued_jobs(self, tasks: Iterable[QueuedJob]) -> list[QueuedJob]:
         """Remove the given tasks from their queues if they are still waiting, and return those."""
         withdrawn = []
         with self._changed:
@@ -156,7 +156,7 @@ class EvaluationScheduler:
                         del queues[task.job.owner]
         return withdrawn
 
-    def has_tasks(self, *, is_slow: bool) -> bool:
+    def has_queued_jobs(self, *, is_slow: bool) -> bool:
         """Return whether any task waits in a lane."""
         return bool(self._lanes[is_slow].queues)
 
@@ -198,13 +198,13 @@ class EvaluationScheduler:
                 task.is_slow = True
                 self.submit([task])
         for task in reversed(tasks[len(results) :]):
-            lane.queue_of_owner(task.job.owner).appendleft(task)
+            lane.queue_of_tenant(task.job.owner).appendleft(task)
 
-    def run(self, jobs: Sequence[EvaluationJob]) -> list[EvaluationResult]:
+    def run_jobs_and_wait(self, jobs: Sequence[EvaluationJob]) -> list[EvaluationResult]:
         """Return the result of each job. While waiting, a thread also runs other threads' jobs."""
-        return [self._run_until_done(QueuedJob(job)) for job in jobs]
+        return [self._submit_and_wait_for_result(QueuedJob(job)) for job in jobs]
 
-    def _run_until_done(self, task: QueuedJob) -> EvaluationResult:
+    def _submit_and_wait_for_result(self, task: QueuedJob) -> EvaluationResult:
         self.submit([task])
         while True:
             with self._changed:
@@ -227,7 +227,7 @@ class EvaluationScheduler:
                 while pending and total < TIME_SLICE_SECONDS:
                     n = pending.popleft()
                     cost = self._cost_if_quick(jobs[n])
-                    if cost > UNCHARGED_SECONDS_PER_JOB and n not in deferred:
+                    if cost > FREE_CPU_SECONDS_PER_JOB and n not in deferred:
                         deferred.add(n)
                         pending.append(n)
                     elif cost:
@@ -242,7 +242,7 @@ class EvaluationScheduler:
                 if result is EVALUATOR_DOWN_RESULT:
                     return results
                 results[n] = result
-                seconds_left -= max(0, seconds - UNCHARGED_SECONDS_PER_JOB)
+                seconds_left -= max(0, seconds - FREE_CPU_SECONDS_PER_JOB)
             pending.extendleft(reversed(slice_indexes[len(slice_results) :]))
         return results
 
@@ -263,7 +263,7 @@ class EvaluationScheduler:
         with self._changed:
             for job, (result, seconds) in zip(jobs, responses, strict=False):
                 size = len(result.data) if isinstance(result, TransformedBody) else 0
-                cost = seconds + size / _ASSUMED_STORE_BYTES_PER_SECOND
+                cost = seconds + size / _BODY_WRITE_BYTES_PER_SECOND
                 is_stopped = not is_slow and result in (TOO_SLOW_RESULT, OUT_OF_MEMORY_RESULT)
                 if is_stopped:
                     self._costs.record_cost(job, 2 * cost)

@@ -11,8 +11,8 @@ from typing import Any, Final
 from fencepost.expressions import advice
 from fencepost.expressions.functions import CEL_FUNCTIONS
 from fencepost.expressions.library import cel
-from fencepost.expressions.rewriting import rewrite_with_workarounds
-from fencepost.expressions.signatures import SIGNATURES, CelTypes, result_types_of
+from fencepost.expressions.rewriting import with_cel_bug_workarounds
+from fencepost.expressions.signatures import SIGNATURES_BY_FUNCTION, CelTypeSet, result_types_of
 from fencepost.expressions.syntax import ExpressionError, Node, parse, strip_parentheses
 from fencepost.expressions.values import cel_type_name
 
@@ -35,21 +35,21 @@ def parse_expression(text: str) -> Node:
 def compile_program(node: Node, *, has_large: bool = False) -> cel.Program:
     """Compile a subexpression, after ``rewrite`` has worked around the library's bugs."""
     try:
-        return _cached_cel_compile(rewrite_with_workarounds(node, has_large=has_large))
+        return _cached_cel_compile(with_cel_bug_workarounds(node, has_large=has_large))
     except ValueError:
         raise ExpressionError("it is nested too deeply") from None
 
 
 def evaluate(node: Node, variables: Mapping[str, object]) -> Any:  # noqa: ANN401 - any value
     """Return the value of a part of an expression, or raise ExpressionError."""
-    finder = FailureFinder(variables)
+    finder = FailureCauseFinder(variables)
     try:
         return finder.evaluate_node(node)
     except Exception:  # noqa: BLE001 - the library raises many kinds
         raise finder.find_cause(node) from None
 
 
-class FailureFinder:
+class FailureCauseFinder:
     """Evaluates the parts of a failed expression, since the library does not say which failed.
 
     The library's messages are not used at all, since they can quote a payload.
@@ -117,16 +117,16 @@ def _error_for_operands(node: Node, values: list[Any]) -> ExpressionError:
         if not isinstance(values[0], dict):
             return advice.operand_type_error(node, types)
         return ExpressionError(f"there is no field {node.name!r}; test for it with has()", node.at)
-    if node.kind == "name" or (node.kind == "call" and node.name not in SIGNATURES):
+    if node.kind == "name" or (node.kind == "call" and node.name not in SIGNATURES_BY_FUNCTION):
         return ExpressionError(f"{node.name!r} is unknown", node.at)
-    if node.name in SIGNATURES and not result_types_of(node.name, types):
+    if node.name in SIGNATURES_BY_FUNCTION and not result_types_of(node.name, types):
         return advice.operand_type_error(node, types)
     if node.name == "[]":
-        return _missing_item_error(node, values[0])
+        return _missing_key_or_index_error(node, values[0])
     return advice.operand_value_error(node)
 
 
-def _missing_item_error(node: Node, container: object) -> ExpressionError:
+def _missing_key_or_index_error(node: Node, container: object) -> ExpressionError:
     if isinstance(container, list):
         return ExpressionError("a list is too short for its index; test size() first", node.at)
     key = strip_parentheses(node.parts[1])
@@ -140,5 +140,5 @@ def _unknown_cause_error(node: Node) -> ExpressionError:
     )
 
 
-def _types_of_value(value: object) -> CelTypes:
-    return CelTypes({cel_type_name(value)})
+def _types_of_value(value: object) -> CelTypeSet:
+    return CelTypeSet({cel_type_name(value)})

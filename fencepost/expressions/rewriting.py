@@ -8,27 +8,30 @@ from typing import Final
 from fencepost.expressions.syntax import (
     ORDERING_OPERATORS,
     Node,
-    rewrite_child_nodes,
+    text_with_children_rewritten,
     uint_literal_map_keys,
 )
 
 _MIN_MAX_FUNCTIONS: Final = frozenset({"min", "max", "math.least", "math.greatest"})
 
 
-def rewrite_with_workarounds(node: Node, *, has_large: bool = False) -> str:
+def with_cel_bug_workarounds(node: Node, *, has_large: bool = False) -> str:
     """Return an expression's text with workarounds for CEL library bugs; see ``functions.py``.
 
     ``has_large`` is for a payload with wrapped integers, which the library cannot compare.
     """
-    parts = {part.start: rewrite_with_workarounds(part, has_large=has_large) for part in node.parts}
+    parts = {part.start: with_cel_bug_workarounds(part, has_large=has_large) for part in node.parts}
     # Convert to int: the CEL library treats keys 1u and 1 as different.
     for key in uint_literal_map_keys(node):
-        parts[key.start] = f"({key.text} <= 9223372036854775807u ? int({key.text}) : {key.text})"
+        parts[key.start] = (
+            f"({key.source_text} <= 9223372036854775807u ? int({key.source_text}) :"
+            f" {key.source_text})"
+        )
     if has_large and node.kind in {"call", "operator"} and node.name in {"+", "size", "bytes"}:
         # An integer beyond 64 bits is passed as bytes, which +, size() and bytes() would accept.
         # Force an error with 1 / 0 instead.
         parts = {
-            part.start: _write_let_binding(
+            part.start: _text_evaluating_value_once(
                 part, parts[part.start], lambda v: f"_is_large({v}) ? 1 / 0 : {v}"
             )
             for part in node.parts
@@ -37,29 +40,35 @@ def rewrite_with_workarounds(node: Node, *, has_large: bool = False) -> str:
     workaround = _rewrite_for_cel_bugs(node, texts)
     if not workaround and has_large:
         workaround = _rewrite_for_large_ints(node, texts)
-    return workaround or rewrite_child_nodes(node, lambda part: parts[part.start])
+    return workaround or text_with_children_rewritten(node, lambda part: parts[part.start])
 
 
 def _rewrite_for_cel_bugs(node: Node, texts: list[str]) -> str | None:  # noqa: C901, PLR0911 - case per bug
-    def bind_first_operand(write: Callable[[str], str]) -> str:
-        return _write_let_binding(node.parts[0], texts[0], write)
+    def evaluating_first_operand_once(write: Callable[[str], str]) -> str:
+        return _text_evaluating_value_once(node.parts[0], texts[0], write)
 
     match node.kind, node.name, texts:
         # The CEL library's size() counts a string's bytes, not its characters.
         case "call", "size", [_]:
-            return bind_first_operand(lambda v: f"type({v}) == type('') ? _size({v}) : size({v})")
+            return evaluating_first_operand_once(
+                lambda v: f"type({v}) == type('') ? _size({v}) : size({v})"
+            )
         case "call", "string", [_]:
-            return bind_first_operand(lambda v: f"_string({v}, string({v}))")
+            return evaluating_first_operand_once(lambda v: f"_string({v}, string({v}))")
         case "call", "timestamp", [_]:
-            return bind_first_operand(lambda v: f"timestamp(_timestamp({v}, string({v})))")
+            return evaluating_first_operand_once(
+                lambda v: f"timestamp(_timestamp({v}, string({v})))"
+            )
         case "call", "duration", [_]:
-            return bind_first_operand(lambda v: f"_is_duration_text({v}) ? duration({v}) : {v}")
+            return evaluating_first_operand_once(
+                lambda v: f"_is_duration_text({v}) ? duration({v}) : {v}"
+            )
         # The CEL library has matches() only as a method, so turn matches(a, b) into a.matches(b).
         case "call", "matches", [text, pattern] if node.at == node.start:
             return f"({text}).matches({pattern})"
         # The CEL library accepts -true, and overflows when it negates the lowest int.
         case "operator", "-", [_]:
-            return bind_first_operand(lambda v: f"_can_negate({v}) ? -{v} : {v}")
+            return evaluating_first_operand_once(lambda v: f"_can_negate({v}) ? -{v} : {v}")
         # The CEL library simplifies !!x to x without checking that x is a bool.
         case "operator", "!", [operand]:
             return f"!({operand})"
@@ -68,7 +77,7 @@ def _rewrite_for_cel_bugs(node: Node, texts: list[str]) -> str | None:  # noqa: 
             return f"({right} + {left})"
         case "operator", "+", [left, right] if _may_be_map(node.parts[1]):
             # For list + map the CEL library appends the map's keys, so force an error with 1 / 0.
-            checked = _write_let_binding(
+            checked = _text_evaluating_value_once(
                 node.parts[1], right, lambda v: f"type({v}) == type({{}}) ? 1 / 0 : {v}"
             )
             return f"{left} + {checked}"
@@ -92,7 +101,7 @@ def _rewrite_for_large_ints(node: Node, texts: list[str]) -> str | None:
         case "operator", "in", [item, _] if node.parts[1].kind == "list":
             return f"contains({texts[1]}, {item})"
         case "call", "type", [value]:
-            return _write_let_binding(
+            return _text_evaluating_value_once(
                 node.parts[0], value, lambda v: f"_is_large({v}) ? type(0) : type({v})"
             )
         case _:
@@ -108,7 +117,7 @@ def _may_be_map(node: Node) -> bool:
     return gives_any or node.kind in {"name", "field", "group", "map"}
 
 
-def _write_let_binding(node: Node, text: str, write: Callable[[str], str]) -> str:
+def _text_evaluating_value_once(node: Node, text: str, write: Callable[[str], str]) -> str:
     """Write an expression that needs a value several times, and computes it only once."""
     while node.kind == "field":
         (node,) = node.parts

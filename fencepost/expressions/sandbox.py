@@ -25,12 +25,12 @@ from uuid import UUID
 
 import msgspec
 
-from fencepost.events import type_of_test_event
+from fencepost.events import type_test_event_is_sent_as
 from fencepost.expressions.source import FieldsUsed, find_fields_used
 
 log = logging.getLogger(__name__)
 
-MAX_CPU_SECONDS: Final = 0.1
+MAX_CPU_SECONDS_PER_JOB: Final = 0.1
 """The most processor time that one expression may use on one event."""
 MAX_MEMORY_BYTES: Final = 256 * 1024 * 1024
 MAX_RESULT_BYTES: Final = 1024 * 1024
@@ -45,7 +45,7 @@ _EVENT_FIELD_GETTERS: Final[Mapping[str, Callable[[InputEvent], object]]] = {
     "id": lambda event: event.id,
     "tenant": lambda event: event.tenant,
     "time": lambda event: event.created_at,
-    "type": lambda event: type_of_test_event(event.event_type) or event.event_type,
+    "type": lambda event: type_test_event_is_sent_as(event.event_type) or event.event_type,
 }
 
 ExpressionKind = Literal["filter", "transform"]
@@ -78,7 +78,7 @@ class FilterMatched:
 
 
 @dataclass(frozen=True, slots=True)
-class FilterRejected:
+class FilterNotMatched:
     """A filter is false, or a payload breaks its schema. ``condition`` says which part failed."""
 
     condition: str
@@ -108,13 +108,12 @@ class EvaluationPostponed:
 
 
 EvaluationResult = (
-    FilterMatched | FilterRejected | TransformedBody | EvaluationFailed | EvaluationPostponed
+    FilterMatched | FilterNotMatched | TransformedBody | EvaluationFailed | EvaluationPostponed
 )
 
 TOO_SLOW_RESULT: Final = EvaluationFailed(
-    f"it takes longer than {MAX_CPU_SECONDS * 1000:.0f} ms; avoid nested loops, and map() or"
-    " filter() on"
-    " long lists"
+    f"it takes longer than {MAX_CPU_SECONDS_PER_JOB * 1000:.0f} ms; avoid nested loops, and map()"
+    " or filter() on long lists"
 )
 OUT_OF_MEMORY_RESULT: Final = EvaluationFailed(
     f"it needs more than {MAX_MEMORY_BYTES >> 20} MB of memory; build smaller values"
@@ -122,7 +121,7 @@ OUT_OF_MEMORY_RESULT: Final = EvaluationFailed(
 EVALUATOR_DOWN_RESULT: Final = EvaluationPostponed(
     "the process that evaluates expressions does not run; see the log"
 )
-MATCHED_RESULT: Final = FilterMatched()
+FILTER_MATCHED_RESULT: Final = FilterMatched()
 
 
 def build_event_variable(subject: InputEvent, fields_used: FieldsUsed) -> dict[str, object]:
@@ -159,7 +158,7 @@ class _EvaluatorProcess:
                 process_group=0,
             )
 
-    def ask(
+    def run_job_batch(
         self, jobs: Sequence[EvaluationJob], budget: float, limits: tuple[float, float]
     ) -> Iterator[tuple[str, Any, float]]:
         """Yield responses for the jobs that ran. Raise OSError if the process dies or hangs."""
@@ -228,7 +227,7 @@ class Sandbox:
         with self._lock:
             _close_child_processes(self._processes)
 
-    def run(self, jobs: Sequence[EvaluationJob]) -> list[EvaluationResult]:
+    def run_jobs(self, jobs: Sequence[EvaluationJob]) -> list[EvaluationResult]:
         """Return the result of each job."""
         results: list[EvaluationResult] = []
         while rest := jobs[len(results) :]:
@@ -240,7 +239,7 @@ class Sandbox:
         jobs: Sequence[EvaluationJob],
         *,
         budget: float = math.inf,
-        limit: float = MAX_CPU_SECONDS,
+        limit: float = MAX_CPU_SECONDS_PER_JOB,
         spare: float = _MAX_LOAD_OR_DIAGNOSE_SECONDS,
     ) -> list[tuple[EvaluationResult, float]]:
         """Return the results of the first jobs, at least one, each with its processor time.
@@ -254,7 +253,9 @@ class Sandbox:
             try:
                 if not self._processes:
                     self._processes.append(_EvaluatorProcess(self._niceness))
-                for kind, value, seconds in self._processes[0].ask(jobs, budget, (limit, spare)):
+                for kind, value, seconds in self._processes[0].run_job_batch(
+                    jobs, budget, (limit, spare)
+                ):
                     result = _result_from_reply(kind, value)
                     hit_limit = result in (TOO_SLOW_RESULT, OUT_OF_MEMORY_RESULT)
                     charged_seconds = limit if hit_limit else seconds
@@ -281,5 +282,5 @@ def _result_from_reply(kind: str, value: Any) -> EvaluationResult:  # noqa: ANN4
             kind
         ) or EvaluationFailed(value)
     if value is None:
-        return MATCHED_RESULT
-    return FilterRejected(value) if isinstance(value, str) else TransformedBody(*value)
+        return FILTER_MATCHED_RESULT
+    return FilterNotMatched(value) if isinstance(value, str) else TransformedBody(*value)

@@ -33,7 +33,7 @@ def check_expression(purpose: ExpressionKind, text: str) -> None:
     trial = EvaluationJob(purpose, text, _SAMPLE_EVENT, owner=str(hash(text)))
     check = trial._replace(purpose="check filter" if purpose == "filter" else "check transform")
     for job in (check, trial):
-        (result,) = lanes.shared_scheduler.run([job])
+        (result,) = lanes.shared_scheduler.run_jobs_and_wait([job])
         if isinstance(result, EvaluationPostponed):
             raise ConflictError(f"The {purpose} cannot be checked: {result.why}.")
         hit_limit = result in (TOO_SLOW_RESULT, OUT_OF_MEMORY_RESULT)

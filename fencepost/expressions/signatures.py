@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
-CelTypes = frozenset[str]
+CelTypeSet = frozenset[str]
 """The names of the CEL types that a value may have."""
 
-JSON_TYPES: Final = CelTypes({"null", "bool", "int", "double", "string", "list", "map", "large"})
+JSON_TYPES: Final = CelTypeSet({"null", "bool", "int", "double", "string", "list", "map", "large"})
 ALL_TYPES: Final = JSON_TYPES | {"uint", "bytes", "timestamp", "duration", "type"}
-NUMBER_TYPES: Final = CelTypes({"int", "uint", "double", "large"})
+NUMBER_TYPES: Final = CelTypeSet({"int", "uint", "double", "large"})
 
 DATE_PART_METHODS: Final = (
     "getFullYear getMonth getDate getDayOfMonth getDayOfWeek getDayOfYear"
@@ -20,7 +20,7 @@ DATE_PART_METHODS: Final = (
 _ARITHMETIC_OVERLOADS: Final = "int int: int, uint uint: uint, double double: double"
 
 # Most functions that are written in Python take no uint, because Python cannot tell it from an int.
-_OVERLOADS_BY_FUNCTION_NAMES: Final = {
+_OVERLOADS_BY_FUNCTION_GROUP: Final = {
     "!": "bool: bool",
     "?": "bool any any: any",
     "== !=": "any any: bool",
@@ -76,18 +76,18 @@ _OVERLOADS_BY_FUNCTION_NAMES: Final = {
     "truncate": "string int: string",
 }
 
-SIGNATURES: Final[dict[str, list[str]]] = {}
+SIGNATURES_BY_FUNCTION: Final[dict[str, list[str]]] = {}
 """Each function's overloads, such as ``string int: string``. ``...`` means one or more."""
-for _names, _forms in _OVERLOADS_BY_FUNCTION_NAMES.items():
+for _names, _forms in _OVERLOADS_BY_FUNCTION_GROUP.items():
     for _name in _names.split():
-        SIGNATURES.setdefault(_name, []).extend(_forms.split(", "))
+        SIGNATURES_BY_FUNCTION.setdefault(_name, []).extend(_forms.split(", "))
 
 
 @lru_cache(maxsize=4096)
-def result_types_of(name: str, arguments: tuple[CelTypes, ...]) -> CelTypes:
+def result_types_of(name: str, arguments: tuple[CelTypeSet, ...]) -> CelTypeSet:
     """Return a function's possible result types, which are empty if no overload matches."""
-    result = CelTypes()
-    for form in SIGNATURES[name]:
+    result = CelTypeSet()
+    for form in SIGNATURES_BY_FUNCTION[name]:
         parameters, returns = form.split(": ")
         if parameters.endswith("..."):
             wanted = [parameters.removesuffix("...")] * max(1, len(arguments))
@@ -98,12 +98,12 @@ def result_types_of(name: str, arguments: tuple[CelTypes, ...]) -> CelTypes:
     return result
 
 
-def _arguments_match(arguments: Sequence[CelTypes], wanted: Sequence[str]) -> bool:
+def _arguments_match(arguments: Sequence[CelTypeSet], wanted: Sequence[str]) -> bool:
     return len(arguments) == len(wanted) and all(
         given & _parse_type_names(words) for given, words in zip(arguments, wanted, strict=True)
     )
 
 
-def _parse_type_names(names: str) -> CelTypes:
+def _parse_type_names(names: str) -> CelTypeSet:
     groups = {"any": ALL_TYPES, "number": NUMBER_TYPES}
-    return CelTypes(type_ for word in names.split("|") for type_ in groups.get(word, [word]))
+    return CelTypeSet(type_ for word in names.split("|") for type_ in groups.get(word, [word]))

@@ -35,18 +35,18 @@ def find_fields_used(text: str) -> FieldsUsed:
     tokens = ["", *(token[0] for token in tokenize(text)), "", "", ""]
     has_refs = ("event", ".", "refs") in zip(tokens, tokens[1:], tokens[2:], strict=False)
     return FieldsUsed(
-        _fields_used_of_variable(tokens, "payload"),
-        _fields_used_of_variable(tokens, "event"),
+        _fields_read_from_variable(tokens, "payload"),
+        _fields_read_from_variable(tokens, "event"),
         has_refs,
     )
 
 
-def any_reads_event_refs(*texts: str | None) -> bool:
+def any_expression_reads_refs(*texts: str | None) -> bool:
     """Return whether any of these expressions needs the event's references."""
     return any(text and find_fields_used(text).reads_refs for text in texts)
 
 
-def _fields_used_of_variable(tokens: Sequence[str], variable: str) -> tuple[str, ...] | None:
+def _fields_read_from_variable(tokens: Sequence[str], variable: str) -> tuple[str, ...] | None:
     fields = set()
     for n, word in enumerate(tokens):
         if word == variable and tokens[n - 1] != ".":

@@ -76,14 +76,14 @@ class Node(NamedTuple):
     at: int
 
     @property
-    def text(self) -> str:
+    def source_text(self) -> str:
         """The node's source text."""
         return self.source[self.start : self.end]
 
     @property
     def source_excerpt(self) -> str:
         """The node's source text, shortened to one line for error messages."""
-        line = " ".join(self.text.split())
+        line = " ".join(self.source_text.split())
         return (
             line
             if len(line) <= _MAX_SOURCE_EXCERPT_LENGTH
@@ -115,7 +115,7 @@ class _Parser:
 
     def parse_expression(self) -> Node:
         condition = self._parse_binary(0)
-        if self._next_text != "?":
+        if self._lookahead_text != "?":
             return condition
         _, at = self._consume_token()
         if_true = self._parse_binary(0)
@@ -123,7 +123,7 @@ class _Parser:
         return self._make_node("operator", "?", [condition, if_true, self.parse_expression()], at)
 
     def expect_token(self, word: str) -> None:
-        if self._next_text != word:
+        if self._lookahead_text != word:
             raise self._unsupported_token_error()
         self._consume_token()
 
@@ -131,7 +131,7 @@ class _Parser:
         if level == len(_OPERATORS_BY_PRECEDENCE):
             return self._parse_unary()
         left = self._parse_binary(level + 1)
-        while self._next_text in _OPERATORS_BY_PRECEDENCE[level]:
+        while self._lookahead_text in _OPERATORS_BY_PRECEDENCE[level]:
             operator, at = self._consume_token()
             is_chain = operator in {"&&", "||"} and left.name == operator
             left_operands = left.parts if is_chain else (left,)
@@ -140,11 +140,13 @@ class _Parser:
         return left
 
     def _parse_unary(self) -> Node:
-        if self._next_text == "!" or (self._next_text == "-" and not self._is_negative_number):
+        if self._lookahead_text == "!" or (
+            self._lookahead_text == "-" and not self._is_negative_number
+        ):
             operator, at = self._consume_token()
             return self._make_node("operator", operator, [self._parse_unary()], at)
         node = self._parse_primary()
-        while self._next_text in {".", "["}:
+        while self._lookahead_text in {".", "["}:
             operator, at = self._consume_token()
             if operator == "[":
                 node = self._make_node(
@@ -155,18 +157,20 @@ class _Parser:
         return node
 
     def _parse_member_access(self, receiver: Node) -> Node:
-        if not self._next_text.isidentifier():
+        if not self._lookahead_text.isidentifier():
             raise self._unsupported_token_error()
         name, at = self._consume_token()
-        if self._next_text != "(":
+        if self._lookahead_text != "(":
             return self._make_node("field", name, [receiver], at)
         self._consume_token()
         arguments = self._parse_bracketed_items(")")
         if name in LOOP_MACROS and len(arguments) > 1 and arguments[0].kind == "name":
             return self._make_node("loop", name, [receiver, *arguments], at)
-        is_namespace = receiver.text in _FUNCTION_NAMESPACES
-        if is_namespace and self._is_namespaced_function(receiver.text, name):
-            return self._make_node("call", f"{receiver.text}.{name}", arguments, receiver.start)
+        is_namespace = receiver.source_text in _FUNCTION_NAMESPACES
+        if is_namespace and self._is_namespaced_function(receiver.source_text, name):
+            return self._make_node(
+                "call", f"{receiver.source_text}.{name}", arguments, receiver.start
+            )
         return self._make_node("call", name, [receiver, *arguments], at)
 
     def _is_namespaced_function(self, namespace: str, name: str) -> bool:
@@ -181,18 +185,18 @@ class _Parser:
         if self._is_negative_number:
             self._consume_token()
         for type_, pattern in _LITERAL_PATTERNS.items():
-            if pattern.fullmatch(self._next_text):
+            if pattern.fullmatch(self._lookahead_text):
                 self._consume_token()
                 return self._make_node("literal", type_, [], at)
         brackets = {"(": ("group", ")"), "[": ("list", "]"), "{": ("map", "}")}
-        if self._next_text in brackets:
-            kind, closing = brackets[self._next_text]
+        if self._lookahead_text in brackets:
+            kind, closing = brackets[self._lookahead_text]
             self._consume_token()
             return self._make_node(kind, "", self._parse_bracketed_items(closing), at)
-        if not self._next_text.isidentifier():
+        if not self._lookahead_text.isidentifier():
             raise self._unsupported_token_error()
         name, _ = self._consume_token()
-        if self._next_text != "(":
+        if self._lookahead_text != "(":
             return self._make_node("name", name, [], at)
         self._consume_token()
         arguments = self._parse_bracketed_items(")")
@@ -203,8 +207,8 @@ class _Parser:
 
     def _parse_bracketed_items(self, closing: str) -> list[Node]:
         items = []
-        while self._next_text != closing:
-            if self._next_text in {",", ":"}:
+        while self._lookahead_text != closing:
+            if self._lookahead_text in {",", ":"}:
                 self._consume_token()
             else:
                 items.append(self.parse_expression())
@@ -212,13 +216,13 @@ class _Parser:
         return items
 
     @property
-    def _next_text(self) -> str:
+    def _lookahead_text(self) -> str:
         return self._remaining_tokens[-1][0]
 
     @property
     def _is_negative_number(self) -> bool:
         return (
-            self._next_text == "-"
+            self._lookahead_text == "-"
             and _LITERAL_PATTERNS["double"].match(self._remaining_tokens[-2][0]) is not None
         )
 
@@ -233,7 +237,7 @@ class _Parser:
 
     def _unsupported_token_error(self) -> ExpressionError:
         return ExpressionError(
-            f"{self._next_text!r} is not supported here", self._remaining_tokens[-1][1]
+            f"{self._lookahead_text!r} is not supported here", self._remaining_tokens[-1][1]
         )
 
 
@@ -251,7 +255,7 @@ def uint_literal_map_keys(node: Node) -> list[Node]:
     return [key for key in keys if key[:2] == ("literal", "uint")]
 
 
-def rewrite_child_nodes(node: Node, write: Callable[[Node], str]) -> str:
+def text_with_children_rewritten(node: Node, write: Callable[[Node], str]) -> str:
     """Return a node's text, with each of its parts replaced by ``write(part)``."""
     pieces = []
     copied_to = node.start

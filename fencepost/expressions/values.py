@@ -14,7 +14,7 @@ import msgspec
 
 from fencepost.expressions.syntax import ExpressionError
 
-EXACT_INTEGER_RANGE: Final = range(-(2**63), 2**64)
+CEL_NATIVE_INT_RANGE: Final = range(-(2**63), 2**64)
 """The integers that the CEL library represents exactly; it would round others to doubles.
 
 Those are *wrapped*: passed as bytes (a type that JSON lacks), with ``_LARGE_INT_PREFIX`` before the
@@ -23,17 +23,17 @@ digits.
 _LARGE_INT_PREFIX: Final = b"\xfflarge"
 _LARGE_INT_PREFIX_BASE64: Final = base64.b64encode(_LARGE_INT_PREFIX)
 
-_TYPE_NAMES: Final = {
+_CEL_NAME_BY_PYTHON_TYPE: Final = {
     type(None): "null", bool: "bool", int: "int", float: "double", str: "string", bytes: "bytes",
     list: "list", dict: "map", datetime: "timestamp", timedelta: "duration",
 }  # fmt: skip
 _DIGIT_TO_ZERO_TABLE: Final = bytes.maketrans(b"123456789", b"0" * 9)
-_decode_top_level_keys = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_split_into_raw_json_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 def cel_type_name(value: object) -> str:
     """Return the CEL name of a value's type, or ``large`` for an integer beyond 64 bits."""
-    return "large" if is_wrapped_large_int(value) else _TYPE_NAMES[type(value)]
+    return "large" if is_wrapped_large_int(value) else _CEL_NAME_BY_PYTHON_TYPE[type(value)]
 
 
 def is_wrapped_large_int(value: object) -> bool:
@@ -58,16 +58,16 @@ def decode_payload(payload: bytes, fields: Sequence[str] | None) -> object:
     try:
         if fields is None:
             return msgspec.json.decode(payload)
-        parts = _decode_top_level_keys(payload)
+        parts = _split_into_raw_json_fields(payload)
         return {name: msgspec.json.decode(parts[name]) for name in fields if name in parts}
     except (msgspec.DecodeError, ValueError, RecursionError):
-        for decode in (_decode_leniently, bytes.decode):
+        for decode in (_decode_json_leniently, bytes.decode):
             with suppress(ValueError, RecursionError):
                 return decode(payload)
         return payload
 
 
-def _decode_leniently(payload: bytes) -> object:
+def _decode_json_leniently(payload: bytes) -> object:
     """Decode JSON that has a byte order mark, huge numbers or lone surrogates (read as ``?``)."""
     return json.loads(json.dumps(json.loads(payload), ensure_ascii=False).encode(errors="replace"))
 
@@ -77,7 +77,7 @@ def _wrap_large_ints(value: object, wrapped: list[int]) -> object:
         return {key: _wrap_large_ints(item, wrapped) for key, item in value.items()}
     if isinstance(value, list):
         return [_wrap_large_ints(item, wrapped) for item in value]
-    if isinstance(value, int) and value not in EXACT_INTEGER_RANGE:
+    if isinstance(value, int) and value not in CEL_NATIVE_INT_RANGE:
         wrapped.append(value)
         return b"%s%d" % (_LARGE_INT_PREFIX, value)
     return value
@@ -104,7 +104,7 @@ def are_equal(one: object, other: object) -> bool:
     return one == other and isinstance(one, bool) == isinstance(other, bool)
 
 
-def to_json(value: object) -> bytes:
+def cel_value_to_json_bytes(value: object) -> bytes:
     """Return a value as JSON with sorted keys."""
     try:
         data = msgspec.json.encode(value, order="sorted")

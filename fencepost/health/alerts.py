@@ -41,7 +41,7 @@ class AlertKind(StrEnum):
     NODE_WAL_HELD = "node.wal_held"
 
     @property
-    def is_about_node(self) -> bool:
+    def is_about_fleet_node(self) -> bool:
         """Whether the alert is about a node of a fleet. Another node may raise it."""
         return self.startswith("node.")
 
@@ -57,7 +57,7 @@ class AlertKind(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Rule:
+class ThresholdRule:
     """When an alert opens and closes.
 
     Attributes:
@@ -75,66 +75,76 @@ class Rule:
     among: int = 0
 
 
-_IMMEDIATELY: Final = timedelta()
+_NO_DELAY: Final = timedelta()
 _1_MIN: Final = timedelta(minutes=1)
 _5_MIN: Final = timedelta(minutes=5)
 _10_MIN: Final = timedelta(minutes=10)
 """This delay exceeds the window for rates, so that a single burst of failures opens no alert."""
 
-RULES: Final[Mapping[AlertKind, Rule]] = MappingProxyType(
+RULE_BY_ALERT_KIND: Final[Mapping[AlertKind, ThresholdRule]] = MappingProxyType(
     {
-        AlertKind.DLQ_GROWING: Rule(
+        AlertKind.DLQ_GROWING: ThresholdRule(
             100,
             _5_MIN,
             _5_MIN,
             "{count} deliveries became dead letters within an hour and still are",
         ),
-        AlertKind.RETRIES_HIGH: Rule(
+        AlertKind.RETRIES_HIGH: ThresholdRule(
             0.5, _10_MIN, _5_MIN, "{share} of all attempts are retries", among=100
         ),
-        AlertKind.QUEUE_OLD: Rule(60, _5_MIN, _5_MIN, "A delivery has been due for {time}"),
+        AlertKind.QUEUE_OLD: ThresholdRule(
+            60, _5_MIN, _5_MIN, "A delivery has been due for {time}"
+        ),
         # This alert opens when an incident's notice is due, and closes when the incident does.
-        AlertKind.SUBSCRIPTION_FAILING: Rule(
+        AlertKind.SUBSCRIPTION_FAILING: ThresholdRule(
             0,
             NOTIFY_AFTER_FAILING_FOR,
             RELAPSE_WINDOW,
             "{share} of the latest attempts for {subscription} fail{because}",
         ),
-        AlertKind.SUBSCRIPTION_PAUSED: Rule(
-            0, _IMMEDIATELY, _IMMEDIATELY, "{subscription} is paused: {note}"
+        AlertKind.SUBSCRIPTION_PAUSED: ThresholdRule(
+            0, _NO_DELAY, _NO_DELAY, "{subscription} is paused: {note}"
         ),
-        AlertKind.TENANT_PAUSED: Rule(
-            3600, _IMMEDIATELY, _IMMEDIATELY, "Deliveries have waited for {time} because {note}"
+        AlertKind.TENANT_PAUSED: ThresholdRule(
+            3600, _NO_DELAY, _NO_DELAY, "Deliveries have waited for {time} because {note}"
         ),
-        AlertKind.DELIVERIES_BLOCKED: Rule(1, _5_MIN, _5_MIN, "Deliveries of {note}"),
-        AlertKind.WORKERS_GONE: Rule(120, _IMMEDIATELY, _IMMEDIATELY, "No worker ran for {time}"),
-        AlertKind.TRANSACTION_OLD: Rule(
+        AlertKind.DELIVERIES_BLOCKED: ThresholdRule(1, _5_MIN, _5_MIN, "Deliveries of {note}"),
+        AlertKind.WORKERS_GONE: ThresholdRule(
+            120, _NO_DELAY, _NO_DELAY, "No worker ran for {time}"
+        ),
+        AlertKind.TRANSACTION_OLD: ThresholdRule(
             1800, _5_MIN, _5_MIN, "A database transaction has been open for {time}"
         ),
-        AlertKind.CLOCK_WRONG: Rule(
+        AlertKind.CLOCK_WRONG: ThresholdRule(
             30, _5_MIN, _5_MIN, "The clocks of {note} and the database differ by {time}"
         ),
-        AlertKind.JOB_FAILING: Rule(1, _1_MIN, _5_MIN, "A background job keeps failing: {note}"),
-        AlertKind.SOURCE_FAILING: Rule(0, _1_MIN, _1_MIN, "Source {note}"),
-        AlertKind.SOURCE_BEHIND: Rule(LAG_WARNING_SECONDS, _1_MIN, _1_MIN, "Source {note}"),
-        AlertKind.SOURCE_REFUSED: Rule(1, _IMMEDIATELY, _IMMEDIATELY, "Source {note}"),
+        AlertKind.JOB_FAILING: ThresholdRule(
+            1, _1_MIN, _5_MIN, "A background job keeps failing: {note}"
+        ),
+        AlertKind.SOURCE_FAILING: ThresholdRule(0, _1_MIN, _1_MIN, "Source {note}"),
+        AlertKind.SOURCE_BEHIND: ThresholdRule(
+            LAG_WARNING_SECONDS, _1_MIN, _1_MIN, "Source {note}"
+        ),
+        AlertKind.SOURCE_REFUSED: ThresholdRule(1, _NO_DELAY, _NO_DELAY, "Source {note}"),
         # The thresholds of node alerts are in store/fleet/nodes.py. {note} is the node's name.
-        AlertKind.NODE_AWAY: Rule(0, _1_MIN, _5_MIN, "Node {note} cannot be reached"),
-        AlertKind.NODE_SLOT_LOST: Rule(
+        AlertKind.NODE_AWAY: ThresholdRule(0, _1_MIN, _5_MIN, "Node {note} cannot be reached"),
+        AlertKind.NODE_SLOT_LOST: ThresholdRule(
             0, _1_MIN, _5_MIN, "Node {note} has lost its replication slot and gets no changes"
         ),
-        AlertKind.NODE_STALE: Rule(0, _1_MIN, _5_MIN, "The copies on node {note} are {time} old"),
-        AlertKind.NODE_MOVE_STALLED: Rule(
-            0, _IMMEDIATELY, _1_MIN, "Node {note} lists a tenant's move that was interrupted"
+        AlertKind.NODE_STALE: ThresholdRule(
+            0, _1_MIN, _5_MIN, "The copies on node {note} are {time} old"
         ),
-        AlertKind.NODE_NO_WORKERS: Rule(0, _5_MIN, _5_MIN, "Node {note} has no workers"),
-        AlertKind.NODE_WAL_HELD: Rule(
+        AlertKind.NODE_MOVE_STALLED: ThresholdRule(
+            0, _NO_DELAY, _1_MIN, "Node {note} lists a tenant's move that was interrupted"
+        ),
+        AlertKind.NODE_NO_WORKERS: ThresholdRule(0, _5_MIN, _5_MIN, "Node {note} has no workers"),
+        AlertKind.NODE_WAL_HELD: ThresholdRule(
             0, _5_MIN, _5_MIN, "The owner keeps {size} of WAL for node {note}"
         ),
     }
 )
 
-ALERT_RATE_WINDOW: Final = timedelta(minutes=5)
+RATE_MEASUREMENT_WINDOW: Final = timedelta(minutes=5)
 """The period over which alert rules compute rates, such as the share of retries."""
 DLQ_GROWTH_WINDOW: Final = timedelta(hours=1)
 MAX_DEAD_LETTERS_COUNTED: Final = 1_000
@@ -142,7 +152,7 @@ MAX_DEAD_LETTERS_COUNTED: Final = 1_000
 
 
 @dataclass(frozen=True, slots=True)
-class Measurement:
+class ThresholdBreach:
     """A measurement (seconds, bytes, a count or a fraction) that has reached its threshold.
 
     If it is about a node, a source or a reason, ``subscription_id`` holds the id of that instead.
@@ -156,7 +166,7 @@ class Measurement:
     since: datetime | None = None
 
 
-def measure_blocking_reasons(unhealthy: UnhealthySubscriptions) -> Sequence[Measurement]:
+def measure_blocked_subscriptions(unhealthy: UnhealthySubscriptions) -> Sequence[ThresholdBreach]:
     """For each reason that blocks deliveries, measure how many subscriptions it affects."""
     measurements = []
     for reason, affected in unhealthy.problems_by_reason().items():
@@ -166,22 +176,22 @@ def measure_blocking_reasons(unhealthy: UnhealthySubscriptions) -> Sequence[Meas
             note = f"{example.subscription_full_name}{others} are blocked, because {problem.detail}"
             key = uuid5(UUID(int=0), reason.code)
             measurements.append(
-                Measurement(AlertKind.DELIVERIES_BLOCKED, key, float(len(affected)), note)
+                ThresholdBreach(AlertKind.DELIVERIES_BLOCKED, key, float(len(affected)), note)
             )
     return measurements
 
 
-def measure_source_problems(source: Source) -> Iterator[Measurement]:
+def measure_source_problems(source: Source) -> Iterator[ThresholdBreach]:
     """Yield a measurement for each problem of a source: failing, lagging, or refused rows."""
-    note = f"{source.name}: {source.summary}"
+    note = f"{source.name}: {source.status_in_words}"
     if source.state is SourceState.FAILING:
-        yield Measurement(AlertKind.SOURCE_FAILING, source.id, source.lag_seconds, note)
+        yield ThresholdBreach(AlertKind.SOURCE_FAILING, source.id, source.lag_seconds, note)
     elif source.is_lagging:
-        yield Measurement(AlertKind.SOURCE_BEHIND, source.id, source.lag_seconds, note)
+        yield ThresholdBreach(AlertKind.SOURCE_BEHIND, source.id, source.lag_seconds, note)
     if source.refused:
         rows = "1 row was" if source.refused == 1 else f"{source.refused:,} rows were"
         note = f"{source.name}: {rows} refused"
-        yield Measurement(AlertKind.SOURCE_REFUSED, source.id, source.refused, note)
+        yield ThresholdBreach(AlertKind.SOURCE_REFUSED, source.id, source.refused, note)
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,7 +219,7 @@ class Alert:
     def summary(self) -> str:
         """A one-sentence description, without the final period."""
         more = " or more" if self.note or self.value >= MAX_DEAD_LETTERS_COUNTED else ""
-        text = RULES[self.kind].says.format(
+        text = RULE_BY_ALERT_KIND[self.kind].says.format(
             count=f"{self.value:,.0f}{more}",
             share=f"{self.value:.0%}",
             time=format_duration(self.value * 1000),
@@ -218,7 +228,7 @@ class Alert:
             note=self.note,
             because=f": {self.note}" if self.note else "",
         )
-        is_local = not (self.kind.is_about_node or self.kind.is_about_source)
+        is_local = not (self.kind.is_about_fleet_node or self.kind.is_about_source)
         if self.node and is_local and self.kind != AlertKind.SUBSCRIPTION_PAUSED:
             text += f" on node {self.node}"
         if self.closed_at is None or self.closed_at == self.opened_at:

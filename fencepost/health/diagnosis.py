@@ -11,22 +11,22 @@ from typing import Final, NamedTuple
 from uuid import UUID
 
 from fencepost.deliveries.reasons import (
-    GENERIC_SENDER_REASON,
-    REASONS,
-    DeliveryEffect,
+    GENERIC_SENDER_FAULT_REASON,
+    REASON_BY_CODE,
+    EffectOnDelivery,
     Reason,
-    ReasonOrigin,
     ResponsibleParty,
+    WhereDetected,
     reason_for_code,
 )
-from fencepost.events import EVERY_TENANT
+from fencepost.events import TENANT_WILDCARD
 from fencepost.health.incidents import FAILURE_RATE_WINDOW, Health
 from fencepost.models import Tenant
 
 MIN_REPORTED_WAIT: Final = timedelta(minutes=1)
 """A wait that ends by itself counts as a problem only after this long."""
 
-_RANK_BY_HEALTH: Final = {health: rank for rank, health in enumerate(Health)}
+_HEALTH_RANK_WORST_FIRST: Final = {health: rank for rank, health in enumerate(Health)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,14 +62,14 @@ class IncidentSummary(NamedTuple):
     dead: int
 
     @property
-    def problem(self) -> Problem:
+    def cause_as_problem(self) -> Problem:
         """The cause of the failures, or just "failed" if the endpoint is recovering."""
         if self.health == Health.RECOVERING:
-            return Problem(REASONS["failed"])
+            return Problem(REASON_BY_CODE["failed"])
         return Problem(reason_for_code(self.cause), self.since, None, self.example_id)
 
 
-class SubscriptionFacts(NamedTuple):
+class SubscriptionHealthFacts(NamedTuple):
     """What one database knows about a subscription.
 
     Attributes:
@@ -118,7 +118,7 @@ class Diagnosis:
     @classmethod
     def merge(cls, parts: Sequence[Diagnosis]) -> Diagnosis:
         """Return the worst of a subscription's diagnoses on several nodes, with all problems."""
-        ranked = sorted(parts, key=lambda part: _RANK_BY_HEALTH[part.health])
+        ranked = sorted(parts, key=lambda part: _HEALTH_RANK_WORST_FIRST[part.health])
         if ranked[0].health is Health.PAUSED:
             return ranked[0]
         return replace(
@@ -135,7 +135,7 @@ class Diagnosis:
         problems = []
         for problem in self.problems:
             if problem.reason.whose is ResponsibleParty.SENDER:
-                problems.append(Problem(GENERIC_SENDER_REASON, problem.since))
+                problems.append(Problem(GENERIC_SENDER_FAULT_REASON, problem.since))
             else:
                 problems.append(replace(problem, message=None))
         return replace(self, problems=_unique_by_reason(problems))
@@ -143,10 +143,10 @@ class Diagnosis:
 
 def name_with_tenant(tenant: str | None, name: str) -> str:
     """Name a subscription for an operator. Two tenants may use the same name."""
-    return name if tenant in {None, EVERY_TENANT} else f"{tenant}/{name}"
+    return name if tenant in {None, TENANT_WILDCARD} else f"{tenant}/{name}"
 
 
-def diagnose(facts: SubscriptionFacts) -> Diagnosis:
+def diagnose(facts: SubscriptionHealthFacts) -> Diagnosis:
     """Return a subscription's health: the worst of its pause, its incident and its waits."""
     incident = facts.trouble
     incident_id = incident.incident_id if incident else None
@@ -154,12 +154,14 @@ def diagnose(facts: SubscriptionFacts) -> Diagnosis:
         problems = (facts.pause,)
         return Diagnosis(Health.PAUSED, problems, facts.name, facts.tenant, incident_id=incident_id)
     waits = [wait for wait in facts.waits if _is_wait_a_problem(wait, facts.now)]
-    health = _health_of_waits(waits, facts)
+    health = _health_from_delivery_waits(waits, facts)
     if incident is None or incident.health == Health.HEALTHY:
         return Diagnosis(health, _sort_problems_by_severity(waits), facts.name, facts.tenant)
-    worst_health = min(health, Health(incident.health), key=_RANK_BY_HEALTH.__getitem__)
+    worst_health = min(health, Health(incident.health), key=_HEALTH_RANK_WORST_FIRST.__getitem__)
     all_problems = (
-        _sort_problems_by_severity([*waits, incident.problem]) if waits else (incident.problem,)
+        _sort_problems_by_severity([*waits, incident.cause_as_problem])
+        if waits
+        else (incident.cause_as_problem,)
     )
     return Diagnosis(
         worst_health,
@@ -173,7 +175,7 @@ def diagnose(facts: SubscriptionFacts) -> Diagnosis:
     )
 
 
-def _health_of_waits(waits: Sequence[Problem], facts: SubscriptionFacts) -> Health:
+def _health_from_delivery_waits(waits: Sequence[Problem], facts: SubscriptionHealthFacts) -> Health:
     if not waits:
         return Health.HEALTHY
     is_stopped = any(_blocks_deliveries(wait, facts.now) for wait in waits)
@@ -182,7 +184,7 @@ def _health_of_waits(waits: Sequence[Problem], facts: SubscriptionFacts) -> Heal
 
 def _blocks_deliveries(wait: Problem, now: datetime) -> bool:
     is_past = (
-        wait.reason.source is ReasonOrigin.FAILURE
+        wait.reason.source is WhereDetected.FAILURE
         and now - (wait.since or now) > FAILURE_RATE_WINDOW
     )
     return wait.reason.stops and not is_past
@@ -190,7 +192,7 @@ def _blocks_deliveries(wait: Problem, now: datetime) -> bool:
 
 def _is_wait_a_problem(wait: Problem, now: datetime) -> bool:
     return (
-        wait.reason.end is not DeliveryEffect.ITSELF
+        wait.reason.end is not EffectOnDelivery.ITSELF
         or now - (wait.since or now) >= MIN_REPORTED_WAIT
     )
 
@@ -224,7 +226,7 @@ def _diagnose_tenant(tenant: Tenant, parts: Sequence[Diagnosis]) -> Diagnosis:
     # A tenant counts as paused only if nothing is sent to it. If only some of its subscriptions
     # are paused, those count as degraded.
     if tenant.paused_reason:
-        return Diagnosis(Health.PAUSED, (Problem(REASONS["tenant_paused"]),))
+        return Diagnosis(Health.PAUSED, (Problem(REASON_BY_CODE["tenant_paused"]),))
     if any(part.health is not Health.PAUSED for part in parts):
         parts = [
             replace(part, health=Health.DEGRADED) if part.health is Health.PAUSED else part
@@ -254,7 +256,7 @@ class UnhealthySubscriptions:
         """Return the ids of all subscriptions found, worst health first."""
         return [id_ for health in Health for id_ in self.ids_with_health(health)]
 
-    def worst_ids(self, maximum: int) -> list[UUID]:
+    def worst_n_ids(self, maximum: int) -> list[UUID]:
         """Return the ids of up to ``maximum`` subscriptions, worst health first."""
         return self.ids_worst_first()[:maximum]
 

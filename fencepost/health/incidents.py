@@ -22,19 +22,19 @@ FAILURES_TO_OPEN_INCIDENT: Final = 10
 """This many failures open an incident, if consecutive or at least half of the recent attempts."""
 FAILING_TIME_TO_OPEN_INCIDENT: Final = timedelta(minutes=1)
 """A shorter run of failures opens an incident too, if it spans this long."""
-MIN_FAILURE_RATE_IF_FAILING: Final = 0.5
-MAX_FAILURE_RATE_IF_HEALTHY: Final = 0.05
+MOSTLY_FAILING_THRESHOLD: Final = 0.5
+MAX_HEALTHY_FAILURE_RATE: Final = 0.05
 
-FAILURE_FREE_TIME_TO_RECOVER: Final = timedelta(seconds=15)
+RECOVERED_AFTER_NO_FAILURE_FOR: Final = timedelta(seconds=15)
 """While the failure rate is still high, recovery needs a success and this long without failure."""
-FAILURE_FREE_TIME_TO_RECOVERING: Final = timedelta(seconds=1)
+RECOVERING_AFTER_NO_FAILURE_FOR: Final = timedelta(seconds=1)
 """An open incident is "recovering" after a run of successes, this long after its last failure."""
 RELAPSE_WINDOW: Final = timedelta(minutes=15)
 """Failures within this time after a recovery belong to the same incident."""
 
 NOTIFY_AFTER_FAILING_FOR: Final = timedelta(minutes=10)
 AUTO_PAUSE_AFTER: Final = timedelta(days=5)
-REMIND_BEFORE_PAUSE: Final = timedelta(days=1)
+AUTO_PAUSE_REMINDER_LEAD_TIME: Final = timedelta(days=1)
 
 MAX_RELAPSES_IN_HISTORY: Final = 25
 """Relapses beyond this number are counted, but not added to the incident's history."""
@@ -54,7 +54,7 @@ class Health(StrEnum):
     HEALTHY = "healthy"
 
 
-class Stage(StrEnum):
+class IncidentStage(StrEnum):
     """The stage that an incident has reached."""
 
     FAILING = "failing"
@@ -72,7 +72,7 @@ class PauseCause(StrEnum):
     MANUAL = "manual"
 
     @classmethod
-    def of(cls, reason: str) -> PauseCause:
+    def from_reason_text(cls, reason: str) -> PauseCause:
         """Derive the cause from the reason text, which is all that 0.4.0 and other nodes send."""
         if reason == GONE_PAUSE_REASON:
             return cls.GONE
@@ -125,7 +125,7 @@ class AttemptOutcome(NamedTuple):
     is_own: bool = False
 
 
-class Endpoint(NamedTuple):
+class SubscriptionSnapshot(NamedTuple):
     """The fields of a subscription that the incident rules need.
 
     ``resumed_at`` may be when its tenant was resumed. A turned-off subscription counts as removed.
@@ -208,15 +208,15 @@ class Incident:
     steps: list[HistoryStep] = field(default_factory=list, compare=False)
 
     @property
-    def stage(self) -> Stage:
+    def stage(self) -> IncidentStage:
         """The incident's current stage. If several apply, the most advanced one wins."""
         if self.settled_at:
-            return Stage.SETTLED
+            return IncidentStage.SETTLED
         if self.recovered_at:
-            return Stage.RECOVERED
+            return IncidentStage.RECOVERED
         if self.paused_at:
-            return Stage.PAUSED
-        return Stage.TOLD if self.told_at else Stage.FAILING
+            return IncidentStage.PAUSED
+        return IncidentStage.TOLD if self.told_at else IncidentStage.FAILING
 
     @property
     def is_open(self) -> bool:
@@ -224,7 +224,7 @@ class Incident:
         return bool(self.opened_at and not self.recovered_at and not self.closed_at)
 
     @property
-    def due_auto_pause_reason(self) -> str | None:
+    def auto_pause_reason_if_due(self) -> str | None:
         """The reason text for pausing the subscription automatically, or None if it is not due."""
         if not (self.pauses_at and self.failing_since and self.last_failure_at >= self.pauses_at):
             return None
@@ -278,9 +278,9 @@ class Incident:
         if not self.is_last_outcome_success:
             self.succeeding_since = successes.at
 
-    def open_if_over_threshold(self, at: datetime) -> None:
+    def open_if_failing_enough(self, at: datetime) -> None:
         """Open or reopen the incident if the failures have reached a threshold."""
-        if self._is_over_threshold:
+        if self._fails_enough_to_open:
             self._open_or_reopen(at)
 
     def _add_to_minute_counts(
@@ -308,7 +308,7 @@ class Incident:
         self.dead = sum(minute.dead for minute in self.minutes)
 
     @property
-    def _is_over_threshold(self) -> bool:
+    def _fails_enough_to_open(self) -> bool:
         is_flapping = self.failed >= FAILURES_TO_OPEN_INCIDENT and self._mostly_fails
         loses_events = self.dead > 1 and self._exceeds_healthy_failure_rate
         return self._is_endpoint_down or is_flapping or loses_events
@@ -324,11 +324,11 @@ class Incident:
 
     @property
     def _mostly_fails(self) -> bool:
-        return self.failed >= MIN_FAILURE_RATE_IF_FAILING * (self.failed + self.delivered)
+        return self.failed >= MOSTLY_FAILING_THRESHOLD * (self.failed + self.delivered)
 
     @property
     def _exceeds_healthy_failure_rate(self) -> bool:
-        return self.failed > MAX_FAILURE_RATE_IF_HEALTHY * (self.failed + self.delivered)
+        return self.failed > MAX_HEALTHY_FAILURE_RATE * (self.failed + self.delivered)
 
     @property
     def is_last_outcome_success(self) -> bool:
@@ -336,7 +336,7 @@ class Incident:
         since = self.succeeding_since
         return since is not None and since >= (self.resumed_at or since)
 
-    def is_unrelated_to_failure(self, failure: AttemptOutcome) -> bool:
+    def is_unrelated_to_new_failure(self, failure: AttemptOutcome) -> bool:
         """Return whether this record's failures are too few or old to be related to ``failure``."""
         if self.opened_at or self.streak:
             return False
@@ -362,7 +362,7 @@ class Incident:
 
     # Reacting to a pause, resume or removal of the subscription
 
-    def record_resume(self, endpoint: Endpoint) -> None:
+    def record_resume(self, endpoint: SubscriptionSnapshot) -> None:
         """Note that the subscription or its tenant was resumed."""
         resumed_at = endpoint.resumed_at or self.paused_at
         if (
@@ -375,10 +375,10 @@ class Incident:
             self.pause_cause = None
         self.resumed_at = endpoint.resumed_at
 
-    def _is_paused_again(self, endpoint: Endpoint) -> bool:
+    def _is_paused_again(self, endpoint: SubscriptionSnapshot) -> bool:
         return endpoint.resumed_at != self.resumed_at and endpoint.paused_at != self.paused_at
 
-    def record_pause(self, endpoint: Endpoint, now: datetime) -> None:
+    def record_pause(self, endpoint: SubscriptionSnapshot, now: datetime) -> None:
         """Record that the subscription was paused. An automatic pause always opens the incident."""
         if self.paused_at or not (endpoint.paused_reason and endpoint.paused_at):
             return
@@ -386,12 +386,12 @@ class Incident:
         if endpoint.paused_at > now:
             return
         self.paused_at = endpoint.paused_at
-        self.pause_cause = PauseCause.of(endpoint.paused_reason)
+        self.pause_cause = PauseCause.from_reason_text(endpoint.paused_reason)
         if self.pause_cause != PauseCause.MANUAL:
             self._open_or_reopen(self.paused_at)
         self._add_history_step(self.paused_at, HistoryStepKind.PAUSED, self.pause_cause)
 
-    def close_as_removed(self, at: datetime) -> None:
+    def close_for_removed_subscription(self, at: datetime) -> None:
         """End the incident, as the subscription was removed, turned off or given to a tenant."""
         if not self.settled_at:
             self._add_history_step(at, HistoryStepKind.REMOVED)
@@ -406,8 +406,8 @@ class Incident:
         if self.minutes and self.minutes[0].at < oldest:
             self.set_minute_counts(minute for minute in self.minutes if minute.at >= oldest)
         if self._may_recover and (
-            now - self.last_failure_at >= FAILURE_FREE_TIME_TO_RECOVER
-            or not self._is_over_threshold
+            now - self.last_failure_at >= RECOVERED_AFTER_NO_FAILURE_FOR
+            or not self._fails_enough_to_open
         ):
             self._recover(self.succeeding_since or now)
         if self.recovered_at and now - self.recovered_at >= RELAPSE_WINDOW:
@@ -425,7 +425,7 @@ class Incident:
         if self.relapses < MAX_RELAPSES_IN_HISTORY:
             self._add_history_step(at, HistoryStepKind.RECOVERED)
 
-    def mark_settled(self, now: datetime) -> None:
+    def mark_no_events_missing(self, now: datetime) -> None:
         """Mark the incident as settled: every missing event was delivered or discarded."""
         self.settled_at = now
         self.health = self._health
@@ -437,7 +437,9 @@ class Incident:
         if self.is_open and self.opened_at and self.failing_since and not self.paused_at:
             since = max(self.failing_since, self.opened_at, self.resumed_at or self.opened_at)
             self.pauses_at = since + AUTO_PAUSE_AFTER
-        self.review_at = None if self.closed_at else min(self._next_review_times(now), default=None)
+        self.review_at = (
+            None if self.closed_at else min(self._times_to_reevaluate(now), default=None)
+        )
 
     @property
     def _health(self) -> Health:
@@ -472,18 +474,18 @@ class Incident:
     def _is_recovering(self) -> bool:
         if not (self._may_recover and self.last_success_at):
             return False
-        is_calm = self.last_success_at - self.last_failure_at >= FAILURE_FREE_TIME_TO_RECOVERING
+        is_calm = self.last_success_at - self.last_failure_at >= RECOVERING_AFTER_NO_FAILURE_FOR
         return is_calm and self.success_streak >= FAILURES_TO_OPEN_INCIDENT
 
-    def _next_review_times(self, now: datetime) -> Iterator[datetime]:
+    def _times_to_reevaluate(self, now: datetime) -> Iterator[datetime]:
         if self.minutes:
             yield datetime.fromtimestamp(self.minutes[0].at, UTC) + FAILURE_RATE_WINDOW + _MINUTE
         if self._may_recover:
-            yield self.last_failure_at + FAILURE_FREE_TIME_TO_RECOVER
+            yield self.last_failure_at + RECOVERED_AFTER_NO_FAILURE_FOR
         if self.recovered_at:
             yield self.recovered_at + RELAPSE_WINDOW
         # A pause is due: review again at once, in case a row lock delays it.
-        if self.due_auto_pause_reason:
+        if self.auto_pause_reason_if_due:
             yield now
 
 
@@ -493,7 +495,7 @@ def _start_of_minute(at: datetime) -> int:
 
 def apply_attempt_outcomes(
     current: Incident | None,
-    endpoint: Endpoint,
+    endpoint: SubscriptionSnapshot,
     outcomes: Sequence[AttemptOutcome],
     *,
     now: datetime,
@@ -507,36 +509,40 @@ def apply_attempt_outcomes(
     """
     records = [current] if current else []
     if current and current.tenant != endpoint.tenant:
-        current.close_as_removed(now)
+        current.close_for_removed_subscription(now)
     elif current:
         current.record_resume(endpoint)
     for _, group in groupby(outcomes, key=lambda outcome: outcome.at.replace(microsecond=0)):
         outcomes_of_second = list(group)
-        if record := _latest_unclosed_incident(records, outcomes_of_second[0].at):
+        if record := _latest_incident_unless_closed(records, outcomes_of_second[0].at):
             earlier = ()
         for outcome in outcomes_of_second:
-            if outcome.cause and (record is None or record.is_unrelated_to_failure(outcome)):
-                record = _begin_incident(new_id(outcome.at), endpoint, outcome, record, earlier)
+            if outcome.cause and (record is None or record.is_unrelated_to_new_failure(outcome)):
+                record = _start_record_at_failure(
+                    new_id(outcome.at), endpoint, outcome, record, earlier
+                )
                 records.append(record)
             if record:
                 record.add_outcome(outcome)
         if record:
-            record.open_if_over_threshold(outcomes_of_second[-1].at)
-    _apply_endpoint_state(records, endpoint, now)
+            record.open_if_failing_enough(outcomes_of_second[-1].at)
+    _apply_pause_and_removal(records, endpoint, now)
     return records
 
 
-def _apply_endpoint_state(records: Sequence[Incident], endpoint: Endpoint, now: datetime) -> None:
+def _apply_pause_and_removal(
+    records: Sequence[Incident], endpoint: SubscriptionSnapshot, now: datetime
+) -> None:
     if records and not records[-1].closed_at:
         records[-1].record_pause(endpoint, now)
         records[-1].advance_to_time(now)
         if endpoint.removed_at:
-            records[-1].close_as_removed(endpoint.removed_at)
+            records[-1].close_for_removed_subscription(endpoint.removed_at)
     for record in records:
         record.update_derived_columns(now)
 
 
-def _latest_unclosed_incident(records: Sequence[Incident], at: datetime) -> Incident | None:
+def _latest_incident_unless_closed(records: Sequence[Incident], at: datetime) -> Incident | None:
     """Return the latest record, unless it is closed by the time ``at``."""
     if not records or records[-1].closed_at:
         return None
@@ -544,9 +550,9 @@ def _latest_unclosed_incident(records: Sequence[Incident], at: datetime) -> Inci
     return None if records[-1].closed_at else records[-1]
 
 
-def _begin_incident(
+def _start_record_at_failure(
     id_: UUID,
-    endpoint: Endpoint,
+    endpoint: SubscriptionSnapshot,
     failure: AttemptOutcome,
     unrelated_record: Incident | None,
     earlier_minutes: Sequence[MinuteOutcomeCounts],

@@ -48,7 +48,7 @@ _NOTICE_WORDING: Final = {
 _GOOD_NEWS_NOTICES: Final = {("resumed", "manual"), ("recovered", "complete")}
 
 
-class MailItem(TypedDict):
+class MailSection(TypedDict):
     """One item in an e-mail. It never contains a payload, response, secret or URL path.
 
     Attributes:
@@ -74,7 +74,7 @@ class MailStatus:
     id: UUID
     tenant: str | None
     recipient: str
-    items: Sequence[MailItem]
+    items: Sequence[MailSection]
     attempts: int
     created_at: datetime
     next_attempt_at: datetime | None
@@ -94,7 +94,7 @@ class MailStatus:
 NOT_SENT_YET_MESSAGE: Final = (
     "no worker has sent it yet; check that one is running, with FENCEPOST_SMTP_URL set"
 )
-TEST_MAIL_ITEM: Final[MailItem] = {
+TEST_MAIL_ITEM: Final[MailSection] = {
     "title": "This is a test message",
     "about": "",
     "text": "The mail server takes the workers' messages. You need not do anything.",
@@ -102,13 +102,15 @@ TEST_MAIL_ITEM: Final[MailItem] = {
 }
 
 
-def notice_merge_key(subscription_id: UUID, kind: str) -> str:
+def notice_topic(subscription_id: UUID, kind: str) -> str:
     """Return a notice's topic. A recovery or resume shares the topic of the problem it ends."""
     topics = {"reminder": "failing", "recovered": "failing", "resumed": "paused"}
     return f"{subscription_id} {topics.get(kind, kind)}"
 
 
-def notice_to_mail_item(notice: Notice, cause: str = "", *, for_operator: bool = False) -> MailItem:
+def notice_to_mail_item(
+    notice: Notice, cause: str = "", *, for_operator: bool = False
+) -> MailSection:
     """Return the e-mail item for a notice. ``cause`` describes the last failure in sentences."""
     title_template, text = _NOTICE_WORDING[notice.kind, notice.reason]
     values = {
@@ -120,21 +122,21 @@ def notice_to_mail_item(notice: Notice, cause: str = "", *, for_operator: bool =
     endpoint_label = f"Your webhook endpoint {notice.name}"
     if for_operator:
         endpoint_label = name_with_tenant(notice.tenant, notice.name)
-    item: MailItem = {
+    item: MailSection = {
         "title": f"{endpoint_label} {title_template.format(**values)}",
         "about": notice.origin,
         "text": text.format(**values).strip(),
         "is_good": (notice.kind, notice.reason) in _GOOD_NEWS_NOTICES,
-        "topic": notice_merge_key(notice.subscription_id, notice.kind),
+        "topic": notice_topic(notice.subscription_id, notice.kind),
         "is_first": notice.kind in {"failing", "paused"},
         "kind": notice.kind,
     }
     return _with_incident_id(item, notice.incident_id)
 
 
-def alert_to_mail_item(alert: Alert) -> MailItem:
+def alert_to_mail_item(alert: Alert) -> MailSection:
     """Return the e-mail item for an alert that has opened or closed."""
-    item: MailItem = {
+    item: MailSection = {
         "title": alert.summary,
         "about": str(alert.kind),
         "text": f"It began at {_format_utc_minute(alert.since)}.",
@@ -145,13 +147,15 @@ def alert_to_mail_item(alert: Alert) -> MailItem:
     return _with_incident_id(item, alert.incident_id)
 
 
-def _with_incident_id(item: MailItem, incident_id: UUID | None) -> MailItem:
+def _with_incident_id(item: MailSection, incident_id: UUID | None) -> MailSection:
     if incident_id:
         item["incident_id"] = str(incident_id)
     return item
 
 
-def merge_mail_items(waiting: Sequence[MailItem], new_items: Sequence[MailItem]) -> list[MailItem]:
+def merge_mail_items(
+    waiting: Sequence[MailSection], new_items: Sequence[MailSection]
+) -> list[MailSection]:
     """Merge new items into an unsent e-mail, dropping problems that ended before being reported."""
     items = {item.get("topic", index): item for index, item in enumerate(waiting)}
     for index, item in enumerate(new_items, len(waiting)):

@@ -94,10 +94,10 @@ class Notice:
 
     def payload_for_customer(self, conventions: Conventions) -> dict[str, object]:
         """Return the payload that the tenant's endpoints get."""
-        return self.payload | {"type": conventions.event_type_for_customer(self.event_type)}
+        return self.payload | {"type": conventions.white_label_event_type(self.event_type)}
 
     @property
-    def as_operator_event(self) -> tuple[str, dict[str, object]]:
+    def as_event_for_operator(self) -> tuple[str, dict[str, object]]:
         """The type and payload of the event that the operator gets."""
         event_type = self.event_type
         if self.is_about_certificate:

@@ -28,13 +28,13 @@ from fencepost.models import AuditEntry, Replay, Subscription
 
 MAX_DELIVERIES_COUNTED: Final = 100_000
 """The cap on each count of affected deliveries. A higher count means "more than this"."""
-EDITS_SHOWN_BEFORE_INCIDENT: Final = timedelta(hours=25)
+EDIT_LOOKBACK_PERIOD: Final = timedelta(hours=25)
 """An incident's timeline shows edits from this long before it began.
 
 That includes a secret rotation whose overlap period has just ended.
 """
 
-_SIMULTANEOUS_TIME_TOLERANCE: Final = timedelta(milliseconds=100)
+_SAME_MOMENT_TOLERANCE: Final = timedelta(milliseconds=100)
 _AUDIT_ENTRY_MATCH_WINDOW: Final = timedelta(seconds=5)
 _EDIT_DESCRIPTIONS: Final = {
     "subscription.add": "added the endpoint",
@@ -66,7 +66,7 @@ class AffectedDeliveryCounts(NamedTuple):
     discarded: int
 
     @property
-    def touched(self) -> int:
+    def total_affected(self) -> int:
         """The total number of affected deliveries."""
         return sum(self)
 
@@ -184,10 +184,10 @@ def incident_headline(report: IncidentReport, *, for_customer: bool) -> str:
         return f"{name} was removed, turned off or handed over while it failed"
     if not counts.waiting_or_dead:
         return "Nothing is missing"
-    return f"{name} works again, but has missed {format_missing_count(counts)}"
+    return f"{name} works again, but has missed {format_missing_event_count(counts)}"
 
 
-def format_missing_count(counts: AffectedDeliveryCounts) -> str:
+def format_missing_event_count(counts: AffectedDeliveryCounts) -> str:
     """Return the number of missing events with its noun."""
     if max(counts.waiting, counts.dead) > MAX_DELIVERIES_COUNTED:
         return f"over {MAX_DELIVERIES_COUNTED:,} events"
@@ -197,8 +197,16 @@ def format_missing_count(counts: AffectedDeliveryCounts) -> str:
 def build_incident_timeline(report: IncidentReport, *, for_customer: bool) -> list[TimelineEntry]:
     """Return the entries of an incident's timeline, oldest first."""
     builder = _TimelineBuilder(report, for_customer=for_customer)
-    entries = [*builder.edit_entries(), *builder.failure_entries(), *builder.history_step_entries()]
-    entries += [*builder.mail_entries(), *builder.replay_entries(), *builder.settled_entries()]
+    entries = [
+        *builder.entries_for_config_edits(),
+        *builder.failure_entries(),
+        *builder.history_step_entries(),
+    ]
+    entries += [
+        *builder.entries_for_emails(),
+        *builder.entries_for_replays(),
+        *builder.entries_for_nothing_missing(),
+    ]
     return sorted(entries, key=lambda entry: entry.at)
 
 
@@ -210,7 +218,7 @@ class _TimelineBuilder:
         self._incident = report.incident
         self._for_customer = for_customer
 
-    def edit_entries(self) -> Iterator[TimelineEntry]:
+    def entries_for_config_edits(self) -> Iterator[TimelineEntry]:
         for action in self._report.actions:
             description = _EDIT_DESCRIPTIONS.get(action.action)
             if description is None:
@@ -261,7 +269,7 @@ class _TimelineBuilder:
     def history_step_entries(self) -> Iterator[TimelineEntry]:
         for step in self._report.steps:
             if step.kind == HistoryStepKind.TOLD:
-                yield from self._notification_entries(step)
+                yield from self._entries_for_notice_events(step)
             elif summary := self._describe_step(step):
                 yield TimelineEntry(self._time_of_step(step), step.kind, summary)
 
@@ -273,9 +281,7 @@ class _TimelineBuilder:
         failures += [
             each.at for each in self._report.steps if each.kind == HistoryStepKind.RELAPSED
         ]
-        return max(
-            [step.at, *(at for at in failures if at - step.at < _SIMULTANEOUS_TIME_TOLERANCE)]
-        )
+        return max([step.at, *(at for at in failures if at - step.at < _SAME_MOMENT_TOLERANCE)])
 
     def _describe_step(self, step: HistoryStep) -> str | None:
         """Return a step's summary, or None for a step that is redundant or of an unknown kind."""
@@ -293,7 +299,7 @@ class _TimelineBuilder:
         }
         if (
             step.kind == HistoryStepKind.OPENED
-            and step.at - self._incident.began_at < _SIMULTANEOUS_TIME_TOLERANCE
+            and step.at - self._incident.began_at < _SAME_MOMENT_TOLERANCE
         ):
             return None
         return summaries.get(step.kind)
@@ -316,7 +322,7 @@ class _TimelineBuilder:
                 return action.actor
         return None
 
-    def _notification_entries(self, step: HistoryStep) -> Iterator[TimelineEntry]:
+    def _entries_for_notice_events(self, step: HistoryStep) -> Iterator[TimelineEntry]:
         """Yield the entry that says who was notified by event. E-mails have their own entries."""
         tenant = self._incident.tenant
         endpoints = int(step.note or 0)
@@ -337,7 +343,7 @@ class _TimelineBuilder:
                 step.at, step.kind, f"Nobody at {tenant} was told", why, is_bad=True
             )
 
-    def mail_entries(self) -> Iterator[TimelineEntry]:
+    def entries_for_emails(self) -> Iterator[TimelineEntry]:
         """Yield one entry for each group of e-mails with the same minute, content and status."""
         groups: defaultdict[tuple[object, ...], list[MailStatus]] = defaultdict(list)
         for message in self._report.mail:
@@ -364,7 +370,7 @@ class _TimelineBuilder:
         )
         return " ".join(f"“{item['title']}.”" for item in incident_items)
 
-    def replay_entries(self) -> Iterator[TimelineEntry]:
+    def entries_for_replays(self) -> Iterator[TimelineEntry]:
         for replay in self._report.replays:
             actor = self._describe_actor(replay.started_by or replay.created_by)
             yield TimelineEntry(
@@ -376,7 +382,7 @@ class _TimelineBuilder:
                 is_bad=_describe_replay_problem(replay) is not None,
             )
 
-    def settled_entries(self) -> Iterator[TimelineEntry]:
+    def entries_for_nothing_missing(self) -> Iterator[TimelineEntry]:
         incident = self._incident
         if (
             incident.settled_at

@@ -18,7 +18,7 @@ _CANDIDATE_PORTS: Final = range(15432, 15932)  # below the ephemeral ports of ou
 
 
 @dataclass(frozen=True, slots=True)
-class PortFile:
+class LastUsedPortFile:
     """The file that remembers a port."""
 
     path: Path

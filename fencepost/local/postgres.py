@@ -33,7 +33,7 @@ from psycopg import sql
 
 from fencepost.errors import DatabaseUnavailableError, SettingsError
 from fencepost.local import postgres_watch as watch
-from fencepost.local.ports import LOOPBACK_HOST, PortFile
+from fencepost.local.ports import LOOPBACK_HOST, LastUsedPortFile
 from fencepost.local.postgres_watch import run_as_user
 from fencepost.settings import Settings
 from fencepost.settings.secrets import POSTGRES_DATA_FOLDER, read_or_create
@@ -60,8 +60,8 @@ host all {OWNER_ROLE_NAME} {LOOPBACK_HOST}/32 scram-sha-256
 """
 _PORT_TAKEN_LOG_TEXT: Final = "TCP/IP sockets"
 # How long to wait for the server to start or stop. Crash recovery after heavy load is slow.
-_START_STOP_WAIT_SECONDS: Final = 300
-_OLD_BACKEND_EXIT_WAIT_SECONDS: Final = 30  # how long a killed server's children may take to exit
+_START_STOP_TIMEOUT_SECONDS: Final = 300
+_ORPHAN_EXIT_TIMEOUT_SECONDS: Final = 30  # how long a killed server's children may take to exit
 _OLD_BACKENDS_ALIVE_LOG_TEXT: Final = "is still in use"
 _SERVER_START_POLL_SECONDS: Final = 0.1
 _BUILTIN_LOCALE_MIN_VERSION: Final = 17
@@ -69,7 +69,7 @@ _IMPOSSIBLE_PID: Final = 2**31 - 1
 _SOCKET_FILE_NAME: Final = ".s.PGSQL.5432"
 # The path of a Unix socket may have at most 107 bytes, or 103 on macOS.
 _MAX_SOCKET_FOLDER_LENGTH: Final = 100 - len(_SOCKET_FILE_NAME)
-_USERS_INSTEAD_OF_ROOT: Final = ("postgres", "nobody")
+_FALLBACK_OS_USERS_FOR_ROOT: Final = ("postgres", "nobody")
 """PostgreSQL refuses to run as root, so root uses the first of these users that exists."""
 
 
@@ -105,7 +105,7 @@ class EmbeddedServer:
         self._configuration: Final = configuration
         self._in_use_lock_fd: int | None = None
         self._watcher_process: subprocess.Popen[bytes] | None = None
-        self._cluster: Cluster | None = None
+        self._cluster: PostgresInstance | None = None
 
     def __enter__(self) -> Self:
         self.start()
@@ -129,7 +129,7 @@ class EmbeddedServer:
                 self._take_in_use_lock()
                 cluster.ensure_data_and_socket_folders(major)
                 self.was_running = cluster.start()
-                _ensure_role_and_database(self._url(SUPERUSER, SUPERUSER))
+                _ensure_role_and_database(self._build_socket_url(SUPERUSER, SUPERUSER))
         except PermissionError as error:
             self.stop()
             raise SettingsError(
@@ -158,7 +158,7 @@ class EmbeddedServer:
                 say=_log.warning,
             ):
                 cluster.socket.remove_if_temporary()
-            watcher_message = watch.CLEAN_STOP_MESSAGE
+            watcher_message = watch.CLEAN_STOP_PIPE_MESSAGE
         except OSError as error:
             raise DatabaseUnavailableError(
                 f"the embedded PostgreSQL could not be stopped: {error.filename}: {error.strerror}"
@@ -170,13 +170,13 @@ class EmbeddedServer:
 
     def url(self) -> str:
         """Return the database URL for Fencepost's login."""
-        return self._url(OWNER_ROLE_NAME, DATABASE_NAME)
+        return self._build_socket_url(OWNER_ROLE_NAME, DATABASE_NAME)
 
     def tcp_url(self) -> str:
         """Return a URL with a port and a password, since not every driver can use a socket."""
         with (
             watch.hold_start_stop_lock(self._home),
-            psycopg.connect(self._url(SUPERUSER, SUPERUSER), autocommit=True) as conn,
+            psycopg.connect(self._build_socket_url(SUPERUSER, SUPERUSER), autocommit=True) as conn,
         ):
             query = "SELECT current_setting('listen_addresses'), current_setting('port')"
             ((host, port),) = conn.execute(query)
@@ -195,24 +195,24 @@ class EmbeddedServer:
 
     def superuser_url(self, name: str = DATABASE_NAME) -> str:
         """Return the superuser's URL for a database, for tests and repairs."""
-        return self._url(SUPERUSER, name)
+        return self._build_socket_url(SUPERUSER, name)
 
-    def _url(self, user: str, name: str) -> str:
+    def _build_socket_url(self, user: str, name: str) -> str:
         if self._cluster is None:
             raise DatabaseUnavailableError("the embedded PostgreSQL has not been started")
         return f"postgresql://{user}@/{name}?host={quote(str(self._cluster.socket.path), safe='')}"
 
-    def _get_cluster(self) -> Cluster:
+    def _get_cluster(self) -> PostgresInstance:
         if self._cluster is None:
             data = self._home / POSTGRES_DATA_FOLDER
-            user = server_user(data)
-            self._cluster = Cluster(
+            user = choose_server_os_user(data)
+            self._cluster = PostgresInstance(
                 data=data,
                 socket=SocketFolder(self._home / "run", user),
                 bin_dir=packaged_bin_dir() if self._bin_dir is None else self._bin_dir.absolute(),
                 user=user,
                 configuration=self._configuration,
-                port=PortFile(self._home / "database_port") if self._listens else None,
+                port=LastUsedPortFile(self._home / "database_port") if self._listens else None,
             )
         return self._cluster
 
@@ -317,15 +317,15 @@ _SERVER_SETTINGS: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class Cluster:
+class PostgresInstance:
     """A PostgreSQL data directory and its binaries. Methods must run under the start lock."""
 
     data: Path
     socket: SocketFolder
     bin_dir: Path
-    user: ServerUser
+    user: ServerOsUser
     configuration: Mapping[str, str]
-    port: PortFile | None = None
+    port: LastUsedPortFile | None = None
 
     @property
     def stop_command(self) -> list[str]:
@@ -336,7 +336,7 @@ class Cluster:
             "fast",
             "-w",
             "-t",
-            str(_START_STOP_WAIT_SECONDS),
+            str(_START_STOP_TIMEOUT_SECONDS),
         ]
 
     def binaries_major_version(self) -> int:
@@ -372,7 +372,7 @@ class Cluster:
         if self._is_alive():
             self._wait_until_ready()
             return True
-        deadline = time.monotonic() + _OLD_BACKEND_EXIT_WAIT_SECONDS
+        deadline = time.monotonic() + _ORPHAN_EXIT_TIMEOUT_SECONDS
         while (failure := self._try_to_start()) is not None:
             is_port_taken = self.port and _PORT_TAKEN_LOG_TEXT in failure
             is_transient = _OLD_BACKENDS_ALIVE_LOG_TEXT in failure or is_port_taken
@@ -391,12 +391,12 @@ class Cluster:
         # PostgreSQL names its socket after the port. Link the default name, which our URLs use.
         if port:
             (self.socket.path / _SOCKET_FILE_NAME).symlink_to(f".s.PGSQL.{port}")
-        sizes = {path: path.stat().st_size for path in self._log_files()}
+        sizes = {path: path.stat().st_size for path in self._list_log_files()}
         command = [
             *self._pg_ctl_command("start"),
             "-w",
             "-t",
-            str(_START_STOP_WAIT_SECONDS),
+            str(_START_STOP_TIMEOUT_SECONDS),
             "-l",
             str(startup_log),
         ]
@@ -405,13 +405,13 @@ class Cluster:
             return None
         texts = [
             path.read_bytes()[sizes.get(path, 0) :]
-            for path in (startup_log, *self._log_files())
+            for path in (startup_log, *self._list_log_files())
             if path.exists()
         ]
         failure = _last_log_lines(b"\n".join(texts).decode("utf-8", "replace"))
         return failure or _last_log_lines(result.stdout)
 
-    def _log_files(self) -> list[Path]:
+    def _list_log_files(self) -> list[Path]:
         return sorted((self.data / "log").glob("*.log"))
 
     def _pg_ctl_command(self, action: str) -> list[str]:
@@ -492,7 +492,7 @@ class Cluster:
 
     def _wait_until_ready(self) -> None:
         pause = threading.Event()
-        deadline = time.monotonic() + _START_STOP_WAIT_SECONDS
+        deadline = time.monotonic() + _START_STOP_TIMEOUT_SECONDS
         while time.monotonic() < deadline:
             if self._is_ready():
                 return
@@ -526,7 +526,7 @@ class SocketFolder:
 
     place: Path
     """The folder's path in ``FENCEPOST_HOME``. If that is too long, it links to a temporary one."""
-    user: ServerUser
+    user: ServerOsUser
 
     @property
     def path(self) -> Path:
@@ -567,7 +567,7 @@ class SocketFolder:
 
 
 @dataclass(frozen=True, slots=True)
-class ServerUser:
+class ServerOsUser:
     """The user that owns the database's files and processes."""
 
     name: str
@@ -575,7 +575,7 @@ class ServerUser:
     gid: int
 
 
-def server_user(data: Path) -> ServerUser:
+def choose_server_os_user(data: Path) -> ServerOsUser:
     """Choose the user to run the server as: the current user, or a substitute for root."""
     candidates = _candidate_server_users()
     try:
@@ -591,7 +591,7 @@ def server_user(data: Path) -> ServerUser:
     )
 
 
-def make_parents_traversable(path: Path, user: ServerUser) -> None:
+def make_parents_traversable(path: Path, user: ServerOsUser) -> None:
     """Under root, allow the server's user to traverse, but not list, the parents of ``path``."""
     if user.uid == os.geteuid():
         return
@@ -602,19 +602,19 @@ def make_parents_traversable(path: Path, user: ServerUser) -> None:
             _log.warning("chmod o+x %s, so that %s can reach %s", folder, user.name, path)
 
 
-def _candidate_server_users() -> list[ServerUser]:
+def _candidate_server_users() -> list[ServerOsUser]:
     if os.geteuid() != 0:
-        return [ServerUser(_user_name_of_uid(os.geteuid()), os.geteuid(), os.getegid())]
+        return [ServerOsUser(_user_name_of_uid(os.geteuid()), os.geteuid(), os.getegid())]
     users = []
-    for name in _USERS_INSTEAD_OF_ROOT:
+    for name in _FALLBACK_OS_USERS_FOR_ROOT:
         with suppress(KeyError):
             entry = pwd.getpwnam(name)
-            users.append(ServerUser(name, entry.pw_uid, entry.pw_gid))
+            users.append(ServerOsUser(name, entry.pw_uid, entry.pw_gid))
     if not users:
         raise SettingsError(
             f"FENCEPOST_DATABASE_URL: PostgreSQL refuses to run as root, and there is no user "
-            f"named {' or '.join(_USERS_INSTEAD_OF_ROOT)} to run it as; run as another user or set"
-            " a URL"
+            f"named {' or '.join(_FALLBACK_OS_USERS_FOR_ROOT)} to run it as; run as another user"
+            " or set a URL"
         )
     return users
 

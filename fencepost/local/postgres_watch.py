@@ -20,18 +20,18 @@ from pathlib import Path
 
 # Each client holds a shared lock on this file, so an exclusive lock means that no client is left.
 IN_USE_LOCK_FILE = "in-use.lock"
-START_LOCK_FILE = "start.lock"  # locked exclusively while the server starts or stops
-CLEAN_STOP_MESSAGE = b"stopped"  # sent by a client to its watcher after a clean stop
+START_STOP_LOCK_FILE = "start.lock"  # locked exclusively while the server starts or stops
+CLEAN_STOP_PIPE_MESSAGE = b"stopped"  # sent by a client to its watcher after a clean stop
 
 _MAX_STOP_TRIES = 20
 _SERVER_STOP_POLL_SECONDS = 0.1
-_SHUTDOWN_WAIT_SECONDS = 60
+_SHUTDOWN_TIMEOUT_SECONDS = 60
 
 
 @contextmanager
 def hold_start_stop_lock(home: Path) -> Iterator[None]:
     """Hold the lock that serializes starts and stops in ``home``."""
-    handle = open_lock_file(home / START_LOCK_FILE)
+    handle = open_lock_file(home / START_STOP_LOCK_FILE)
     try:
         fcntl.flock(handle, fcntl.LOCK_EX)
         yield
@@ -56,7 +56,7 @@ def stop_server_unless_in_use(
         handle = open_lock_file(home / IN_USE_LOCK_FILE)
         try:
             fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            failure = _run_and_get_error(command, uid, gid)
+            failure = _run_command_for_error_text(command, uid, gid)
             if failure is not None:
                 _stop_server_by_signal(home / "postgres", failure, say)
         except BlockingIOError:
@@ -66,7 +66,7 @@ def stop_server_unless_in_use(
     return True
 
 
-def _run_and_get_error(command: Sequence[str], uid: int, gid: int) -> str | None:
+def _run_command_for_error_text(command: Sequence[str], uid: int, gid: int) -> str | None:
     try:
         result = run_as_user(command, uid, gid)
     except OSError as error:
@@ -83,7 +83,7 @@ def _stop_server_by_signal(data: Path, failure: str, say: Callable[[str], object
         return  # the command failed because the server had already exited
     say(f"PostgreSQL was not stopped by pg_ctl ({failure}); sending SIGINT")
     os.kill(pid, signal.SIGINT)
-    deadline = time.monotonic() + _SHUTDOWN_WAIT_SECONDS
+    deadline = time.monotonic() + _SHUTDOWN_TIMEOUT_SECONDS
     pause = threading.Event()
     while server_pid(data) == pid:
         if time.monotonic() > deadline:
@@ -129,7 +129,7 @@ def main() -> None:
     client that holds the lock has its own watcher.
     """
     home, uid, gid, *command = sys.argv[1:]
-    if sys.stdin.buffer.read() == CLEAN_STOP_MESSAGE:
+    if sys.stdin.buffer.read() == CLEAN_STOP_PIPE_MESSAGE:
         return
     pause = threading.Event()
     for _ in range(_MAX_STOP_TRIES):

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fencepost.errors import SettingsError
-from fencepost.local.ports import LOOPBACK_HOST, PortFile
+from fencepost.local.ports import LOOPBACK_HOST, LastUsedPortFile
 
 EVENT_TYPE_PREFIX: Final = "practice."
 OUTCOME_BY_HTTP_STATUS: Final = {200: "delivered", 503: "retried", 400: "dead letter"}
@@ -44,14 +44,16 @@ def run_receiver(home: Path, port: int = 0) -> Iterator[int]:
 
 def _bind_receiver(home: Path, port: int) -> _Receiver:
     if not port:
-        return PortFile(home / "practice_port").bind_first_free_port(_Receiver, *_CANDIDATE_PORTS)
+        return LastUsedPortFile(home / "practice_port").bind_first_free_port(
+            _Receiver, *_CANDIDATE_PORTS
+        )
     try:
         return _Receiver(port)
     except OSError as error:
         raise SettingsError(f"FENCEPOST_PRACTICE_PORT: port {port}: {error.strerror}") from None
 
 
-def read_response_status(port: int) -> int | None:
+def fetch_configured_status(port: int) -> int | None:
     """Return the status that the receiver responds with, or None if it is not running."""
     return _send_control_request(port, "GET", _RESPONSE_STATUS_URL_PATH)
 

@@ -20,7 +20,7 @@ from fencepost.local.signals import call_on_sighup
 
 MAX_RESTART_DELAY_SECONDS: Final = 30.0  # the longest wait before restarting a crashed program
 _UPTIME_TO_RESET_BACKOFF_SECONDS: Final = 60.0  # uptime after which the restart backoff resets
-_SECOND_SIGNAL_GRACE_SECONDS: Final = 5.0  # grace period after a second stop signal
+_GRACE_AFTER_2ND_SIGNAL_SECONDS: Final = 5.0  # grace period after a second stop signal
 
 
 def module_argv(module: str, *arguments: str) -> list[str]:
@@ -34,7 +34,7 @@ def argv_exiting_with_parent(argv: Sequence[str]) -> list[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class Program:
+class ProcessSpec:
     """A program to keep running. Its output is appended to ``log``, or else goes to ours.
 
     ``argv[0]`` must be an absolute path, and ``environ`` is the complete environment.
@@ -46,7 +46,7 @@ class Program:
     log: Path | None = None
 
 
-class StopSignal:
+class StopSignalListener:
     """Context manager that turns SIGTERM, SIGINT and SIGHUP into an event to wait for."""
 
     def __init__(self) -> None:
@@ -90,7 +90,7 @@ class StopSignal:
 
 @dataclass(slots=True)
 class _SupervisedProcess:
-    program: Program
+    program: ProcessSpec
     process: subprocess.Popen[bytes] | None = None
     started_at: float = 0.0
     crashes: int = 0
@@ -123,7 +123,7 @@ class Supervisor:
     it from the main thread: the kernel stops the programs when their starting thread exits.
     """
 
-    def __init__(self, programs: Sequence[Program], *, say: Callable[[str], None]) -> None:
+    def __init__(self, programs: Sequence[ProcessSpec], *, say: Callable[[str], None]) -> None:
         self._say = say
         self._supervised = [_SupervisedProcess(program) for program in programs]
 
@@ -133,7 +133,7 @@ class Supervisor:
             if running.process is None:
                 self._launch(running)
 
-    def add_program(self, program: Program) -> None:
+    def add_program(self, program: ProcessSpec) -> None:
         """Start one more program."""
         running = _SupervisedProcess(program)
         self._supervised.append(running)
@@ -182,7 +182,7 @@ class Supervisor:
         while live := [running for running in live if running.exit_status() is None]:
             if is_urgent() and not escalated:
                 escalated = True
-                deadline = min(deadline, time.monotonic() + _SECOND_SIGNAL_GRACE_SECONDS)
+                deadline = min(deadline, time.monotonic() + _GRACE_AFTER_2ND_SIGNAL_SECONDS)
                 for running in live:
                     running.terminate()
             if time.monotonic() >= deadline:

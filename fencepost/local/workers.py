@@ -8,7 +8,7 @@ import os
 import sys
 
 from fencepost import logs
-from fencepost.local.processes import Program, StopSignal, Supervisor
+from fencepost.local.processes import ProcessSpec, StopSignalListener, Supervisor
 from fencepost.systemd import ServiceNotifier
 
 
@@ -17,16 +17,16 @@ def main(
 ) -> None:
     """Keep one worker running for each set of variables in ``overrides``, until signalled."""
     logs.install_stderr_logging(logging.WARNING)
-    logs.set_format(log_format)
+    logs.set_log_format(log_format)
     service = ServiceNotifier()
     # Hide systemd's notification socket from the workers: systemd listens only to the supervisor.
     os.environ.pop("NOTIFY_SOCKET", None)
     programs = [
-        Program(f"worker {number}", argv, os.environ | own)
+        ProcessSpec(f"worker {number}", argv, os.environ | own)
         for number, own in enumerate(overrides, 1)
     ]
     supervisor = Supervisor(programs, say=logging.getLogger("fencepost.supervisor").warning)
-    with StopSignal() as stop:
+    with StopSignalListener() as stop:
         try:
             supervisor.start()
             service.set_status(f"Supervising {len(programs)} workers", "READY=1")

@@ -50,7 +50,9 @@ def list_audit_entries(
         raise InvalidInputError(field, f"nodes have joined or left since; leave {field} out")
     if not nodes:
         page = list_actions(ctx.conn, scope, limit=limit, after=after, before=before)
-        return Page([_entry_for_caller(ctx, row) for row in page.rows], page.next, page.prev)
+        return Page(
+            [_entry_as_shown_to_caller(ctx, row) for row in page.rows], page.next, page.prev
+        )
     cuts = _parse_cursor(cursor)
 
     def read_node_page(conn: Connection[Any]) -> tuple[Node, Page[AuditEntry]]:
@@ -70,7 +72,9 @@ def list_audit_entries(
     )
 
 
-def _entry_for_caller(ctx: Context, row: AuditEntry, node: str | None = None) -> NodeAuditEntry:
+def _entry_as_shown_to_caller(
+    ctx: Context, row: AuditEntry, node: str | None = None
+) -> NodeAuditEntry:
     """Wrap an audit entry for the caller.
 
     A tenant gets the time in microseconds as the id, since real ids reveal other tenants' activity.
@@ -108,7 +112,7 @@ def _merge_node_pages(
     onward_cursor = None
     if has_more:
         onward_cursor = KeysetPosition(" ".join(f"{tag}:{cut}" for tag, cut in cuts.items()))
-    rows = [_entry_for_caller(ctx, row, node.name) for row, node in entries]
+    rows = [_entry_as_shown_to_caller(ctx, row, node.name) for row, node in entries]
     return_cursor = cursor if entries else None
     if is_backwards:
         return Page(rows[::-1], next=return_cursor, prev=onward_cursor)

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from fencepost.errors import FencepostError, IdempotencyConflictError, InvalidInputError
-from fencepost.ndjson import EventEnvelope, EventLine, InvalidLineError
+from fencepost.ndjson import EventRoutingAndRefs, InvalidLineError, ParsedEventLine
 from fencepost.operations.context import Context
 from fencepost.operations.publishing import NodeByTenant, publish_on_tenant_nodes
 from fencepost.publish import NewEvent, Published, publish_event_batch
@@ -17,15 +17,15 @@ from fencepost.store.fleet import Node
 STATEMENT_TIMEOUT: Final = "15s"
 """The timeout for publishing a batch, which may wait for others with the same idempotency keys."""
 
-_EVENT_NUMBER_PATTERN: Final = re.compile(r"event (\d+): ")
+_EVENT_NUMBER_IN_ERROR_PATTERN: Final = re.compile(r"event (\d+): ")
 """The prefix with which ``publish_event_batch`` identifies an invalid event in a batch."""
 
 
 class RefusedLineError(FencepostError):
     """One line's event was refused with ``error``, and so nothing was published."""
 
-    def __init__(self, entries: Sequence[EventLine], error: Exception) -> None:
-        prefix = _EVENT_NUMBER_PATTERN.match(str(error))
+    def __init__(self, entries: Sequence[ParsedEventLine], error: Exception) -> None:
+        prefix = _EVENT_NUMBER_IN_ERROR_PATTERN.match(str(error))
         index = int(prefix[1]) - 1 if prefix else 0
         self.line = entries[index].line
         self.error = error
@@ -33,7 +33,7 @@ class RefusedLineError(FencepostError):
 
     def message_with_line_number(self, message: str) -> str:
         """Replace a message's "event N" prefix with the line number, which counts blank lines."""
-        prefix = _EVENT_NUMBER_PATTERN.match(message)
+        prefix = _EVENT_NUMBER_IN_ERROR_PATTERN.match(message)
         if prefix:
             message = message[prefix.end() :]
         return f"Line {self.line}: {message}"
@@ -61,8 +61,8 @@ class PartlyPublishedError(FencepostError):
 
 def publish_batch(
     ctx: Context,
-    entries: Sequence[EventLine],
-    address: EventEnvelope,
+    entries: Sequence[ParsedEventLine],
+    address: EventRoutingAndRefs,
     traceparent: str | None = None,
 ) -> list[Published]:
     """Publish all entries or none. ``address`` applies to every line."""
@@ -71,9 +71,9 @@ def publish_batch(
     return publish_on_tenant_nodes(ctx, {each.tenant for each in events}, publish)
 
 
-def _event_from_line(ctx: Context, entry: EventLine, batch: EventEnvelope) -> NewEvent:
+def _event_from_line(ctx: Context, entry: ParsedEventLine, batch: EventRoutingAndRefs) -> NewEvent:
     line = entry.address
-    tenant = ctx.caller.resolve_tenant(line.tenant or batch.tenant)
+    tenant = ctx.caller.tenant_to_act_for(line.tenant or batch.tenant)
     subscription = line.subscription or batch.subscription
     if batch.tenant not in {None, tenant}:
         raise InvalidLineError(entry.line, "tenant", "this is not the tenant of the batch.")
@@ -81,7 +81,9 @@ def _event_from_line(ctx: Context, entry: EventLine, batch: EventEnvelope) -> Ne
         raise InvalidLineError(
             entry.line, "subscription", "this is not the subscription of the batch."
         )
-    envelope = EventEnvelope(tenant, {**(batch.refs or {}), **(line.refs or {})}, subscription)
+    envelope = EventRoutingAndRefs(
+        tenant, {**(batch.refs or {}), **(line.refs or {})}, subscription
+    )
     try:
         return NewEvent(
             entry.event_type, entry.payload, entry.content_type, entry.idempotency_key, *envelope
@@ -98,7 +100,7 @@ def _owner_first_sort_key(node: Node | None) -> tuple[bool, str] | tuple[()]:
 
 def _publish_across_nodes(
     ctx: Context,
-    entries: Sequence[EventLine],
+    entries: Sequence[ParsedEventLine],
     events: Sequence[NewEvent],
     traceparent: str | None,
     homes: NodeByTenant,
@@ -109,7 +111,7 @@ def _publish_across_nodes(
     def publish_on_nodes(nodes: Sequence[Node | None]) -> None:
         indexes = [at for at, event in enumerate(events) if homes[event.tenant] == nodes[0]]
         try:
-            with ctx.on_node(nodes[0]), ctx.transaction(timeout=STATEMENT_TIMEOUT) as conn:
+            with ctx.using_node(nodes[0]), ctx.transaction(timeout=STATEMENT_TIMEOUT) as conn:
                 part = [events[at] for at in indexes]
                 producer = ctx.producer()
                 published = publish_event_batch(

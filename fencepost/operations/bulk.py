@@ -21,7 +21,7 @@ from psycopg import Connection
 from fencepost.deliveries.bulk_portions import (
     merge_portions,
     merge_replay_progress,
-    node_delivery_fractions,
+    node_fraction_by_subscription,
 )
 from fencepost.deliveries.filters import DeliveryFilter, KeysetPosition, Page
 from fencepost.deliveries.merging import merge_pages
@@ -35,7 +35,7 @@ from fencepost.store.installation.checks import is_any_worker_alive
 from fencepost.store.lists import read_database_time, resolve_relative_times
 from fencepost.store.sending import bulk
 
-B = TypeVar("B", bound=BulkAction)
+BulkActionT = TypeVar("BulkActionT", bound=BulkAction)
 T = TypeVar("T")
 DRAFT_STATEMENT_TIMEOUT: Final = "5 s"
 # The statement timeout for drafts that count everything since a given time. It is shorter than
@@ -60,13 +60,13 @@ class _NoMatchingDeliveriesError(Exception):
 # Reading
 
 
-def find_action(ctx: Context, kind: type[B], id_: UUID) -> B:
+def find_action(ctx: Context, kind: type[BulkActionT], id_: UUID) -> BulkActionT:
     """Return a bulk action, merged from its portions on all nodes.
 
     Raises NotFoundError, or NodeUnreachableError if an unreachable node may have it or part of its
     draft.
     """
-    if not ctx.nodes():
+    if not ctx.nodes_to_query():
         return bulk.get_action(ctx.conn, kind, id_)
     for action in _read_merged_actions(ctx, kind, [id_]):
         if action.started_at is None and action.state == "UNKNOWN":
@@ -79,15 +79,17 @@ def find_action(ctx: Context, kind: type[B], id_: UUID) -> B:
 
 def list_started_actions(
     ctx: Context,
-    kind: type[B],
+    kind: type[BulkActionT],
     *,
     limit: int = 50,
     after: KeysetPosition | None = None,
     before: KeysetPosition | None = None,
-) -> Page[B]:
+) -> Page[BulkActionT]:
     """List the bulk actions of a kind, the newest first, without drafts."""
     pages = ctx.run_on_each_node(
-        lambda conn: bulk.list_started_actions(conn, kind, limit=limit, after=after, before=before)
+        lambda conn: bulk.list_non_draft_actions(
+            conn, kind, limit=limit, after=after, before=before
+        )
     )
     page = merge_pages(
         pages, lambda row: KeysetPosition(row.id), limit=limit, is_backwards=before is not None
@@ -95,7 +97,9 @@ def list_started_actions(
     return replace(page, rows=_merge_with_other_portions(ctx, kind, page.rows))
 
 
-def list_running_actions(ctx: Context, kind: type[B], maximum: int) -> Sequence[B]:
+def list_running_actions(
+    ctx: Context, kind: type[BulkActionT], maximum: int
+) -> Sequence[BulkActionT]:
     """List the bulk actions that are running or have paused themselves, the oldest first."""
     node_rows = ctx.run_on_each_node(lambda conn: bulk.list_running_actions(conn, kind, maximum))
     action_by_id = {row.id: row for rows in node_rows for row in rows}
@@ -143,17 +147,21 @@ def run_on_action_nodes(
     ctx: Context, action: BulkAction, work: Callable[[Connection[Any]], T]
 ) -> list[T]:
     """Run ``work`` on each reachable node that has a portion of the action; return the results."""
-    return ctx.run_on_each_node(work, _nodes_named(ctx, action.portions))
+    return ctx.run_on_each_node(work, _nodes_with_names(ctx, action.portions))
 
 
-def _merge_with_other_portions(ctx: Context, kind: type[B], rows: Sequence[B]) -> Sequence[B]:
-    if rows and ctx.nodes():
+def _merge_with_other_portions(
+    ctx: Context, kind: type[BulkActionT], rows: Sequence[BulkActionT]
+) -> Sequence[BulkActionT]:
+    if rows and ctx.nodes_to_query():
         return _read_merged_actions(ctx, kind, [row.id for row in rows])
     return rows
 
 
-def _read_merged_actions(ctx: Context, kind: type[B], ids: Sequence[UUID]) -> list[B]:
-    portions_by_id: dict[UUID, dict[str, B]] = {id_: {} for id_ in ids}
+def _read_merged_actions(
+    ctx: Context, kind: type[BulkActionT], ids: Sequence[UUID]
+) -> list[BulkActionT]:
+    portions_by_id: dict[UUID, dict[str, BulkActionT]] = {id_: {} for id_ in ids}
     portions_by_node = _run_and_collect_by_node(ctx, lambda conn: bulk.get_actions(conn, kind, ids))
     for name, portions in portions_by_node.items():
         for portion in portions:
@@ -169,12 +177,12 @@ def _run_and_collect_by_node(
     return {node.name: result for node, result in results if node}
 
 
-def _nodes_named(ctx: Context, names: Collection[str]) -> list[Node]:
+def _nodes_with_names(ctx: Context, names: Collection[str]) -> list[Node]:
     return [node for node in ctx.fleet if node.name in names]
 
 
 def _switch_to_node(ctx: Context, name: str) -> AbstractContextManager[None]:
-    return ctx.on_node(ctx.fleet.get_node(name))
+    return ctx.using_node(ctx.fleet.get_node(name))
 
 
 # Drafting
@@ -234,12 +242,12 @@ def draft_backfill(
 
 def _draft_action(
     ctx: Context,
-    make: Callable[..., B],
+    make: Callable[..., BulkActionT],
     scope: DeliveryFilter,
     *,
     timeout: str,
     may_leave_out: bool,
-) -> B:
+) -> BulkActionT:
     """Draft a bulk action by calling ``make(conn, scope, actor=, portion_of=)`` on each node.
 
     Raises NodeUnreachableError if a node that may have matches is unreachable, unless
@@ -247,7 +255,7 @@ def _draft_action(
     which node is missing.
     """
     scope = resolve_relative_times(ctx.conn, scope)
-    if not ctx.nodes():
+    if not ctx.nodes_to_query():
         with ctx.transaction(timeout=timeout) as conn:
             return make(conn, scope, actor=ctx.caller.name)
     draft_on_node = partial(
@@ -258,13 +266,11 @@ def _draft_action(
         timeout=timeout,
     )
     node_drafts = _run_and_collect_by_node(ctx, draft_on_node)
-    absent = [node.name for node in ctx.nodes() if node.name not in node_drafts]
+    absent = [node.name for node in ctx.nodes_to_query() if node.name not in node_drafts]
     matched = sum(portion.matched for portion, _ in filter(None, node_drafts.values()))
     has_all_named_ids = 0 < len(set(scope.id)) == matched
     is_complete = not absent or has_all_named_ids
-    left_out = (
-        [] if is_complete else sorted(_nodes_matching_filter(ctx, scope).intersection(absent))
-    )
+    left_out = [] if is_complete else sorted(_node_names_to_search(ctx, scope).intersection(absent))
     if left_out and (ctx.caller.tenant is not None or not may_leave_out):
         raise ctx.node_unreachable_error(*left_out)
     return _combine_node_drafts(ctx, node_drafts, draft_on_node, left_out)
@@ -284,14 +290,14 @@ def _draft_rest_of_replay_on_nodes(
     ctx: Context, id_: UUID, *, without_delivered: bool, may_leave_out: bool
 ) -> Replay:
     make = partial(bulk.redraft_replay, replay_id=id_, without_delivered=without_delivered)
-    if not ctx.nodes():
+    if not ctx.nodes_to_query():
         with ctx.transaction(timeout=SLOW_DRAFT_STATEMENT_TIMEOUT) as conn:
             return make(conn, actor=ctx.caller.name)
     original = find_action(ctx, Replay, id_)
     if original.unreachable_nodes:
         raise ctx.node_unreachable_error(*original.unreachable_nodes)
     bulk.check_can_redraft(original)
-    if bulk.MISSED_SINCE_KEY in original.filter:
+    if bulk.MISSED_SINCE_FILTER_KEY in original.filter:
         return _draft_action(
             ctx,
             lambda conn, _, **more: bulk.redraft_backfill(conn, original, **more),
@@ -309,7 +315,7 @@ def _draft_rest_of_replay_on_nodes(
         _new_action_id(ctx),
         timeout=SLOW_DRAFT_STATEMENT_TIMEOUT,
     )
-    node_drafts = _run_and_collect_by_node(ctx, draft_on_node, _nodes_named(ctx, unfinished))
+    node_drafts = _run_and_collect_by_node(ctx, draft_on_node, _nodes_with_names(ctx, unfinished))
     if absent := [name for name in unfinished if name not in node_drafts]:
         raise ctx.node_unreachable_error(*absent)
     return _combine_node_drafts(ctx, node_drafts, draft_on_node, original.nodes_left_out_of_draft)
@@ -321,40 +327,40 @@ def _new_action_id(ctx: Context) -> UUID:
 
 def _draft_on_this_node(
     ctx: Context,
-    make: Callable[..., B],
+    make: Callable[..., BulkActionT],
     id_: UUID,
     _: Connection[Any],
     *,
     timeout: str,
     keeps_empty: bool = False,
-) -> tuple[B, Mapping[UUID, int]] | None:
+) -> tuple[BulkActionT, Mapping[UUID, int]] | None:
     """Draft this node's portion, and return it with its count for each subscription."""
     with suppress(_NoMatchingDeliveriesError), ctx.transaction(timeout=timeout) as conn:
         portion = make(conn, actor=ctx.caller.name, portion_of=id_)
         if not (portion.matched or keeps_empty):
             raise _NoMatchingDeliveriesError
-        return portion, bulk.eligible_by_subscription(conn, id_)
+        return portion, bulk.count_eligible_by_subscription(conn, id_)
     return None
 
 
-def _nodes_matching_filter(ctx: Context, scope: DeliveryFilter) -> set[str]:
+def _node_names_to_search(ctx: Context, scope: DeliveryFilter) -> set[str]:
     """Return the names of the nodes that may have deliveries in a scope."""
     tenants: Iterable[str | None]
     if scope.tenant:
         tenants = scope.tenant
     elif scope.sub:
-        tenants = bulk.distinct_tenants_of(ctx.conn, scope.sub)
+        tenants = bulk.distinct_subscription_tenants(ctx.conn, scope.sub)
     else:
         tenants = [None]
-    return {node.name for tenant in tenants for node in ctx.nodes(tenant)}
+    return {node.name for tenant in tenants for node in ctx.nodes_to_query(tenant)}
 
 
 def _combine_node_drafts(
     ctx: Context,
-    node_drafts: Mapping[str, tuple[B, Mapping[UUID, int]] | None],
+    node_drafts: Mapping[str, tuple[BulkActionT, Mapping[UUID, int]] | None],
     draft_on_node: Callable[..., Any],
     left_out: Iterable[str],
-) -> B:
+) -> BulkActionT:
     """Link the nodes' portions into one draft, and write its audit entry.
 
     A portion counts as expired until it is linked, so an incomplete draft cannot be started.
@@ -362,15 +368,17 @@ def _combine_node_drafts(
     kept_drafts = {name: result for name, result in node_drafts.items() if result}
     if not kept_drafts:
         kept_drafts = _run_and_collect_by_node(
-            ctx, partial(draft_on_node, keeps_empty=True), _nodes_named(ctx, node_drafts)[:1]
+            ctx, partial(draft_on_node, keeps_empty=True), _nodes_with_names(ctx, node_drafts)[:1]
         )
     nodes = dict.fromkeys(left_out) | {
         name: portion.eligible for name, (portion, _) in kept_drafts.items()
     }
-    linked_portions: dict[str, B] = {}
+    linked_portions: dict[str, BulkActionT] = {}
     for name, (portion, parts) in kept_drafts.items():
         with _switch_to_node(ctx, name), ctx.transaction() as conn:
-            shared = node_delivery_fractions(parts, (each for _, each in kept_drafts.values()))
+            shared = node_fraction_by_subscription(
+                parts, (each for _, each in kept_drafts.values())
+            )
             linked_portions[name] = bulk.store_counts_per_node(conn, portion, nodes, shared)
             if len(linked_portions) == len(kept_drafts):
                 bulk.audit_action(
@@ -388,13 +396,13 @@ def _combine_node_drafts(
 
 def start_action(
     ctx: Context,
-    kind: type[B],
+    kind: type[BulkActionT],
     id_: UUID,
-    begin: Callable[..., B],
+    begin: Callable[..., BulkActionT],
     *,
     asked: Mapping[str, object],
     timeout: str | None = None,
-) -> B:
+) -> BulkActionT:
     """Start a draft by calling ``begin(conn, actor=, whole=)`` on one node, then start the rest.
 
     The first node's transaction checks the total count and the tenant's replay limit, and writes
@@ -403,7 +411,7 @@ def start_action(
     act = partial(
         ctx.audited_action, f"{kind.thing}.start", id_, request_params=asked, timeout=timeout
     )
-    if not ctx.nodes():
+    if not ctx.nodes_to_query():
         with act() as (conn, actor):
             return begin(conn, actor=actor)
     action = find_action(ctx, kind, id_)
@@ -416,7 +424,7 @@ def start_action(
     waiting = [name for name in others if name in _nodes_with_action_state(action, ["DRAFT"])]
     # If the action was already started, this request only starts its remaining portions.
     logged_as = None if action.started_at is None else "resume"
-    return _change_action_on_nodes(
+    return _change_portions_on_nodes(
         ctx,
         action,
         "start",
@@ -428,15 +436,15 @@ def start_action(
 
 def change_action_state(
     ctx: Context,
-    kind: type[B],
+    kind: type[BulkActionT],
     id_: UUID,
-    verb: bulk.ActionCommand,
+    verb: bulk.PauseResumeOrCancel,
     *,
     asked: Mapping[str, object] | None = None,
-) -> B:
+) -> BulkActionT:
     """Pause, resume or cancel a bulk action. Resuming also starts its unstarted portions."""
     act = partial(ctx.audited_action, f"{kind.thing}.{verb}", id_, request_params=asked)
-    if not ctx.nodes():
+    if not ctx.nodes_to_query():
         with act() as (conn, actor):
             return bulk.pause_resume_or_cancel(conn, kind, id_, verb, actor=actor)
     action = find_action(ctx, kind, id_)
@@ -457,7 +465,7 @@ def change_action_state(
         is_started = is_restart and bulk.start_portion(conn, action)
         return is_started or bulk.change_portion_state(conn, kind, id_, verb)
 
-    return _change_action_on_nodes(ctx, action, verb, names, change_portion_state, logged_as=verb)
+    return _change_portions_on_nodes(ctx, action, verb, names, change_portion_state, logged_as=verb)
 
 
 def _nodes_with_action_state(action: BulkAction, states: Collection[str]) -> list[str]:
@@ -473,15 +481,15 @@ def _check_not_cancelled(action: BulkAction) -> None:
         raise ConflictError(f"This {action.thing} was cancelled; {advice}.")
 
 
-def _change_action_on_nodes(
+def _change_portions_on_nodes(
     ctx: Context,
-    action: B,
+    action: BulkActionT,
     verb: str,
     names: Sequence[str],
     change: Callable[[Connection[Any]], bool],
     *,
     logged_as: str | None,
-) -> B:
+) -> BulkActionT:
     """Change the portions on these nodes, with one audit entry. Raise if a node is unreachable."""
     unreachable = list(action.unreachable_nodes)
     actor = ctx.caller.name
@@ -492,7 +500,7 @@ def _change_action_on_nodes(
                 if is_changed and logged_as:
                     rest = names[index:]
                     affected = sum(
-                        each.remaining for each in map(action.portions.get, rest) if each
+                        each.remaining_count for each in map(action.portions.get, rest) if each
                     )
                     bulk.audit_action(
                         conn, action, logged_as, actor=actor, affected=affected, nodes=rest
@@ -513,7 +521,7 @@ def _change_action_on_nodes(
         )
     for name in [name for name in action.portions if name not in unreachable][:1]:
         with suppress(DatabaseUnavailableError), _switch_to_node(ctx, name):
-            ctx.log_refusal(f"{action.thing}.{verb}", action.id, message)
+            ctx.audit_refused_action(f"{action.thing}.{verb}", action.id, message)
     raise ActionPartlyChangedError(message)
 
 

@@ -23,11 +23,11 @@ from fencepost.errors import (
     RateLimitedError,
     WrongNodeError,
 )
-from fencepost.events import EVERY_TENANT, check_tenant
+from fencepost.events import TENANT_WILDCARD, check_tenant
 from fencepost.publish import Producer
 from fencepost.settings import Settings
 from fencepost.store.fleet import (
-    REPLICATION_WAIT_SECONDS,
+    REPLICATION_TIMEOUT_SECONDS,
     Fleet,
     Node,
     edits,
@@ -65,10 +65,10 @@ class Caller:
     is_customer: bool = False
     scopes: Sequence[str] | None = None
 
-    def resolve_tenant(self, requested_tenant: str | None) -> str | None:
+    def tenant_to_act_for(self, requested_tenant: str | None) -> str | None:
         """Return the tenant to act for. A tenant-bound caller may only ask for its own tenant."""
         if self.tenant is not None and requested_tenant not in (None, self.tenant):
-            if requested_tenant != EVERY_TENANT:
+            if requested_tenant != TENANT_WILDCARD:
                 check_tenant(requested_tenant)
             raise ForbiddenError(WRONG_TENANT_MESSAGE)
         return self.tenant or requested_tenant
@@ -149,7 +149,7 @@ class Context(ABC):
         return self.caller.tenant is None
 
     @abstractmethod
-    def nodes(self, tenant: str | None = None) -> Sequence[Node]:
+    def nodes_to_query(self, tenant: str | None = None) -> Sequence[Node]:
         """Return the nodes that may have the caller's or ``tenant``'s rows, home node first."""
 
     @abstractmethod
@@ -163,7 +163,7 @@ class Context(ABC):
         """
 
     @abstractmethod
-    def on_node(self, node: Node | None) -> AbstractContextManager[None]:
+    def using_node(self, node: Node | None) -> AbstractContextManager[None]:
         """Switch to a node for the length of a ``with`` block. Raises NodeUnreachableError."""
 
     @abstractmethod
@@ -171,7 +171,7 @@ class Context(ABC):
         """Make a node the current one from now on. Raises NodeUnreachableError."""
 
     @abstractmethod
-    def connection_provider(self) -> edits.NodeConnector:
+    def node_connector(self) -> edits.NodeConnector:
         """Return a thread-safe function that provides a node's connection, bound to no tenant."""
 
     @abstractmethod
@@ -179,7 +179,7 @@ class Context(ABC):
         """Return the error that says that these nodes are needed but unreachable."""
 
     @abstractmethod
-    def report_lagging_nodes(self, outcome: edits.EditPropagationResult) -> None:
+    def warn_of_lagging_nodes(self, outcome: edits.EditPropagationResult) -> None:
         """Tell the caller which nodes have not yet received its configuration change."""
 
     def switch_to_owner(self) -> None:
@@ -187,7 +187,7 @@ class Context(ABC):
         if self.fleet:
             self.switch_to_node(self.fleet.owner)
 
-    def query_configuration(self, work: Callable[[Connection[Any]], T]) -> T:
+    def run_configuration_query(self, work: Callable[[Connection[Any]], T]) -> T:
         """Run a query of the configuration, which any node can answer from its copy."""
         return work(self.conn)
 
@@ -200,15 +200,15 @@ class Context(ABC):
         Without a match, return None, or raise NodeUnreachableError if a node was unreachable.
         """
 
-        def node_if_found(conn: Connection[Any]) -> Node | None:
+        def current_node_if_matches(conn: Connection[Any]) -> Node | None:
             with suppress(NotFoundError):
                 return self.current_node if lookup(conn) else None
             return None
 
-        if not self.nodes():
+        if not self.nodes_to_query():
             return None
         unreachable_before = set(self.unreachable_node_names)
-        node = next(filter(None, self.run_on_each_node(node_if_found)), None)
+        node = next(filter(None, self.run_on_each_node(current_node_if_matches)), None)
         if node is not None:
             self.unreachable_node_names.intersection_update(unreachable_before)
         elif self.unreachable_node_names:
@@ -249,17 +249,17 @@ class Context(ABC):
                     _check_hourly_replay_limit(
                         conn, caller.tenant, self.settings.tenant_replays_per_hour
                     )
-                subjects = edits.list_edited_ids(conn) if is_fleet_edit else []
+                subjects = edits.list_ids_edited_in_transaction(conn) if is_fleet_edit else []
         except WrongNodeError:
             raise  # the caller retries on the right node
         except ConflictError as error:
-            self.log_refusal(action, target, str(error), request_params)
+            self.audit_refused_action(action, target, str(error), request_params)
             raise
         # Propagate even an edit that changed nothing: it may repeat one that a node still lacks.
         if is_fleet_edit:
-            self.report_lagging_nodes(self.propagate_edits(subjects or [str(target)]))
+            self.warn_of_lagging_nodes(self.propagate_edits(subjects or [str(target)]))
 
-    def log_refusal(
+    def audit_refused_action(
         self,
         action: str,
         target: UUID | str | None,
@@ -290,7 +290,7 @@ class Context(ABC):
         other_node_names = [node.name for node in fleet.nodes[1:]]
         if not other_node_names:
             return edits.EditPropagationResult()
-        lend = self.connection_provider()
+        lend = self.node_connector()
         try:
             with lend(fleet.owner) as owner:
                 mark = write_replication_mark(owner) or 0
@@ -298,8 +298,8 @@ class Context(ABC):
         except Exception as error:  # noqa: BLE001 - the edit is committed, so do not fail now
             log.warning("copies.not_marked error=%r", " ".join(str(error).split()))
             return edits.EditPropagationResult(other_node_names, other_node_names)
-        return edits.enforce_edits_on_nodes(
-            fleet, lend, mark=mark, subjects=subjects, seconds=REPLICATION_WAIT_SECONDS
+        return edits.replicate_edits_or_hold_work(
+            fleet, lend, mark=mark, subjects=subjects, seconds=REPLICATION_TIMEOUT_SECONDS
         )
 
 

@@ -16,10 +16,10 @@ from fencepost.operations.deliveries import nodes_for_list_filter
 from fencepost.store.each_node import sum_capped_counts
 from fencepost.store.history.deliveries import count_capped
 from fencepost.store.statistics import backlog
-from fencepost.store.statistics.backlog import MAX_DLQ_GROUPS, MAX_DLQ_GROUPS_FOR_CAUSES
+from fencepost.store.statistics.backlog import FAILURE_CAUSE_SCAN_GROUPS, MAX_DLQ_GROUPS
 
 
-def count_matching(ctx: Context, scope: DeliveryFilter) -> int:
+def count_matching_deliveries(ctx: Context, scope: DeliveryFilter) -> int:
     """Count the deliveries that match a list filter, stopping at ``MAX_ROWS_COUNTED + 1``."""
     counts = ctx.run_on_each_node(
         lambda conn: count_capped(conn, scope, MAX_ROWS_COUNTED), nodes_for_list_filter(ctx, scope)
@@ -32,7 +32,7 @@ def count_dead_letters(ctx: Context) -> tuple[int, datetime | None]:
     return merge_dead_letter_counts(ctx.run_on_each_node(backlog.count_dead_letters))
 
 
-def read_groups(
+def group_by_subscription(
     ctx: Context,
     scope: DeliveryFilter,
     *,
@@ -41,7 +41,7 @@ def read_groups(
 ) -> DeadGroups:
     """Return up to ``maximum`` groups of the matching dead letters."""
     nodes = nodes_for_list_filter(ctx, scope)
-    tallies = MAX_DLQ_GROUPS_FOR_CAUSES if len(nodes) > 1 else 0
+    tallies = FAILURE_CAUSE_SCAN_GROUPS if len(nodes) > 1 else 0
 
     def read_node_groups(conn: Connection[Any]) -> DeadGroups:
         if timeout is None:
@@ -56,7 +56,7 @@ def read_groups_and_causes(ctx: Context, scope: DeliveryFilter) -> tuple[DeadGro
     """Return the matching dead letters by subscription, and all matching failures by cause."""
 
     def read_on_node(conn: Connection[Any]) -> tuple[DeadGroups, RankedCauses]:
-        grouped = backlog.read_dead_letter_groups(conn, scope, tallies=MAX_DLQ_GROUPS_FOR_CAUSES)
+        grouped = backlog.read_dead_letter_groups(conn, scope, tallies=FAILURE_CAUSE_SCAN_GROUPS)
         return grouped, backlog.read_failure_causes(conn, scope, grouped)
 
     groups, causes = zip(

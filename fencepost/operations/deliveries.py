@@ -23,14 +23,14 @@ from fencepost.errors import ConflictError, NotFoundError, SettingsError
 from fencepost.events import check_tenant
 from fencepost.models import Delivery
 from fencepost.operations.context import Context
-from fencepost.operations.sources import explain_missing_event
+from fencepost.operations.sources import explain_refused_event
 from fencepost.store.fleet import Node
 from fencepost.store.history import deliveries
 from fencepost.store.history.events import (
-    ProducerIdentifiers,
+    RefsAndIdempotencyKey,
     get_event,
     hash_ref,
-    read_producer_identifiers,
+    read_refs_and_idempotency_keys,
 )
 from fencepost.text import check_single_line_text
 
@@ -51,7 +51,7 @@ def switch_to_event_node(ctx: Context, id_: UUID) -> UUID:
     try:
         get_event(ctx.conn, id_)
     except NotFoundError as error:
-        why = explain_missing_event(ctx, str(id_))
+        why = explain_refused_event(ctx, str(id_))
         message = f"{error} {why}" if why else str(error)
         raise NotFoundError(message) from None
     return id_
@@ -82,10 +82,10 @@ def discard(ctx: Context, id_: UUID, *, reason: str | None = None) -> Delivery:
 def nodes_for_list_filter(ctx: Context, scope: DeliveryFilter) -> Sequence[Node]:
     """Return the nodes that may have deliveries that match a list filter."""
     sole_tenant = scope.tenant[0] if len(scope.tenant) == 1 else None
-    return ctx.nodes(sole_tenant)
+    return ctx.nodes_to_query(sole_tenant)
 
 
-def list_filter_for_caller(ctx: Context, scope: DeliveryFilter) -> DeliveryFilter:
+def complete_list_filter(ctx: Context, scope: DeliveryFilter) -> DeliveryFilter:
     """Fill in the list filter's fields that users cannot set, such as the search text's hashes."""
     as_sent = ctx.settings.conventions.has_custom_header_prefix and any(
         glob.startswith("webhook") for glob in scope.type
@@ -132,12 +132,12 @@ def list_page(
     )
 
 
-def reload_deliveries(
+def reload_and_match_filter(
     ctx: Context, scope: DeliveryFilter, ids: Sequence[UUID]
 ) -> list[tuple[Delivery, bool]]:
     """Reload deliveries in the order of ``ids``, each with whether it still matches ``scope``."""
     rows_by_node = ctx.run_on_each_node(
-        lambda conn: deliveries.refresh_deliveries(conn, scope, ids),
+        lambda conn: deliveries.reload_and_match_deliveries(conn, scope, ids),
         nodes_for_list_filter(ctx, scope),
     )
     oldest_first = sorted(chain(*rows_by_node), key=lambda pair: pair[0].seq)
@@ -153,7 +153,7 @@ def search(ctx: Context, text: str, *, tenant: str | None = None) -> deliveries.
         lambda conn: deliveries.search_exact_or_prefix(
             conn, text, keyring=ctx.keyring, tenant=tenant
         ),
-        ctx.nodes(tenant),
+        ctx.nodes_to_query(tenant),
     )
     return deliveries.merge_search_results(results)
 
@@ -163,9 +163,9 @@ def read_event_references(
 ) -> list[tuple[str, ...]]:
     """Return the event references of each delivery. They are empty if no keyring is configured."""
     ids = {row.event_id for row in rows}
-    identifiers = dict[UUID, ProducerIdentifiers]()
+    identifiers = dict[UUID, RefsAndIdempotencyKey]()
     with suppress(SettingsError):
-        read = partial(read_producer_identifiers, keyring=ctx.keyring, event_ids=ids)
+        read = partial(read_refs_and_idempotency_keys, keyring=ctx.keyring, event_ids=ids)
         for node_identifiers in ctx.run_on_each_node(read, nodes_for_list_filter(ctx, scope)):
             identifiers |= node_identifiers
-    return [identifiers.get(row.event_id, ProducerIdentifiers()).refs for row in rows]
+    return [identifiers.get(row.event_id, RefsAndIdempotencyKey()).refs for row in rows]

@@ -22,11 +22,11 @@ def list_page(
     """Return a page of the event log, newest first. A tenant-bound caller sees only its events."""
     if ctx.caller.scopes is not None and "deliveries" not in ctx.caller.scopes:
         raise ForbiddenError("To list events, the token needs the scope deliveries too.")
-    scope = replace(scope, tenant=ctx.caller.resolve_tenant(scope.tenant))
+    scope = replace(scope, tenant=ctx.caller.tenant_to_act_for(scope.tenant))
     keyring = ctx.keyring
     pages = ctx.run_on_each_node(
         lambda conn: list_events(conn, keyring, scope, limit=limit, after=after, before=before),
-        ctx.nodes(scope.tenant),
+        ctx.nodes_to_query(scope.tenant),
     )
     return merge_pages(
         pages, lambda row: row.keyset_position, limit=limit, is_backwards=bool(before)

@@ -43,11 +43,13 @@ def read_subscription_health(
     }
 
 
-def read_health_or_empty(ctx: Context, subs: Collection[Subscription]) -> Mapping[UUID, Diagnosis]:
+def read_health_ignoring_db_errors(
+    ctx: Context, subs: Collection[Subscription]
+) -> Mapping[UUID, Diagnosis]:
     """Return the health of the subscriptions on a list page, or nothing on a database error."""
     with suppress(DatabaseUnavailableError, OperationalError):
         return read_subscription_health(
-            ctx, [sub.id for sub in subs], _sole_tenant({sub.tenant for sub in subs})
+            ctx, [sub.id for sub in subs], _tenant_if_only_one({sub.tenant for sub in subs})
         )
     return {}
 
@@ -56,7 +58,7 @@ def read_tenant_health(ctx: Context, tenants: Collection[Tenant]) -> Mapping[str
     """Return each tenant's health, leaving out the tenants whose health cannot be read."""
     ids = [each.id for each in tenants]
     with suppress(DatabaseUnavailableError, OperationalError):
-        diagnosis_by_id = QueryBatch(ctx, _sole_tenant(ids)).add(
+        diagnosis_by_id = QueryBatch(ctx, _tenant_if_only_one(ids)).add(
             diagnoses.read_diagnoses_of_tenants, ids
         )()
         unreachable_tenants = _find_unreachable_tenants(ctx, ids)
@@ -67,21 +69,23 @@ def read_tenant_health(ctx: Context, tenants: Collection[Tenant]) -> Mapping[str
     return {}
 
 
-def find_unhealthy(
+def find_unhealthy_subscriptions(
     ctx: Context, tenant: str | None = None, sub: UUID | None = None
 ) -> UnhealthySubscriptions:
     """Find the unhealthy subscriptions on all nodes: all, a tenant's, or just ``sub``."""
-    return drop_paused_and_removed(
+    return drop_inactive_subscriptions(
         ctx, QueryBatch(ctx).add(diagnoses.survey_subscription_health, tenant=tenant, sub=sub)()
     )
 
 
-def drop_paused_and_removed(ctx: Context, survey: UnhealthySubscriptions) -> UnhealthySubscriptions:
+def drop_inactive_subscriptions(
+    ctx: Context, survey: UnhealthySubscriptions
+) -> UnhealthySubscriptions:
     """Drop paused and removed subscriptions from a survey, as a lagging node may report them."""
-    return diagnoses.apply_owner_edits_to_survey(ctx.conn, survey) if ctx.fleet else survey
+    return diagnoses.refresh_survey_from_owner(ctx.conn, survey) if ctx.fleet else survey
 
 
-def _sole_tenant(tenants: Collection[str | None]) -> str | None:
+def _tenant_if_only_one(tenants: Collection[str | None]) -> str | None:
     return next(iter(tenants)) if len(tenants) == 1 else None
 
 

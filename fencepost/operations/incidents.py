@@ -14,7 +14,7 @@ from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter, KeysetP
 from fencepost.deliveries.merging import merge_pages
 from fencepost.errors import ConflictError, ForbiddenError
 from fencepost.health.incidents import Incident
-from fencepost.health.story import EDITS_SHOWN_BEFORE_INCIDENT, IncidentReport
+from fencepost.health.story import EDIT_LOOKBACK_PERIOD, IncidentReport
 from fencepost.models import AuditEntry, Replay
 from fencepost.operations import bulk
 from fencepost.operations.audit import list_audit_entries
@@ -25,12 +25,12 @@ from fencepost.store.health import incidents, mail
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.sending.bulk import get_actions, start_replay
 
-_MAX_AUDIT_ENTRIES_BEFORE: Final = 10
+_MAX_PRE_INCIDENT_AUDIT_ENTRIES: Final = 10
 _MAX_AUDIT_ENTRIES_DURING: Final = 50
-_UNSENDABLE_REASONS: Final = ("erased", "removed")
+_UNREPLAYABLE_REASONS: Final = ("erased", "removed")
 
 
-class SendMissingResult(NamedTuple):
+class MissingEventsReplayResult(NamedTuple):
     """The result of ``send_missing_events``. ``replay`` is None if nothing needed replaying."""
 
     replay: Replay | None
@@ -46,10 +46,10 @@ def list_page(
     before: KeysetPosition | None = None,
 ) -> Page[Incident]:
     """Return a page of incidents, newest first. A tenant-bound caller sees only its incidents."""
-    scope = replace(scope, tenant=ctx.caller.resolve_tenant(scope.tenant))
+    scope = replace(scope, tenant=ctx.caller.tenant_to_act_for(scope.tenant))
     pages = ctx.run_on_each_node(
         lambda conn: incidents.list_incidents(conn, scope, limit=limit, after=after, before=before),
-        ctx.nodes(scope.tenant),
+        ctx.nodes_to_query(scope.tenant),
     )
     return merge_pages(
         pages, lambda row: KeysetPosition(row.id), limit=limit, is_backwards=bool(before)
@@ -67,7 +67,7 @@ def read_incident_report(ctx: Context, id_: UUID) -> IncidentReport:
         incident=incident,
         subscription=get_subscription(conn, incident.subscription_id, with_removed=True),
         account=incidents.count_affected_deliveries(conn, id_),
-        steps=incidents.read_history(conn, id_),
+        steps=incidents.read_incident_steps(conn, id_),
         first_failure=incidents.read_failed_attempt(
             conn, incident.first_failure_id, incident.first_failure_seq
         ),
@@ -76,7 +76,7 @@ def read_incident_report(ctx: Context, id_: UUID) -> IncidentReport:
         ),
         actions=actions,
         mail=mail.list_mail_about_incident(conn, id_, tenant, incident.began_at),
-        replays=get_actions(conn, Replay, incidents.list_replays(conn, incident)),
+        replays=get_actions(conn, Replay, incidents.list_related_bulk_replay_ids(conn, incident)),
         is_tenant_paused=tenant is not None and bool(get_tenant(conn, tenant).paused_reason),
     )
 
@@ -85,17 +85,17 @@ def _read_audit_entries(ctx: Context, incident: Incident) -> Sequence[AuditEntry
     """Return the subscription's latest audit entries from before and during the incident."""
     base_filter = AuditLogFilter(target=str(incident.subscription_id), outcome="done")
     before = replace(
-        base_filter, since=incident.began_at - EDITS_SHOWN_BEFORE_INCIDENT, until=incident.began_at
+        base_filter, since=incident.began_at - EDIT_LOOKBACK_PERIOD, until=incident.began_at
     )
     during = replace(base_filter, since=incident.began_at, until=incident.recovered_at)
     entries = [
-        *list_audit_entries(ctx, before, limit=_MAX_AUDIT_ENTRIES_BEFORE).rows,
+        *list_audit_entries(ctx, before, limit=_MAX_PRE_INCIDENT_AUDIT_ENTRIES).rows,
         *list_audit_entries(ctx, during, limit=_MAX_AUDIT_ENTRIES_DURING).rows,
     ]
     return [each.row for each in entries]
 
 
-def send_missing_events(ctx: Context, id_: UUID) -> SendMissingResult:
+def send_missing_events(ctx: Context, id_: UUID) -> MissingEventsReplayResult:
     """Resume the subscription, and replay the incident's dead letters and waiting retries.
 
     Calling it again while that replay runs changes nothing.
@@ -113,7 +113,7 @@ def send_missing_events(ctx: Context, id_: UUID) -> SendMissingResult:
         with ctx.audited_action("subscription.resume", sub.id) as (conn, actor):
             resume_subscription(conn, sub.id, actor=actor)
     replay = _replay_missing_events(ctx, report) if report.account.waiting_or_dead else None
-    return SendMissingResult(replay, was_resumed=report.is_paused)
+    return MissingEventsReplayResult(replay, was_resumed=report.is_paused)
 
 
 def _check_token_scopes(ctx: Context, needed: Sequence[str]) -> None:
@@ -140,7 +140,7 @@ def _replay_missing_events(ctx: Context, report: IncidentReport) -> Replay | Non
         begin = partial(start_replay, replay_id=draft.id)
         return bulk.start_action(ctx, Replay, draft.id, begin, asked={"reason": reason})
     unsendable = {
-        why: count for why, count in draft.not_eligible.items() if why in _UNSENDABLE_REASONS
+        why: count for why, count in draft.not_eligible.items() if why in _UNREPLAYABLE_REASONS
     }
     if unsendable and not report.account.waiting:
         raise ConflictError(

@@ -9,7 +9,7 @@ from fencepost.health.messages import MailStatus
 from fencepost.operations.context import Context
 from fencepost.settings.values import parse_mail_address
 from fencepost.store.health import mail
-from fencepost.store.history.audit import log_change
+from fencepost.store.history.audit import log_single_object_action
 
 
 def queue_test_mail(ctx: Context, recipient: str) -> MailStatus:
@@ -23,7 +23,7 @@ def queue_test_mail(ctx: Context, recipient: str) -> MailStatus:
     ctx.switch_to_owner()
     with ctx.audited_action("mail.test") as (conn, actor):
         id_ = mail.queue_test_message(conn, address)
-        log_change(conn, actor, "mail.test", id_, {"recipient": address})
+        log_single_object_action(conn, actor, "mail.test", id_, {"recipient": address})
         return mail.read_test_message_status(conn, id_)
 
 

@@ -13,8 +13,8 @@ from fencepost.store.fleet import Node
 from fencepost.store.fleet.nodes import (
     NodeHealth,
     NodeProblemKind,
-    NodeStatus,
     ReplicationSlot,
+    SelfReportedNodeStatus,
     read_replication_slots,
     read_status,
 )
@@ -48,7 +48,7 @@ ADVICE_BY_PROBLEM: Final = {
 def read_health(ctx: Context) -> list[NodeHealth]:
     """Return each node's state, with the owner first. A single database has no nodes."""
     fleet = ctx.fleet
-    statuses: dict[Node | None, NodeStatus] = {}
+    statuses: dict[Node | None, SelfReportedNodeStatus] = {}
     slots: dict[str, ReplicationSlot] = {}
 
     def read_node_status(conn: Connection[Any]) -> None:

@@ -22,19 +22,19 @@ from fencepost.store.each_node import earliest_time
 from fencepost.store.history import deliveries
 from fencepost.store.sending import bulk as bulk_store
 
-MAX_DELIVERIES_COUNTED: Final = 100_000
-DISCARD_WAIT_SECONDS: Final = 10.0
+MAX_BACKLOG_COUNTED: Final = 100_000
+DISCARD_TIMEOUT_SECONDS: Final = 10.0
 """How long resuming waits for the backlog to be discarded.
 
 After that, workers finish the discard, and the subscription or tenant stays paused.
 """
 
-_DISCARD_POLL_SECONDS: Final = 0.1
+_DISCARD_POLL_INTERVAL_SECONDS: Final = 0.1
 _DISCARD_REASON: Final = "discarded on resuming"
 
 
 class WaitingDeliveries(NamedTuple):
-    """The deliveries that a resume would send, counted up to ``MAX_DELIVERIES_COUNTED``."""
+    """The deliveries that a resume would send, counted up to ``MAX_BACKLOG_COUNTED``."""
 
     number: int
     oldest_at: datetime | None
@@ -46,8 +46,8 @@ class WaitingDeliveries(NamedTuple):
         age = format_duration((now - self.oldest_at).total_seconds() * 1000)
         if self.number == 1:
             return f"1 event has waited for {age}."
-        if self.number > MAX_DELIVERIES_COUNTED:
-            count = f"Over {MAX_DELIVERIES_COUNTED:,}"
+        if self.number > MAX_BACKLOG_COUNTED:
+            count = f"Over {MAX_BACKLOG_COUNTED:,}"
         else:
             count = f"{self.number:,}"
         return f"{count} events wait, the oldest for {age}."
@@ -66,7 +66,7 @@ def tenant_backlog_filter(tenant: str) -> DeliveryFilter:
 def count_waiting_deliveries(ctx: Context, scope: DeliveryFilter) -> WaitingDeliveries:
     """Count the waiting deliveries on all reachable nodes."""
     count = partial(
-        deliveries.count_and_oldest_time, scope=scope, maximum=MAX_DELIVERIES_COUNTED + 1
+        deliveries.count_and_oldest_created_at, scope=scope, maximum=MAX_BACKLOG_COUNTED + 1
     )
     counts_by_node = ctx.run_on_each_node(count, nodes_for_list_filter(ctx, scope))
     return WaitingDeliveries(
@@ -76,7 +76,7 @@ def count_waiting_deliveries(ctx: Context, scope: DeliveryFilter) -> WaitingDeli
 
 
 def resume_subscription(
-    ctx: Context, id_: UUID, *, discard: bool = False, patience: float = DISCARD_WAIT_SECONDS
+    ctx: Context, id_: UUID, *, discard: bool = False, patience: float = DISCARD_TIMEOUT_SECONDS
 ) -> Subscription:
     """Resume or turn on a subscription. With ``discard``, discard its waiting deliveries first."""
     if discard:
@@ -88,7 +88,7 @@ def resume_subscription(
 
 
 def resume_tenant(
-    ctx: Context, tenant: str, *, discard: bool = False, patience: float = DISCARD_WAIT_SECONDS
+    ctx: Context, tenant: str, *, discard: bool = False, patience: float = DISCARD_TIMEOUT_SECONDS
 ) -> Tenant:
     """Resume a tenant. With ``discard``, discard its waiting deliveries first."""
     if discard:
@@ -108,7 +108,7 @@ def _discard_backlog(ctx: Context, scope: DeliveryFilter, max_wait_seconds: floa
     begin = partial(bulk_store.start_action, kind=Discard, id_=action.id, confirm=action.eligible)
     action = bulk.start_action(ctx, Discard, action.id, begin, asked={"reason": _DISCARD_REASON})
     while action.state == "RUNNING" and time.monotonic() < deadline:
-        action = _advance_or_poll_discard(ctx, action)
+        action = _run_or_await_discard_batch(ctx, action)
     if action.state != "DONE":
         raise ConflictError(
             f"{action.discarded:,} of {action.eligible:,} events are discarded so far, so the pause"
@@ -116,10 +116,10 @@ def _discard_backlog(ctx: Context, scope: DeliveryFilter, max_wait_seconds: floa
         )
 
 
-def _advance_or_poll_discard(ctx: Context, action: Discard) -> Discard:
+def _run_or_await_discard_batch(ctx: Context, action: Discard) -> Discard:
     if ctx.caller.tenant is None:
         return bulk.run_discard_batch(ctx, action)
     # Wait for a worker to run the discard's batches: a tenant's database role cannot, because it
     # lacks the right to set locked deliveries aside.
-    threading.Event().wait(_DISCARD_POLL_SECONDS)
+    threading.Event().wait(_DISCARD_POLL_INTERVAL_SECONDS)
     return bulk.find_action(ctx, Discard, action.id)

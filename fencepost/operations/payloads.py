@@ -15,7 +15,7 @@ from fencepost.expressions.sandbox import TransformedBody
 from fencepost.operations.context import Context
 from fencepost.store.history.audit import log_action
 from fencepost.store.history.deliveries import get_delivery
-from fencepost.store.history.events import read_payload
+from fencepost.store.history.events import read_decrypted_payload
 from fencepost.store.history.timelines import RevealedPayload, reveal_payload
 from fencepost.store.sending import bodies
 
@@ -40,7 +40,7 @@ def reveal_event_payload(ctx: Context, event_id: UUID) -> bytes:
         raise ForbiddenError("To reveal a payload, the token needs the scope deliveries too.")
     with ctx.audited_action("payload.reveal", event_id) as (conn, actor):
         try:
-            payload = read_payload(conn, ctx.keyring, event_id)
+            payload = read_decrypted_payload(conn, ctx.keyring, event_id)
         except (KeyUnavailableError, UndecryptableError) as error:
             raise ConflictError(
                 f"The payload cannot be decrypted: {explain_decryption_failure(ctx, error)}."

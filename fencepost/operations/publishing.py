@@ -19,21 +19,21 @@ from fencepost.store.fleet import (
     is_stale_copy_error,
     read_tenant_home_nodes,
 )
-from fencepost.store.history.audit import log_change
+from fencepost.store.history.audit import log_single_object_action
 
 T = TypeVar("T")
 NodeByTenant = Mapping[str | None, Node | None]
 """Each tenant's node, or None on a single database. Events without a tenant go to the owner."""
 
-TENANT_MOVE_WAIT_SECONDS: Final = 5.0
-_MOVE_RETRY_SECONDS: Final = 0.05
+TENANT_MOVE_TIMEOUT_SECONDS: Final = 5.0
+_MOVE_RETRY_DELAY_SECONDS: Final = 0.05
 
 
 class TenantMovingError(DatabaseUnavailableError):
     """No node accepted a tenant's events in time, because the tenant is being moved."""
 
 
-class NodeBehindError(DatabaseUnavailableError):
+class NodeConfigStaleError(DatabaseUnavailableError):
     """The tenant, or the subscription that a request names, has not replicated to its node yet."""
 
 
@@ -41,18 +41,18 @@ def publish_on_tenant_nodes(
     ctx: Context, tenants: Collection[str | None], publish: Callable[[NodeByTenant], T]
 ) -> T:
     """Call ``publish`` with the tenants' nodes, and again while it raises WrongNodeError."""
-    deadline = time.monotonic() + TENANT_MOVE_WAIT_SECONDS
+    deadline = time.monotonic() + TENANT_MOVE_TIMEOUT_SECONDS
     homes = _find_tenant_nodes(ctx, tenants)
     while True:
         try:
             result = publish(homes)
         except WrongNodeError as error:
             ctx.cache_tenant_nodes(dict.fromkeys(tenants))
-            right_node = _find_node(ctx, error.node)
+            right_node = _find_node_by_name(ctx, error.node)
             if right_node is None or time.monotonic() > deadline:
-                raise _unavailable_error(ctx, error) from error
+                raise _translate_wrong_node_error(ctx, error) from error
             ctx.release_connections()  # do not hold a connection while waiting
-            threading.Event().wait(_MOVE_RETRY_SECONDS)
+            threading.Event().wait(_MOVE_RETRY_DELAY_SECONDS)
             # The error names the right node but not the tenant, so with several tenants look their
             # nodes up again.
             if len(tenants) == 1:
@@ -68,52 +68,69 @@ def publish_on_tenant_nodes(
             return result
 
 
-def publish_manually(ctx: Context, event_type: str, payload: bytes, tenant: str | None) -> UUID:
+def publish_user_entered_event(
+    ctx: Context, event_type: str, payload: bytes, tenant: str | None
+) -> UUID:
     """Publish a JSON event that a user has entered, and record the action in the audit log."""
     event = new_event(
-        event_type, payload, JSON_CONTENT_TYPE, None, ctx.caller.resolve_tenant(tenant), None, None
+        event_type,
+        payload,
+        JSON_CONTENT_TYPE,
+        None,
+        ctx.caller.tenant_to_act_for(tenant),
+        None,
+        None,
     )
 
     def publish(homes: NodeByTenant) -> UUID:
-        with ctx.on_node(homes[event.tenant]), ctx.audited_action("event.publish") as (conn, actor):
+        with (
+            ctx.using_node(homes[event.tenant]),
+            ctx.audited_action("event.publish") as (conn, actor),
+        ):
             (published,) = publish_event_batch(conn, [event], producer=ctx.producer())
-            log_change(conn, actor, "event.publish", published.id, {"type": event.event_type})
+            log_single_object_action(
+                conn, actor, "event.publish", published.id, {"type": event.event_type}
+            )
         return published.id
 
     return publish_on_tenant_nodes(ctx, [event.tenant], publish)
 
 
-def _unavailable_error(ctx: Context, refusal: WrongNodeError) -> DatabaseUnavailableError:
+def _translate_wrong_node_error(ctx: Context, refusal: WrongNodeError) -> DatabaseUnavailableError:
     message = "Events cannot be accepted right now. Try again shortly."
     if is_stale_copy_error(refusal):
         if ctx.may_see_node_names:
             message = STALE_COPY_MESSAGE
-        return NodeBehindError(message)
+        return NodeConfigStaleError(message)
     if ctx.may_see_node_names:
         message = str(refusal)
     return TenantMovingError(message)
 
 
 def _check_nodes_up_to_date(ctx: Context, homes: NodeByTenant) -> None:
-    """Raise NodeBehindError if a tenant's node is still waiting for a subscription change."""
+    """Raise NodeConfigStaleError if a tenant's node is still waiting for a subscription change."""
     ctx.release_connections()
     for tenant, node in homes.items():
         if node is not None and not node.is_owner:
-            with ctx.on_node(node), ctx.connection_provider()(node) as conn:
-                if edits.are_events_held(conn, tenant):
-                    raise NodeBehindError("A recent change is still on its way. Try again shortly.")
+            with ctx.using_node(node), ctx.node_connector()(node) as conn:
+                if edits.are_events_held_for_edit(conn, tenant):
+                    raise NodeConfigStaleError(
+                        "A recent change is still on its way. Try again shortly."
+                    )
 
 
 def _find_tenant_nodes(ctx: Context, tenants: Collection[str | None]) -> NodeByTenant:
     if not ctx.fleet:
         return dict.fromkeys(tenants)
     if ctx.caller.tenant is not None:  # a tenant-bound connection cannot read tenants' nodes
-        return dict.fromkeys(tenants, ctx.nodes()[0])
+        return dict.fromkeys(tenants, ctx.nodes_to_query()[0])
     homes: dict[str | None, Node | None] = dict.fromkeys(tenants, ctx.fleet.owner)
     if tenant_ids := list(filter(None, tenants)):
-        node_names = ctx.query_configuration(lambda conn: read_tenant_home_nodes(conn, tenant_ids))
+        node_names = ctx.run_configuration_query(
+            lambda conn: read_tenant_home_nodes(conn, tenant_ids)
+        )
         for tenant, name in node_names.items():
-            homes[tenant] = _find_node(ctx, name)
+            homes[tenant] = _find_node_by_name(ctx, name)
             if homes[tenant] is None:
                 raise ctx.node_unreachable_error(name)
         if len({*homes.values(), ctx.current_node}) > 1:
@@ -121,6 +138,6 @@ def _find_tenant_nodes(ctx: Context, tenants: Collection[str | None]) -> NodeByT
     return homes
 
 
-def _find_node(ctx: Context, name: str) -> Node | None:
+def _find_node_by_name(ctx: Context, name: str) -> Node | None:
     fleet = ctx.fleet if any(node.name == name for node in ctx.fleet) else ctx.refresh_fleet()
     return next((node for node in fleet if node.name == name), None)

@@ -13,30 +13,32 @@ from fencepost.deliveries.filters import KeysetPosition, Page
 from fencepost.errors import InvalidInputError, NodeUnreachableError
 from fencepost.operations.context import Context
 from fencepost.relay.rows import RefusedRowSummary, Row
-from fencepost.relay.sources import Source, SourceSpec, check_name, check_row_retention
+from fencepost.relay.sources import Source, SourceSettings, check_name, check_row_retention
 from fencepost.settings import values
 from fencepost.store.relay import outbox, refusals, sources
 from fencepost.store.relay.refusals import RefusedRowSelection
 
 
-def parse_source_spec(fields: Mapping[str, Any]) -> SourceSpec:
+def parse_source_spec(fields: Mapping[str, Any]) -> SourceSettings:
     """Validate a source's settings, using defaults for None. Raises InvalidInputError."""
-    return SourceSpec(
+    return SourceSettings(
         name=check_name(fields.get("name")),
-        url=_parse_setting("url", values.parse_database_url, fields.get("url") or ""),
-        schema=_parse_setting("schema", values.parse_schema_name, fields.get("schema") or "public"),
+        url=_parse_source_field("url", values.parse_database_url, fields.get("url") or ""),
+        schema=_parse_source_field(
+            "schema", values.parse_schema_name, fields.get("schema") or "public"
+        ),
         keep_seconds=check_row_retention(fields.get("keep_seconds") or 0),
     )
 
 
-def _parse_setting(name: str, read: Callable[[str], str], text: str) -> str:
+def _parse_source_field(name: str, read: Callable[[str], str], text: str) -> str:
     try:
         return read(text)
     except ValueError as error:
         raise InvalidInputError(name, f"{name} {error}") from None
 
 
-def check_source_connection(spec: SourceSpec) -> None:
+def check_source_connection(spec: SourceSettings) -> None:
     """Connect to a source from this process, and raise SourceError if it cannot be relayed."""
     outbox.check_source_usable(spec.url, spec.schema, clock=time.monotonic)
 
@@ -53,27 +55,29 @@ def get(ctx: Context, name: str) -> Source:
     return sources.get_source(ctx.conn, name)
 
 
-def add(ctx: Context, spec: SourceSpec) -> Source:
+def add(ctx: Context, spec: SourceSettings) -> Source:
     """Add a source, which a worker then relays."""
     ctx.switch_to_owner()
     with ctx.audited_action("source.add", spec.name) as (conn, actor):
         return sources.add_source(conn, ctx.endpoint_keyring, spec, actor=actor)
 
 
-def spec_with_changes(ctx: Context, name: str, changes: Mapping[str, Any]) -> SourceSpec:
+def spec_with_changes(ctx: Context, name: str, changes: Mapping[str, Any]) -> SourceSettings:
     """Return a source's settings with ``changes`` applied.
 
     The stored URL is decrypted only if it stays, so a URL whose key is lost can be replaced.
     """
     source = get(ctx, name)
-    stored = SourceSpec(name=name, url="", schema=source.schema, keep_seconds=source.keep_seconds)
+    stored = SourceSettings(
+        name=name, url="", schema=source.schema, keep_seconds=source.keep_seconds
+    )
     if "url" not in changes:
         stored = sources.read_source_settings(ctx.conn, ctx.endpoint_keyring, source)
     spec = replace(stored, **changes)
     return parse_source_spec({field: getattr(spec, field) for field in spec.__slots__})
 
 
-def update(ctx: Context, spec: SourceSpec) -> Source:
+def update(ctx: Context, spec: SourceSettings) -> Source:
     """Replace the settings of the source of this name."""
     source = get(ctx, spec.name)
     with ctx.audited_action("source.update", spec.name) as (conn, actor):
@@ -111,17 +115,17 @@ def list_refused_rows(
     )
 
 
-def explain_missing_event(ctx: Context, text: str) -> str | None:
+def explain_refused_event(ctx: Context, text: str) -> str | None:
     """Return why the source's row with this event id was refused. Tenants always get None."""
     if ctx.caller.tenant is None:
         with suppress(ValueError, NodeUnreachableError):
             id_ = UUID(text)
             ctx.switch_to_owner()
-            return refusals.explain_missing_event(ctx.conn, id_)
+            return refusals.explain_refused_event(ctx.conn, id_)
     return None
 
 
-def select_refused_rows(
+def parse_refused_row_selection(
     ids: Sequence[UUID], code: str | None, *, select_all: bool
 ) -> RefusedRowSelection:
     """Select refused rows by ids, by code, or all. No choice is an error, rather than all rows."""

@@ -17,9 +17,9 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar, cast
 from psycopg import Connection
 
 from fencepost.health.alerts import Alert
-from fencepost.models import DeliveriesMissingKey, EndpointSlowdown, TenantActivity
+from fencepost.models import EndpointThrottling, MissingKeyBacklog, TenantHealthStats
 from fencepost.operations.context import Context
-from fencepost.stats.figures import Figures, TimeSeries
+from fencepost.stats.figures import DeliveryMetrics, TimeSeries
 from fencepost.stats.trends import BacklogTrend
 from fencepost.store.configuration import event_types, tenants
 from fencepost.store.each_node import (
@@ -30,8 +30,8 @@ from fencepost.store.each_node import (
     sum_capped_counts,
 )
 from fencepost.store.health import alerts, diagnoses
-from fencepost.store.sending.refused_rows import RefusedRowGroup, read_refused_groups
-from fencepost.store.sending.settlements import read_missing_keys
+from fencepost.store.sending.refused_rows import RefusedRowGroup, read_refused_row_groups
+from fencepost.store.sending.settlements import read_missing_encryption_keys
 from fencepost.store.sending.workers import read_slowdowns
 from fencepost.store.statistics import backlog, figures, trends
 
@@ -54,7 +54,7 @@ def make_node_query_runner(
             return query(conn)
 
     def run_on_each_node(query: Callable[[Connection[Any]], T], /) -> Sequence[T]:
-        return ctx.run_on_each_node(partial(run_with_timeout, query), ctx.nodes(tenant))
+        return ctx.run_on_each_node(partial(run_with_timeout, query), ctx.nodes_to_query(tenant))
 
     return run_on_each_node
 
@@ -75,7 +75,7 @@ class QueryBatch:
         merge = _MERGE_FUNCTION_BY_QUERY[query]
         self._queries.append(lambda conn: query(conn, *args, **kwargs))
 
-        def merged_result() -> T:
+        def fetch_merged_result() -> T:
             if pending_queries := self._queries[len(self._results) :]:
                 by_node = self._run_on_each_node(
                     lambda conn: [each(conn) for each in pending_queries]
@@ -85,7 +85,7 @@ class QueryBatch:
             merged = merge(parts) if len(parts) > 1 else parts[0]
             return cast("T", merged)
 
-        return merged_result
+        return fetch_merged_result
 
 
 def run_merged_query(
@@ -101,9 +101,9 @@ def run_merged_query(
 # Merge functions for result types without a merge method. Each gets two or more nodes' results.
 
 
-def _merge_tenant_activity(parts: Sequence[TenantActivity]) -> TenantActivity:
+def _merge_tenant_activity(parts: Sequence[TenantHealthStats]) -> TenantHealthStats:
     to_erase = [part.events_to_erase for part in parts if part.events_to_erase is not None]
-    return TenantActivity(
+    return TenantHealthStats(
         parts[0].endpoints,
         sum_capped_counts(part.backlog for part in parts),
         sum_capped_counts(part.dead_letters for part in parts),
@@ -113,19 +113,19 @@ def _merge_tenant_activity(parts: Sequence[TenantActivity]) -> TenantActivity:
     )
 
 
-def _merge_slowdown(slowdowns: Sequence[EndpointSlowdown]) -> EndpointSlowdown:
+def _merge_endpoint_slowdowns(slowdowns: Sequence[EndpointThrottling]) -> EndpointThrottling:
     first = min(slowdowns, key=attrgetter("since"))
     return replace(first, share=min(each.share for each in slowdowns))
 
 
-def _sum_rows_by_reason(
-    key: Callable[[Any], Any], parts: Sequence[Sequence[DeliveriesMissingKey | RefusedRowGroup]]
-) -> Sequence[DeliveriesMissingKey | RefusedRowGroup]:
+def _merge_counts_by_reason(
+    key: Callable[[Any], Any], parts: Sequence[Sequence[MissingKeyBacklog | RefusedRowGroup]]
+) -> Sequence[MissingKeyBacklog | RefusedRowGroup]:
     """Add up the rows that have the same reason, most frequent first."""
 
     def sum_rows(
-        node_rows: Sequence[DeliveriesMissingKey | RefusedRowGroup],
-    ) -> DeliveriesMissingKey | RefusedRowGroup:
+        node_rows: Sequence[MissingKeyBacklog | RefusedRowGroup],
+    ) -> MissingKeyBacklog | RefusedRowGroup:
         first = min(node_rows, key=attrgetter("since"))
         return replace(first, count=sum(each.count for each in node_rows))
 
@@ -133,7 +133,7 @@ def _sum_rows_by_reason(
     return sorted(rows.values(), key=lambda row: (-row.count, key(row)))
 
 
-def _merge_listed_alerts(parts: Sequence[Sequence[Alert]]) -> Sequence[Alert]:
+def _merge_and_sort_alerts(parts: Sequence[Sequence[Alert]]) -> Sequence[Alert]:
     def sort_key(row: Alert) -> tuple[bool, datetime, datetime]:
         return not row.closed_at, row.closed_at or row.opened_at, row.opened_at
 
@@ -141,7 +141,7 @@ def _merge_listed_alerts(parts: Sequence[Sequence[Alert]]) -> Sequence[Alert]:
 
 
 _MERGE_FUNCTION_BY_QUERY: Final[Mapping[Callable[..., Any], Callable[[Any], Any]]] = {
-    alerts.list_alerts: _merge_listed_alerts,
+    alerts.list_alerts: _merge_and_sort_alerts,
     alerts.read_open_alerts: lambda parts: sorted(chain(*parts), key=attrgetter("opened_at")),
     backlog.count_fenced_writes: backlog.FencedWriteCount.merge_from_nodes,
     backlog.count_due_by_subscription: backlog.DueDeliveryCount.merge_from_nodes,
@@ -159,15 +159,15 @@ _MERGE_FUNCTION_BY_QUERY: Final[Mapping[Callable[..., Any], Callable[[Any], Any]
     diagnoses.read_diagnoses_of_tenants: diagnoses.merge_diagnoses,
     diagnoses.survey_subscription_health: diagnoses.merge_health_surveys,
     event_types.list_catalogue_entries: event_types.merge_catalogue_entries,
-    figures.read_figures: Figures.sum_of,
-    figures.read_subscription_figures: partial(merge_by_key, Figures.sum_of),
+    figures.read_counters_and_histograms: DeliveryMetrics.sum_of,
+    figures.read_subscription_figures: partial(merge_by_key, DeliveryMetrics.sum_of),
     figures.read_rollup_checksum: sum,
     figures.read_time_series: TimeSeries.sum_of,
-    figures.read_subscription_series: partial(merge_by_key, Figures.sum_of),
-    read_missing_keys: partial(_sum_rows_by_reason, attrgetter("why")),
-    read_refused_groups: partial(_sum_rows_by_reason, attrgetter("step", "error")),
-    read_slowdowns: partial(merge_by_key, _merge_slowdown),
-    tenants.read_activity: _merge_tenant_activity,
+    figures.read_subscription_series: partial(merge_by_key, DeliveryMetrics.sum_of),
+    read_missing_encryption_keys: partial(_merge_counts_by_reason, attrgetter("why")),
+    read_refused_row_groups: partial(_merge_counts_by_reason, attrgetter("step", "error")),
+    read_slowdowns: partial(merge_by_key, _merge_endpoint_slowdowns),
+    tenants.read_health_and_erasure: _merge_tenant_activity,
     trends.list_overdue_deliveries: trends.merge_overdue_deliveries,
     trends.read_oldest_outbox_event: lambda heads: min(
         filter(None, heads), key=attrgetter("created_at"), default=None

@@ -58,7 +58,7 @@ class DuplicateSubscriptionError(ConflictError):
         self.existing = existing
 
 
-class AddedSubscription(NamedTuple):
+class AddSubscriptionResult(NamedTuple):
     """A subscription with its secret or public key. ``secret`` is None if nothing was added."""
 
     subscription: Subscription
@@ -71,7 +71,7 @@ def add(
     *,
     if_exists: Literal["add", "keep", "refuse"] = "refuse",
     review: BeforeSaveHook | None = None,
-) -> AddedSubscription:
+) -> AddSubscriptionResult:
     """Validate and add a subscription.
 
     ``if_exists`` applies when the tenant already has a subscription with this name and URL.
@@ -80,10 +80,10 @@ def add(
     _check_customer_fields(
         ctx, {name: value for name, value in fields.items() if value is not None}
     )
-    _check_customer_scheme(ctx, fields)
-    tenant = ctx.caller.resolve_tenant(fields.get("tenant"))
+    _check_signature_scheme_allowed(ctx, fields)
+    tenant = ctx.caller.tenant_to_act_for(fields.get("tenant"))
     spec = parse_subscription_spec(
-        {**fields, "tenant": tenant}, endpoint_rules(ctx), ctx.settings.conventions
+        {**fields, "tenant": tenant}, url_rules_for_caller(ctx), ctx.settings.conventions
     )
     with ctx.audited_action("subscription.add") as (conn, _):
         duplicate = None
@@ -91,11 +91,11 @@ def add(
             duplicate = subscriptions.find_duplicate(conn, ctx.endpoint_keyring, spec)
         if duplicate:
             if if_exists == "keep":
-                return AddedSubscription(duplicate, None)
+                return AddSubscriptionResult(duplicate, None)
             raise DuplicateSubscriptionError(duplicate)
         if review:
             review(spec.terms, None)
-        return insert_validated(ctx, spec)
+        return add_in_transaction(ctx, spec)
 
 
 def update(
@@ -112,29 +112,31 @@ def update(
     checked_fields = check_expressions(fields)
     with ctx.audited_action("subscription.update", id_) as (conn, _):
         old = subscriptions.lock_subscription(conn, id_)
-        _check_customer_scheme(ctx, fields, old)
+        _check_signature_scheme_allowed(ctx, fields, old)
         merged_fields = merge(checked_fields, old) if merge else checked_fields
         change = parse_subscription_change(
-            merged_fields, old, endpoint_rules(ctx), ctx.settings.conventions
+            merged_fields, old, url_rules_for_caller(ctx), ctx.settings.conventions
         )
         if review:
             review(change.terms, old)
-        return save_change(ctx, old, change)
+        return update_in_transaction(ctx, old, change)
 
 
-def insert_validated(ctx: Context, spec: SubscriptionSpec) -> AddedSubscription:
+def add_in_transaction(ctx: Context, spec: SubscriptionSpec) -> AddSubscriptionResult:
     """Add a validated subscription. Call this in the transaction of an audited action."""
     if ctx.caller.tenant is not None:
-        subscriptions.lock_tenant_quota(ctx.conn, ctx.caller.tenant)
+        subscriptions.serialize_tenant_limit_checks(ctx.conn, ctx.caller.tenant)
     if why := endpoint_limit_message(ctx):
         raise ConflictError(why)
     added, secret = subscriptions.add_subscription(
         ctx.conn, ctx.endpoint_keyring, spec, actor=ctx.caller.name
     )
-    return AddedSubscription(added, secret)
+    return AddSubscriptionResult(added, secret)
 
 
-def save_change(ctx: Context, old: Subscription, change: SubscriptionChange) -> Subscription:
+def update_in_transaction(
+    ctx: Context, old: Subscription, change: SubscriptionChange
+) -> Subscription:
     """Apply a validated change. Call this in the transaction of an audited action."""
     if ctx.caller.tenant is not None and change.endpoint is not None:
         _check_url_may_change(ctx, old.id)
@@ -143,23 +145,23 @@ def save_change(ctx: Context, old: Subscription, change: SubscriptionChange) -> 
     )
 
 
-def set_secret(ctx: Context, id_: UUID, secret: str) -> None:
+def rotate_to_given_secret(ctx: Context, id_: UUID, secret: str) -> None:
     """Rotate to the given signing secret. Call this in the transaction of an audited action."""
     subscriptions.rotate_secret(
         ctx.conn, ctx.endpoint_keyring, id_, secret=secret, actor=ctx.caller.name
     )
 
 
-def endpoint_rules(ctx: Context) -> EndpointRules:
+def url_rules_for_caller(ctx: Context) -> EndpointRules:
     """Return the rules for endpoint URLs, with error messages worded for the caller."""
-    return ctx.settings.endpoint_rules.for_bound_tenant(ctx.caller.tenant)
+    return ctx.settings.endpoint_url_rules.with_safe_errors_if_bound(ctx.caller.tenant)
 
 
 def endpoint_limit_message(ctx: Context) -> str | None:
     """Return an error message if the caller's tenant has reached its endpoint limit."""
     maximum = ctx.settings.tenant_max_endpoints
     tenant = ctx.caller.tenant
-    if tenant is None or subscriptions.count_endpoints(ctx.conn, tenant) < maximum:
+    if tenant is None or subscriptions.count_tenant_subscriptions(ctx.conn, tenant) < maximum:
         return None
     if not maximum:
         return "To add an endpoint, contact support."
@@ -212,7 +214,7 @@ def customer_signature_schemes(ctx: Context, current: Subscription | None = None
     return [each for each in signing.SCHEMES if each in allowed_schemes]
 
 
-def _check_customer_scheme(
+def _check_signature_scheme_allowed(
     ctx: Context, fields: Mapping[str, Any], current: Subscription | None = None
 ) -> None:
     schemes = customer_signature_schemes(ctx, current)
@@ -226,7 +228,7 @@ def _check_url_may_change(ctx: Context, id_: UUID) -> None:
     On a single database a trigger does this check. Raises ConflictError or NodeUnreachableError.
     """
     for node in ctx.fleet:
-        with ctx.on_node(node), ctx.connection_provider()(node) as conn:
+        with ctx.using_node(node), ctx.node_connector()(node) as conn:
             if not subscriptions.check_url_change_allowed(conn, id_):
                 return
 
@@ -252,13 +254,13 @@ def rotate_secret(
 def send_test_event(ctx: Context, id_: UUID, event_type: str | None = None) -> UUID:
     """Publish a test event, and return its id. Tenants are rate limited, on their home node."""
 
-    def publish_on_home_node(homes: NodeByTenant) -> UUID:
+    def publish_on_tenant_node(homes: NodeByTenant) -> UUID:
         with (
-            ctx.on_node(homes[tenant]),
+            ctx.using_node(homes[tenant]),
             ctx.audited_action("subscription.test", id_) as (conn, actor),
         ):
             if ctx.caller.tenant is not None:
-                subscriptions.lock_tenant_quota(conn, ctx.caller.tenant)
+                subscriptions.serialize_tenant_limit_checks(conn, ctx.caller.tenant)
                 recent_tests = subscriptions.count_recent_test_events(conn, ctx.caller.tenant)
                 if recent_tests >= MAX_TEST_EVENTS_PER_MINUTE:
                     limit = MAX_TEST_EVENTS_PER_MINUTE
@@ -274,10 +276,12 @@ def send_test_event(ctx: Context, id_: UUID, event_type: str | None = None) -> U
             )
 
     tenant = subscriptions.get_subscription(ctx.conn, id_).tenant if ctx.fleet else None
-    return publish_on_tenant_nodes(ctx, [tenant], publish_on_home_node)
+    return publish_on_tenant_nodes(ctx, [tenant], publish_on_tenant_node)
 
 
-def try_expressions(ctx: Context, fields: Mapping[str, Any]) -> list[bodies.ExpressionTrialResult]:
+def preview_filter_and_transform(
+    ctx: Context, fields: Mapping[str, Any]
+) -> list[bodies.ExpressionTrialResult]:
     """Try the filter and transform of a ``shapes.TrialRequest`` on past events, and audit that.
 
     The audit log omits the expressions, which may quote a payload or hold a receiver's key.
@@ -286,7 +290,7 @@ def try_expressions(ctx: Context, fields: Mapping[str, Any]) -> list[bodies.Expr
         raise ForbiddenError(
             "A trial reveals payloads, so the token needs the scope deliveries too."
         )
-    tenant = ctx.caller.resolve_tenant(parse_tenant(fields.get("tenant")))
+    tenant = ctx.caller.tenant_to_act_for(parse_tenant(fields.get("tenant")))
     types = fields.get("event_types") or ["*"]
     event_types = check_globs(types, field="event_types", maximum=MAX_EVENT_TYPE_PATTERNS)
     ctx.release_connections()  # free the connection, because checking expressions can take seconds
@@ -296,12 +300,14 @@ def try_expressions(ctx: Context, fields: Mapping[str, Any]) -> list[bodies.Expr
         event_types=event_types,
         filter=parse_expression("filter", fields.get("filter")),
         transform=parse_expression("transform", fields.get("transform")),
-        transform_content_type=OPTIONS["transform_content_type"].validate_or_default(
+        transform_content_type=OPTIONS["transform_content_type"].validate_or_default_if_none(
             fields.get("transform_content_type")
         ),
     )
     trials = try_expressions_on_events(
-        ctx, terms, min(fields.get("limit", bodies.DEFAULT_SAMPLE_EVENTS), bodies.MAX_SAMPLE_EVENTS)
+        ctx,
+        terms,
+        min(fields.get("limit", bodies.DEFAULT_SAMPLE_EVENT_COUNT), bodies.MAX_SAMPLE_EVENT_COUNT),
     )
     with ctx.audited_action("subscription.try") as (conn, actor):
         log_action(
@@ -316,14 +322,14 @@ def try_expressions(ctx: Context, fields: Mapping[str, Any]) -> list[bodies.Expr
 
 
 def try_expressions_on_events(
-    ctx: Context, terms: SubscriptionOptions, limit: int = bodies.DEFAULT_SAMPLE_EVENTS
+    ctx: Context, terms: SubscriptionOptions, limit: int = bodies.DEFAULT_SAMPLE_EVENT_COUNT
 ) -> list[bodies.ExpressionTrialResult]:
     """Try a filter and transform on the newest events of their types. Results reveal payloads."""
     samples_by_node = ctx.run_on_each_node(
         lambda conn: bodies.read_sample_events(
             conn, ctx.keyring, event_types=terms.event_types, tenant=terms.tenant, limit=limit
         ),
-        ctx.nodes(terms.tenant),
+        ctx.nodes_to_query(terms.tenant),
     )
     ctx.release_connections()
     by_id = {}

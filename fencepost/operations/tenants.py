@@ -10,8 +10,8 @@ from typing import Any
 from psycopg import Connection
 
 from fencepost.errors import NodeUnreachableError, NotFoundError
-from fencepost.events import EVERY_TENANT
-from fencepost.models import Tenant, TenantActivity
+from fencepost.events import TENANT_WILDCARD
+from fencepost.models import Tenant, TenantHealthStats
 from fencepost.operations.context import Context
 from fencepost.operations.statistics import QueryBatch
 from fencepost.store.configuration import tenants
@@ -34,8 +34,8 @@ def create(
     with ctx.audited_action("tenant.create", id_, request_params=request_params) as (conn, actor):
         with suppress(NotFoundError):
             if ctx.fleet and tenants.get_tenant(conn, id_).removed_at:
-                for tenant_node in ctx.nodes(id_):
-                    with ctx.on_node(tenant_node):
+                for tenant_node in ctx.nodes_to_query(id_):
+                    with ctx.using_node(tenant_node):
                         tenants.require_erasure_scan_done(ctx.conn, id_)
         return tenants.create_tenant(conn, id_, limits, node=node, actor=actor)
 
@@ -72,7 +72,7 @@ def with_erasure_status(ctx: Context, tenant: Tenant) -> Tenant:
             return tenants.get_tenant(conn, tenant.id)
         return tenant
 
-    nodes = ctx.nodes(tenant.id)
+    nodes = ctx.nodes_to_query(tenant.id)
     times = []
     with suppress(NodeUnreachableError):
         times = [each.erased_at for each in ctx.run_on_each_node(read_tenant_on_node, nodes)]
@@ -80,16 +80,16 @@ def with_erasure_status(ctx: Context, tenant: Tenant) -> Tenant:
     return replace(tenant, erased_at=latest_time(times) if is_done else None)
 
 
-def read_activity(ctx: Context, tenant: Tenant) -> TenantActivity:
+def read_health_and_erasure(ctx: Context, tenant: Tenant) -> TenantHealthStats:
     """Return a tenant's endpoint statistics and, if it was removed, the progress of erasure."""
-    return QueryBatch(ctx, tenant.id).add(tenants.read_activity, tenant)()
+    return QueryBatch(ctx, tenant.id).add(tenants.read_health_and_erasure, tenant)()
 
 
 def find_unreachable_tenants(ctx: Context, ids: Collection[str | None]) -> Mapping[str | None, str]:
     """Map each of these tenants whose home node is unreachable to that node's name."""
     if not ctx.unreachable_node_names or not ctx.may_see_node_names:
         return {}
-    tenant_ids = [id_ for id_ in ids if id_ and id_ != EVERY_TENANT]
+    tenant_ids = [id_ for id_ in ids if id_ and id_ != TENANT_WILDCARD]
     homes = dict.fromkeys(tenant_ids, ctx.fleet.owner.name) | read_tenant_home_nodes(
         ctx.conn, tenant_ids
     )

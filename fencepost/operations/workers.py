@@ -11,7 +11,7 @@ from psycopg import Connection
 
 from fencepost.models import FencedWrite, Worker
 from fencepost.operations.context import Context
-from fencepost.store.sending.workers import health_of, list_fenced_writes, list_workers
+from fencepost.store.sending.workers import heartbeat_status_of, list_fenced_writes, list_workers
 
 _MAX_FENCED_WRITES_LISTED: Final = 50
 
@@ -38,16 +38,18 @@ def read_workers(ctx: Context, now: datetime, *, with_fenced: bool = True) -> Wo
 
     def read_node_workers(conn: Connection[Any]) -> WorkersOverview:
         name = ctx.current_node.name if ctx.current_node else None
-        rows = [WorkerWithHealth(row, health_of(row, now), name) for row in list_workers(conn)]
+        rows = [
+            WorkerWithHealth(row, heartbeat_status_of(row, now), name) for row in list_workers(conn)
+        ]
         is_served = any(each.health in {"alive", "late"} for each in rows)
         fenced = list_fenced_writes(conn, limit=_MAX_FENCED_WRITES_LISTED) if with_fenced else []
         unserved: list[str | None] = [] if is_served else [name]
         return WorkersOverview(rows, fenced, unserved)
 
-    return _merge_node_results(ctx.run_on_each_node(read_node_workers))
+    return _merge_worker_overviews(ctx.run_on_each_node(read_node_workers))
 
 
-def _merge_node_results(parts: Sequence[WorkersOverview]) -> WorkersOverview:
+def _merge_worker_overviews(parts: Sequence[WorkersOverview]) -> WorkersOverview:
     if len(parts) == 1:
         return parts[0]
     rows = [each for part in parts for each in part.rows]

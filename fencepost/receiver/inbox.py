@@ -7,9 +7,9 @@ from typing import ClassVar, Final, LiteralString
 
 from fencepost import connections
 from fencepost.receiver.signatures import Headers, message_id_of
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
-_SQL: Final = load_sql_file("inbox.sql")
+_SQL: Final = load_named_statements("inbox.sql")
 
 
 class Inbox:

@@ -24,7 +24,7 @@ _PUBLIC_KEY_PREFIX: Final = "whpk_"
 _PUBLIC_KEY_BYTES: Final = 32
 # The most Ed25519 signatures to check in one request, because each check hashes the whole body.
 _MAX_ED25519_SIGNATURES: Final = 20
-_SIGNED_CONTENT_PATTERN: Final = re.compile(r"body|(.*)timestamp(_ms)?(.*)body", re.DOTALL)
+_SIGNED_CONTENT_FORMAT_PATTERN: Final = re.compile(r"body|(.*)timestamp(_ms)?(.*)body", re.DOTALL)
 _MESSAGE_ID_PATTERN: Final = re.compile(r"[A-Za-z0-9_-]{1,255}")
 _UNIX_SECONDS_PATTERN: Final = re.compile(r"[0-9]{1,12}")
 
@@ -32,13 +32,13 @@ _StrOrBytes: TypeAlias = str | bytes
 _HeaderPairs: TypeAlias = Iterable[tuple[_StrOrBytes, _StrOrBytes | Iterable[_StrOrBytes]]]
 
 
-class _HasItems(Protocol):
+class _MappingLike(Protocol):
     """A mapping or similar object, such as Flask's headers."""
 
     def items(self) -> _HeaderPairs: ...
 
 
-Headers: TypeAlias = _HasItems | _HeaderPairs
+Headers: TypeAlias = _MappingLike | _HeaderPairs
 """An object with ``items()``, or pairs of a case-insensitive name and one or more values.
 
 Names and values may be bytes, as in ASGI. AWS Lambda's ``headers`` and ``multiValueHeaders`` work.
@@ -56,7 +56,7 @@ class Custom(NamedTuple):
     timestamp_header: str | None = None
 
 
-_SINGLE_SIGNATURE_SCHEMES: Final = {
+_PRESET_SCHEME_BY_NAME: Final = {
     "github": Custom("X-Hub-Signature-256", prefix="sha256="),
     "shopify": Custom("X-Shopify-Hmac-Sha256", encoding="base64"),
 }
@@ -130,7 +130,7 @@ def verify(
     """
     secret_list = _normalize_secrets(secrets)
     body = _body_as_bytes(body)
-    custom_scheme = scheme if isinstance(scheme, Custom) else _SINGLE_SIGNATURE_SCHEMES.get(scheme)
+    custom_scheme = scheme if isinstance(scheme, Custom) else _PRESET_SCHEME_BY_NAME.get(scheme)
     if custom_scheme:
         signed_at = _verify_single_signature(
             body,
@@ -192,7 +192,7 @@ def _verify_single_signature(
 ) -> float | None:
     """Verify a header with one signature. Return the signed timestamp, if there is one."""
     keys = list(map(_key_from_text_secret, secrets))
-    content = _SIGNED_CONTENT_PATTERN.fullmatch(scheme.content)
+    content = _SIGNED_CONTENT_FORMAT_PATTERN.fullmatch(scheme.content)
     if content is None or scheme.encoding not in ("hex", "base64"):
         raise ValueError("content is body or like timestamp.body, and encoding is hex or base64")
     signed_at = None

@@ -48,7 +48,7 @@ class OutboxCursor:
         self._swept_at = -math.inf
 
     @property
-    def read_after_id(self) -> int:
+    def next_read_lower_bound(self) -> int:
         """The id after which the next read starts, unless a transaction in ``floors`` has ended."""
         return (
             self._floor

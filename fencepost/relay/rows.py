@@ -82,7 +82,7 @@ class Row:
     was_encrypted: bool = False
 
     @property
-    def body(self) -> bytes | None:
+    def plaintext_payload(self) -> bytes | None:
         """The unencrypted payload, from ``payload`` or else ``binary_payload``."""
         return self.binary_payload if self.payload is None else self.payload
 
@@ -165,11 +165,13 @@ def _validate_fields(row: Row, rules: ValidationRules) -> ValidatedRow:
     idempotency_key = str(row.event_id) if row.idempotency_key is None else row.idempotency_key
     events.check_idempotency_key(idempotency_key)
     has_both_payloads = row.payload is not None and row.binary_payload is not None
-    if row.body is None or has_both_payloads:
+    if row.plaintext_payload is None or has_both_payloads:
         raise InvalidInputError("payload", "a row must have either payload or binary_payload")
-    events.check_payload(row.body, content_type, max_bytes=rules.max_payload_bytes)
-    trace = events.read_traceparent(row.traceparent)
-    return ValidatedRow(row.body, content_type, idempotency_key, _parse_refs(row.refs), trace)
+    events.check_payload(row.plaintext_payload, content_type, max_bytes=rules.max_payload_bytes)
+    trace = events.trim_traceparent_if_valid(row.traceparent)
+    return ValidatedRow(
+        row.plaintext_payload, content_type, idempotency_key, _parse_refs(row.refs), trace
+    )
 
 
 def _check_tenant(tenant: str, codec: str) -> None:
@@ -209,15 +211,15 @@ def event_type_if_valid(row: Row) -> str | None:
 # The column ``encrypted``. Keep its format stable: rows written by any release must decrypt.
 
 
-def encrypt(row: Row, keyring: Keyring) -> bytes:
+def encrypt_payload_and_refs(row: Row, keyring: Keyring) -> bytes:
     """Encrypt a row's payload and references, bound to its id, type, content type and tenant."""
     return keyring.seal(
-        _pack_length_prefixed((row.refs or "").encode(), row.body or b""),
+        _pack_length_prefixed((row.refs or "").encode(), row.plaintext_payload or b""),
         context=_encryption_context(row),
     )
 
 
-def decrypt(row: Row, keyring: Keyring) -> Row:
+def decrypt_payload_and_refs(row: Row, keyring: Keyring) -> Row:
     """Return a row with its payload and references decrypted.
 
     Raises:

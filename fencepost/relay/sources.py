@@ -27,7 +27,7 @@ MAX_EXACT_BACKLOG_COUNT: Final = 10_000
 """A backlog is counted exactly up to this many rows, and estimated above."""
 
 # The age at which a worker's report on a source is outdated. Workers report every 2 seconds.
-_REPORT_STALE_SECONDS: Final = 5
+_MAX_WORKER_REPORT_AGE_SECONDS: Final = 5
 
 _SOURCE_NAME_PATTERN: Final = re.compile(r"[a-z][a-z0-9_-]{0,39}")
 
@@ -43,7 +43,7 @@ class SourceState(StrEnum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SourceSpec:
+class SourceSettings:
     """The settings of a source, as an administrator enters them."""
 
     name: str
@@ -111,7 +111,7 @@ class Source:
         return self.lag_seconds >= threshold
 
     @property
-    def summary(self) -> str:
+    def status_in_words(self) -> str:
         """The status in words, without a leading capital or a full stop."""
         lag = format_duration(self.lag_seconds * 1000)
         match self.state:
@@ -128,7 +128,7 @@ class Source:
 
     @property
     def advice(self) -> str | None:
-        """What the operator should do about the status, formatted like ``summary``."""
+        """What the operator should do about the status, formatted like ``status_in_words``."""
         return _ADVICE_BY_STATE.get(self.state, "").format(name=self.name) or None
 
     @property
@@ -136,7 +136,7 @@ class Source:
         """The number of waiting rows, marked if it is an estimate or from an earlier read."""
         if self.backlog is None:
             return "unknown"
-        if not self.is_being_read and self.unread_seconds >= _REPORT_STALE_SECONDS:
+        if not self.is_being_read and self.unread_seconds >= _MAX_WORKER_REPORT_AGE_SECONDS:
             return f"at least {self.backlog:,}" if self.backlog else "unknown"
         if self.backlog > MAX_EXACT_BACKLOG_COUNT:
             return f"about {self.backlog:,}"

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-_MAX_ROW_AGE_SECONDS: Final = 10 * 365 * 86_400
+_ROW_AGE_CLAMP_SECONDS: Final = 10 * 365 * 86_400
 
 
-class ClockReadings(NamedTuple):
+class LocalAndSourceTime(NamedTuple):
     """One moment on our monotonic clock, and on the source's clock."""
 
     ours: float
@@ -19,7 +19,7 @@ class ClockReadings(NamedTuple):
 
 
 def estimate_publish_time(
-    published_at: float, *, read: ClockReadings, caught_up: ClockReadings | None
+    published_at: float, *, read: LocalAndSourceTime, caught_up: LocalAndSourceTime | None
 ) -> float:
     """Return when a row was published, on our monotonic clock.
 
@@ -29,7 +29,7 @@ def estimate_publish_time(
         caught_up: the time of the last read that emptied the backlog.
     """
     # This estimate is right unless the source's clock was adjusted after the row was written.
-    estimate = read.ours - min(read.theirs - published_at, _MAX_ROW_AGE_SECONDS)
+    estimate = read.ours - min(read.theirs - published_at, _ROW_AGE_CLAMP_SECONDS)
     if caught_up is not None:
         second_estimate = caught_up.ours + (published_at - caught_up.theirs)
         # The second estimate is right unless the source's clock was adjusted between caught_up and

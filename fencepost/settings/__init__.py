@@ -16,7 +16,7 @@ from typing import Any, Final, Literal
 from urllib.parse import urlsplit
 
 from fencepost.encryption.keyring import Keyring, ParsedKeySetting
-from fencepost.encryption.kms import KeyStore
+from fencepost.encryption.kms import WrappedKeyStore
 from fencepost.errors import InvalidInputError, SettingsError
 from fencepost.settings import database_files
 from fencepost.settings import values as read
@@ -37,9 +37,9 @@ from fencepost.subscriptions.conventions import (
 from fencepost.subscriptions.egress import EndpointRules, Network
 from fencepost.subscriptions.options import HTTP_METHODS
 
-_GENERATED_DEFAULT_HELP: Final = "generated into `FENCEPOST_HOME`, only with the embedded database"
+_GENERATED_KEY_HELP_TEXT: Final = "generated into `FENCEPOST_HOME`, only with the embedded database"
 
-_SETTING_LIMIT_PAIRS: Final = (
+_SMALLER_LARGER_SETTING_PAIRS: Final = (
     ("connect_seconds", "deadline_seconds"),
     ("max_payload_bytes", "max_batch_bytes"),
 )
@@ -48,8 +48,8 @@ _SETTING_LIMIT_PAIRS: Final = (
 _CONCURRENCY_BY_TRANSPORT: Final = {"native": 1000, "requests": 64}
 """Default concurrency by transport. Only ``requests`` needs a thread for each request."""
 
-Program = Literal["dashboard", "worker", "migrate", "command"]
-_SECRETS_BY_PROGRAM: Final[Mapping[Program, Collection[str]]] = {
+ProcessKind = Literal["dashboard", "worker", "migrate", "command"]
+_SECRETS_BY_PROGRAM: Final[Mapping[ProcessKind, Collection[str]]] = {
     "dashboard": (
         "database_url", "replica_url", "keys", "endpoint_keys", "secret_key", "oidc_client_secret",
     ),
@@ -61,7 +61,7 @@ _SECRETS_BY_PROGRAM: Final[Mapping[Program, Collection[str]]] = {
 }  # fmt: skip
 """The secret settings that each program reads. Its OS user may be unable to read other secrets."""
 
-_LOCAL_HOSTS: Final = frozenset({"127.0.0.1", "::1", "localhost", "0.0.0.0", "::"})  # noqa: S104  # compared, not bound
+_LOOPBACK_AND_WILDCARD_HOSTS: Final = frozenset({"127.0.0.1", "::1", "localhost", "0.0.0.0", "::"})  # noqa: S104  # compared, not bound
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,19 +97,19 @@ class Settings:
     keys: str | None = declare_setting(
         read.encryption_keys_parser("FENCEPOST_KEYS"),
         "payload keys, comma-separated `id:base64key` or `aws-kms:<key id>`; the first encrypts",
-        shown=_GENERATED_DEFAULT_HELP,
+        shown=_GENERATED_KEY_HELP_TEXT,
         secret=True,
     )
     endpoint_keys: str | None = declare_setting(
         read.encryption_keys_parser("FENCEPOST_ENDPOINT_KEYS"),
         "keys for secrets, headers, URLs and responses; same format; never share with producers",
-        shown=_GENERATED_DEFAULT_HELP,
+        shown=_GENERATED_KEY_HELP_TEXT,
         secret=True,
     )
     secret_key: str | None = declare_setting(
         read.parse_secret_key,
         "signs cookies and cursors",
-        shown=_GENERATED_DEFAULT_HELP,
+        shown=_GENERATED_KEY_HELP_TEXT,
         secret=True,
     )
     require_sealed: bool = declare_setting(
@@ -266,7 +266,7 @@ class Settings:
         unit="days",
     )
     header_prefix: str = declare_setting(
-        read.parse_header_prefix,
+        read.parse_header_name_prefix,
         "begins the names of our headers; with another, such as `X-Acme-`, tests and notices are"
         " of the types `webhook.…`",
         default=DEFAULT_HEADER_PREFIX,
@@ -301,7 +301,7 @@ class Settings:
         shown="none",
     )
     signature_content: str | None = declare_setting(
-        read.parse_signature_content, "their `signature_content`", shown="`body`"
+        read.parse_signed_content_format, "their `signature_content`", shown="`body`"
     )
     signature_timestamp_header: str | None = declare_setting(
         str, "their `signature_timestamp_header`", shown="none"
@@ -339,7 +339,7 @@ class Settings:
         read.parse_display_label, "your company's name in the portal", default=""
     )
     portal_logo: str = declare_setting(
-        read.parse_image_location,
+        read.parse_image_url_or_path,
         "its logo: an SVG, PNG, JPEG or WebP file, or an HTTPS URL",
         default="",
     )
@@ -410,7 +410,7 @@ class Settings:
         default="groups",
     )
     oidc_roles: tuple[tuple[str, str], ...] = declare_setting(
-        read.parse_role_mapping,
+        read.parse_sso_role_mapping,
         "its values and their roles, as `sre=admin,support=viewer`; the highest wins",
         default="",
     )
@@ -435,7 +435,7 @@ class Settings:
         environ: Mapping[str, str] | None = None,
         *,
         require: Collection[str] = (),
-        program: Program | None = None,
+        program: ProcessKind | None = None,
     ) -> Settings:
         """Read settings from the environment and ``FENCEPOST_CONFIG``, without writing anything.
 
@@ -459,7 +459,7 @@ class Settings:
         errors = gathered.errors
         values: dict[str, Any] = {"warnings": tuple(gathered.warnings)}
         for entry in SETTING_DEFINITIONS:
-            values[entry.field_name] = entry.parse_or_report(
+            values[entry.field_name] = entry.parse_or_collect_error(
                 texts.get(entry.name, entry.default), errors
             )
         values["is_embedded"] = ENV_PREFIX + "DATABASE_URL" not in texts
@@ -472,7 +472,7 @@ class Settings:
         errors += _conflicting_setting_errors(values)
         if are_all_readable:
             errors += _header_convention_errors(values)
-        _check_database_files(values, errors, uses_replica=uses_replica)
+        _check_files_in_database_urls(values, errors, uses_replica=uses_replica)
         # Only the dashboard requires secret_key, and only the dashboard uses the logo and OIDC.
         if "secret_key" in require:
             errors += _logo_file_errors(values["portal_logo"]) + _missing_oidc_errors(texts)
@@ -489,7 +489,7 @@ class Settings:
         return self.public_url or f"http://{address}"
 
     @property
-    def endpoint_rules(self) -> EndpointRules:
+    def endpoint_url_rules(self) -> EndpointRules:
         """The rules for endpoint URLs, which exclude Fencepost's own addresses."""
         listening = [each for each in (self.bind, self.worker_bind) if each is not None]
         own_addresses = {(each.host, each.port) for each in listening}
@@ -506,20 +506,20 @@ class Settings:
 
     def __post_init__(self) -> None:
         object.__setattr__(
-            self, "conventions", _build_header_conventions(lambda name: getattr(self, name))
+            self, "conventions", _build_webhook_header_settings(lambda name: getattr(self, name))
         )
 
     def with_database_url(self, url: str) -> Settings:
         """Return a copy of the settings with another database URL."""
         return replace(self, database_url=url)
 
-    def keyring(self, key_store: KeyStore | None = None) -> Keyring:
+    def keyring(self, key_store: WrappedKeyStore | None = None) -> Keyring:
         """Return the payload keys, or raise SettingsError. The key store holds KMS-wrapped keys."""
         return Keyring.parse(
             self._get_or_generate_secret("keys", Keyring.generate_key_setting), key_store=key_store
         )
 
-    def endpoint_keyring(self, key_store: KeyStore | None = None) -> Keyring:
+    def endpoint_keyring(self, key_store: WrappedKeyStore | None = None) -> Keyring:
         """Return the endpoint keys, or raise SettingsError."""
         text = self._get_or_generate_secret("endpoint_keys", Keyring.generate_key_setting)
         return Keyring.parse(text, purpose="endpoints", key_store=key_store)
@@ -582,7 +582,7 @@ def _missing_oidc_errors(texts: Collection[str]) -> list[str]:
     return errors
 
 
-def _unused_secrets(program: Program | None, require: Collection[str]) -> list[str]:
+def _unused_secrets(program: ProcessKind | None, require: Collection[str]) -> list[str]:
     if program is None:
         return []
     used = {*_SECRETS_BY_PROGRAM[program], *require}
@@ -593,7 +593,9 @@ def _unused_secrets(program: Program | None, require: Collection[str]) -> list[s
     ]
 
 
-def _check_database_files(values: dict[str, Any], errors: list[str], *, uses_replica: bool) -> None:
+def _check_files_in_database_urls(
+    values: dict[str, Any], errors: list[str], *, uses_replica: bool
+) -> None:
     """Check the certificate and password files in the database URLs. Add errors or warnings."""
     names = ("database_url", "replica_url") if uses_replica else ("database_url",)
     for name in filter(values.get, names):
@@ -608,7 +610,7 @@ def _check_database_files(values: dict[str, Any], errors: list[str], *, uses_rep
 def _conflicting_setting_errors(values: Mapping[str, Any]) -> list[str]:
     """Find settings that conflict with each other. Values that failed to parse are None."""
     errors = []
-    for smaller, larger in _SETTING_LIMIT_PAIRS:
+    for smaller, larger in _SMALLER_LARGER_SETTING_PAIRS:
         low, high = values[smaller], values[larger]
         if low is not None and high is not None and low > high:
             name = ENV_PREFIX + smaller.upper()
@@ -626,7 +628,7 @@ def _conflicting_setting_errors(values: Mapping[str, Any]) -> list[str]:
     return errors
 
 
-def _build_header_conventions(get: Callable[[str], Any]) -> Conventions:
+def _build_webhook_header_settings(get: Callable[[str], Any]) -> Conventions:
     prefix = get("header_prefix")
     signature = {name: get(name) for name in signing.SIGNATURE_FIELDS if get(name)}
     if get("signature_scheme") in signing.STANDARD_WEBHOOKS_SCHEMES:
@@ -648,7 +650,7 @@ def _build_header_conventions(get: Callable[[str], Any]) -> Conventions:
 
 def _header_convention_errors(values: Mapping[str, Any]) -> list[str]:
     try:
-        _build_header_conventions(values.__getitem__).validate()
+        _build_webhook_header_settings(values.__getitem__).validate()
     except InvalidInputError as error:
         return [ENV_PREFIX + str(error).replace(error.field, error.field.upper(), 1)]
     return []
@@ -657,12 +659,12 @@ def _header_convention_errors(values: Mapping[str, Any]) -> list[str]:
 def _fill_defaults(values: dict[str, Any]) -> None:
     """Fill in the defaults that depend on other settings or on the machine."""
     if not values["trusted_hosts"]:
-        values["trusted_hosts"] = _browser_host_names(values["bind"].host)
+        values["trusted_hosts"] = _url_hosts_for_bind_host(values["bind"].host)
     if host := urlsplit(values["public_url"]).hostname:
         values["trusted_hosts"] += (_bracket_if_ipv6(host),)
     values["outgoing_proxy_bypass"] = values["outgoing_proxy_bypass"] or ()
     if values["node_name"] is None:
-        values["node_name"] = _default_node_name()
+        values["node_name"] = _sanitized_hostname()
     if values["transport"] in {None, "curl"}:
         values["transport"] = "native"
     if values["concurrency"] is None:
@@ -678,9 +680,9 @@ def _non_kms_keys(text: str | None) -> set[bytes]:
     return {key for _, key in ParsedKeySetting.parse(text, name="").keys}
 
 
-def _browser_host_names(host: str) -> tuple[str, ...]:
+def _url_hosts_for_bind_host(host: str) -> tuple[str, ...]:
     """Return the names that a browser can use to reach ``host``."""
-    if host in _LOCAL_HOSTS:
+    if host in _LOOPBACK_AND_WILDCARD_HOSTS:
         return ("localhost", "127.0.0.1", "[::1]")
     return (_bracket_if_ipv6(host),)
 
@@ -689,5 +691,5 @@ def _bracket_if_ipv6(host: str) -> str:
     return f"[{host}]" if ":" in host else host
 
 
-def _default_node_name() -> str:
+def _sanitized_hostname() -> str:
     return re.sub(r"[^A-Za-z0-9._-]", "-", socket.gethostname()).strip("._-")[:100] or "node"

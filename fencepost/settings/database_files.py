@@ -69,16 +69,16 @@ def _will_libpq_open(name: str, options: Mapping[str, str]) -> bool:
 
 def _is_needed_to_connect(name: str, options: Mapping[str, str]) -> bool:
     if name == "passfile":
-        return not _is_missing(options[name])  # a missing passfile may be written later
+        return not _is_file_missing(options[name])  # a missing passfile may be written later
     mode = "verify-full" if options.get("sslrootcert") == "system" else options.get("sslmode")
     if mode not in {"require", "verify-ca", "verify-full"} or name == "sslcrl":
         return False
     if name == "sslkey":
-        return "sslcert" in options and not _is_missing(options["sslcert"])
-    return not _is_missing(options[name]) or (name == "sslrootcert" and mode != "require")
+        return "sslcert" in options and not _is_file_missing(options["sslcert"])
+    return not _is_file_missing(options[name]) or (name == "sslrootcert" and mode != "require")
 
 
-def _is_missing(path: str) -> bool:
+def _is_file_missing(path: str) -> bool:
     try:
         Path(path).stat()
     except OSError as error:

@@ -24,7 +24,7 @@ PRODUCER_SETTING_NAMES: Final = frozenset(
 # A producer never connects to this URL. It only checks whether the variable is set.
 _DATABASE_URL_ENV_VAR: Final = ENV_PREFIX + "DATABASE_URL"
 _SETTING_NAME_PATTERN: Final = re.compile(rf"{ENV_PREFIX}\w+")
-_BATCH_LIMIT_OVERRIDE: Final = {
+_HIGHEST_BATCH_LIMIT_ENV: Final = {
     # MAX_PAYLOAD_BYTES must not exceed the batch limit, so set the highest possible batch limit.
     ENV_PREFIX + "MAX_BATCH_BYTES": str(2**30),
 }
@@ -43,7 +43,7 @@ def load_for_producer(environ: Mapping[str, str] = os.environ) -> Settings:
         raise SettingsError("\n".join(errors))
     texts = {name: text for name, text in gathered.texts.items() if name in PRODUCER_SETTING_NAMES}
     return replace(
-        Settings.load(texts | _BATCH_LIMIT_OVERRIDE),
+        Settings.load(texts | _HIGHEST_BATCH_LIMIT_ENV),
         is_embedded=_DATABASE_URL_ENV_VAR not in gathered.texts,
     )
 

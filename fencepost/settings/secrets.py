@@ -26,7 +26,7 @@ def has_embedded_database(home: Path) -> bool:
 def wrong_home_folder_advice(home: Path) -> str:
     """Return advice for a program that does not find the embedded database in ``home``."""
     nearby = (folder / ".fencepost" for folder in home.absolute().parents)
-    if nearby_home := next(filter(_has_readable_database, nearby), None):
+    if nearby_home := next(filter(_has_readable_embedded_database, nearby), None):
         return (
             f"to use that of `fencepost up`: export FENCEPOST_HOME={shlex.quote(str(nearby_home))}"
         )
@@ -48,7 +48,7 @@ def missing_secret_advice(name: str, home: Path | None, *, is_embedded: bool) ->
     else:
         example = 'echo "key1:$(openssl rand -base64 32)"'
         advice = f"copy it from the workers, or make the first with: {example}"
-    if home is not None and _has_readable_database(home):
+    if home is not None and _has_readable_embedded_database(home):
         advice = f"to use the database in {home}: unset FENCEPOST_DATABASE_URL; otherwise {advice}"
     return f"{setting}: is not set; {advice}"
 
@@ -66,7 +66,7 @@ def read_or_create(path: Path, generate: Callable[[], str]) -> str:
         raise SettingsError(f"{path}: {error.strerror}") from error
 
 
-def _has_readable_database(home: Path) -> bool:
+def _has_readable_embedded_database(home: Path) -> bool:
     try:
         return has_embedded_database(home)
     except PermissionError:  # the folder belongs to another user

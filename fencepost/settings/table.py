@@ -17,7 +17,7 @@ from fencepost.errors import SettingsError
 
 ENV_PREFIX: Final = "FENCEPOST_"
 CONFIG_FILE_ENV_VAR: Final = "FENCEPOST_CONFIG"
-UNREADABLE_FILE_MARKER: Final = "\0"
+UNREADABLE_FILE_SENTINEL: Final = "\0"
 """Placeholder for an unreadable file: the setting counts as set, and the error is reported once."""
 _FILE_VARIABLE_SUFFIX: Final = "_FILE"
 # Variables that `fencepost listen` reads. They are not settings, but cause no warning.
@@ -29,10 +29,10 @@ _CONFIG_LINE_PATTERN: Final = re.compile(
         (?:\s+\#.*)?""",
     re.VERBOSE,
 )
-_GAP_BEFORE_COLOUR_PATTERN: Final = re.compile(
+_EQUALS_BEFORE_COLOUR_PATTERN: Final = re.compile(
     r"(?<=_ACCENT)\s*=\s+(?=#([0-9a-f]{3}){1,2}\b)", re.IGNORECASE
 )
-_MAX_FILE_BYTES: Final = 1 << 20
+_MAX_SETTINGS_FILE_BYTES: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,9 +55,9 @@ class SettingDefinition:
         """The name of the corresponding ``Settings`` field."""
         return self.name.removeprefix(ENV_PREFIX).lower()
 
-    def parse_or_report(self, text: str | None, errors: list[str]) -> Any:  # noqa: ANN401  # depends on the field
+    def parse_or_collect_error(self, text: str | None, errors: list[str]) -> Any:  # noqa: ANN401  # depends on the field
         """Parse a value. Return None if it is unset or invalid, adding any error to ``errors``."""
-        if text is None or text == UNREADABLE_FILE_MARKER:
+        if text is None or text == UNREADABLE_FILE_SENTINEL:
             return None
         try:
             return self.parse(text)
@@ -101,7 +101,7 @@ def settings_of(table: type) -> tuple[SettingDefinition, ...]:
 
 
 @dataclass(frozen=True, slots=True)
-class GatheredSettings:
+class UnparsedSettings:
     """The non-empty text of each setting by name, with one-line errors and warnings."""
 
     texts: dict[str, str] = field(default_factory=dict)
@@ -124,7 +124,7 @@ def gather_settings(
     secrets: Collection[str],
     unused: Collection[str] = (),
     optional: Collection[str] = (),
-) -> GatheredSettings:
+) -> UnparsedSettings:
     """Collect the text of all settings. The environment overrides the ``FENCEPOST_CONFIG`` file.
 
     Empty values count as unset. Unknown names are errors in the file but only warnings in the
@@ -133,7 +133,7 @@ def gather_settings(
     Programs share settings but may run as users with different file permissions. So ``unused``
     settings are never read, and ``optional`` ones are skipped if their file is unreadable.
     """
-    gathered = GatheredSettings()
+    gathered = UnparsedSettings()
     known_names = {*names, *(name + _FILE_VARIABLE_SUFFIX for name in secrets)}
     skipped = {*unused, *(name + _FILE_VARIABLE_SUFFIX for name in unused)}
     env_values = _fencepost_env_vars(environ)
@@ -163,7 +163,7 @@ def gather_settings(
             continue
         path = _prefer_systemd_credential(text, environ.get("CREDENTIALS_DIRECTORY"))
         if name not in optional or os.access(path, os.R_OK, effective_ids=True):
-            gathered.texts[name] = _read_secret(
+            gathered.texts[name] = _read_secret_file(
                 path, f"{where}{name}{_FILE_VARIABLE_SUFFIX}", gathered, environ
             )
     return gathered
@@ -218,7 +218,7 @@ def _read_config_file(path: str, errors: list[str]) -> dict[str, str]:
         if not line or line[0] in "#;":
             continue
         # Remove the space in ``= #635bff``, so that a colour is not taken for a comment.
-        match = _CONFIG_LINE_PATTERN.fullmatch(_GAP_BEFORE_COLOUR_PATTERN.sub("=", line))
+        match = _CONFIG_LINE_PATTERN.fullmatch(_EQUALS_BEFORE_COLOUR_PATTERN.sub("=", line))
         if not match or not match["name"].startswith(ENV_PREFIX) or line.endswith("\\"):
             errors.append(f"{path}:{number}: expected FENCEPOST_NAME=value, all of it on one line")
         elif (name := match["name"]) == CONFIG_FILE_ENV_VAR:
@@ -243,8 +243,8 @@ def _prefer_systemd_credential(path: str, credentials: str | None) -> str:
     return path
 
 
-def _read_secret(
-    path: str, name: str, gathered: GatheredSettings, environ: Mapping[str, str]
+def _read_secret_file(
+    path: str, name: str, gathered: UnparsedSettings, environ: Mapping[str, str]
 ) -> str:
     """Read a secret from a file. Messages never include its content."""
     try:
@@ -255,21 +255,21 @@ def _read_secret(
         if isinstance(error, PermissionError) and "CREDENTIALS_DIRECTORY" in environ:
             reason += f", or the unit needs LoadCredential={Path(path).name}:{path}"
         gathered.errors.append(f"{name}: cannot read {path!r}: {reason}")
-        return UNREADABLE_FILE_MARKER
+        return UNREADABLE_FILE_SENTINEL
     if not text:
         gathered.errors.append(f"{name}: {path} is empty")
-    return text or UNREADABLE_FILE_MARKER
+    return text or UNREADABLE_FILE_SENTINEL
 
 
 def _read_small_file(path: str) -> str:
     with Path(path).open("rb") as file:
-        data = file.read(_MAX_FILE_BYTES + 1)
-    if len(data) > _MAX_FILE_BYTES:
+        data = file.read(_MAX_SETTINGS_FILE_BYTES + 1)
+    if len(data) > _MAX_SETTINGS_FILE_BYTES:
         raise ValueError("it is larger than 1 MiB, so it is not the file that was meant")
     return decode_text_file(data)
 
 
-def _check_file_permissions(path: str, message: str, gathered: GatheredSettings) -> None:
+def _check_file_permissions(path: str, message: str, gathered: UnparsedSettings) -> None:
     """Reject a world-accessible secrets file, or only warn if we cannot change its mode."""
     if not Path(path).stat().st_mode & stat.S_IRWXO:
         return

@@ -24,7 +24,7 @@ from fencepost.text import check_email_address
 _HOST_PATTERN: Final = re.compile(r"\.?[A-Za-z0-9]([A-Za-z0-9_.-]{0,251}[A-Za-z0-9])?")
 _NODE_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 _SCHEMA_NAME_PATTERN: Final = re.compile(r"[a-z_][a-z0-9_]{0,62}")
-_POSTGRESQL_PORT: Final = 5432
+_DEFAULT_POSTGRESQL_PORT: Final = 5432
 _PORT_LIST_PATTERN: Final = re.compile(r"[0-9,]*")
 _WHOLE_NUMBER_PATTERN: Final = re.compile(r"[0-9]{1,18}")
 _DECIMAL_PATTERN: Final = re.compile(r"[0-9]{1,9}(\.[0-9]{1,9})?")
@@ -123,7 +123,9 @@ def parse_database_url(text: str) -> str:
 def database_addresses(url: str) -> set[tuple[str, int]]:
     """Return the TCP hosts and ports in a database URL."""
     parts = conninfo_to_dict(url)
-    ports = [int(port or _POSTGRESQL_PORT) for port in str(parts.get("port") or "").split(",")]
+    ports = [
+        int(port or _DEFAULT_POSTGRESQL_PORT) for port in str(parts.get("port") or "").split(",")
+    ]
     return {
         (host, ports[min(index, len(ports) - 1)])
         for name in ("host", "hostaddr")
@@ -259,7 +261,7 @@ def parse_printable_line(text: str) -> str:
     return text
 
 
-def parse_header_prefix(text: str) -> str:
+def parse_header_name_prefix(text: str) -> str:
     """Parse the prefix of header names, such as ``X-Acme-``. The final dash is optional."""
     if not _matches_pattern(r"[A-Za-z][A-Za-z0-9_-]{0,39}", text):
         raise ValueError("expected up to 40 letters, digits and dashes, such as X-Acme-")
@@ -281,9 +283,9 @@ def parse_signature_prefix(text: str) -> str:
     return text
 
 
-def parse_signature_content(text: str) -> str:
+def parse_signed_content_format(text: str) -> str:
     """Parse the description of what a custom signature signs, such as ``timestamp.body``."""
-    if not re.fullmatch(signing.SIGNED_CONTENT_PATTERN, text):
+    if not re.fullmatch(signing.SIGNED_CONTENT_OPTION_PATTERN, text):
         raise ValueError("expected body, or timestamp, a separator and body, as in timestamp.body")
     return text
 
@@ -305,7 +307,7 @@ def parse_oauth_scopes(text: str) -> tuple[str, ...]:
 parse_role: Final = choice_parser(*_ROLES)
 
 
-def parse_role_mapping(text: str) -> tuple[tuple[str, str], ...]:
+def parse_sso_role_mapping(text: str) -> tuple[tuple[str, str], ...]:
     """Parse comma-separated ``value=role`` pairs, or a JSON object for values with commas."""
     if text.startswith("{"):
         try:
@@ -400,7 +402,7 @@ def parse_colour(text: str) -> str:
     return digits and f"#{digits.lower()}"
 
 
-def parse_image_location(text: str) -> str:
+def parse_image_url_or_path(text: str) -> str:
     """Validate an image's URL or path. Only the dashboard needs the file to exist."""
     is_file = "://" not in text and Path(text).suffix.lower() in IMAGE_MIME_TYPES
     if (

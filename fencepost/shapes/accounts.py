@@ -11,17 +11,18 @@ from typing import (
 from msgspec import Meta
 
 from fencepost.access.accounts import (
-    MAX_NAME_LENGTH,
+    MAX_ACCOUNT_NAME_LENGTH,
     MAX_TOKEN_LIFETIME_DAYS,
-    ROLES,
     TOKEN_ROLES,
     TOKEN_SCOPES,
+    USER_ROLES,
 )
 from fencepost.shapes.common import LINE, Id, Moment, TenantId
 from fencepost.shapes.queries import OfTenant
 
 Role: TypeAlias = Annotated[
-    str, Meta(description="each includes the previous one", extra_json_schema={"enum": [*ROLES]})
+    str,
+    Meta(description="each includes the previous one", extra_json_schema={"enum": [*USER_ROLES]}),
 ]
 TokenRole: TypeAlias = Annotated[
     str,
@@ -38,7 +39,7 @@ Scopes: TypeAlias = Annotated[
     ),
 ]
 Name: TypeAlias = Annotated[
-    str, Meta(max_length=MAX_NAME_LENGTH, examples=["Dana"], extra_json_schema=LINE)
+    str, Meta(max_length=MAX_ACCOUNT_NAME_LENGTH, examples=["Dana"], extra_json_schema=LINE)
 ]
 
 

@@ -11,12 +11,13 @@ from typing import (
 
 from msgspec import Meta
 
-from fencepost.models import MAX_REPLAY_RATE
+from fencepost.models import MAX_REPLAY_RATE_PER_SECOND
 from fencepost.shapes.common import BULK_STATES, Count, Id, Moment, ReasonText
 from fencepost.shapes.queries import Bound, DeliveryFilter
 
 ReplayRate: TypeAlias = Annotated[
-    float, Meta(gt=0, le=MAX_REPLAY_RATE, description="per subscription; null means no limit")
+    float,
+    Meta(gt=0, le=MAX_REPLAY_RATE_PER_SECOND, description="per subscription; null means no limit"),
 ]
 Order: TypeAlias = Literal["oldest_first", "newest_first"]
 Filter: TypeAlias = dict[str, list[str]]

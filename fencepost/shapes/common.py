@@ -16,7 +16,7 @@ from msgspec import Meta
 
 from fencepost import events
 from fencepost.deliveries.states import State
-from fencepost.text import MAX_REASON_TEXT_LENGTH
+from fencepost.text import MAX_AUDIT_REASON_LENGTH
 
 Item = TypeVar("Item")
 
@@ -48,7 +48,7 @@ ReasonText: TypeAlias = Annotated[
     str,
     Meta(
         description="one line for the timeline; a bulk action needs it in its draft or its start",
-        max_length=MAX_REASON_TEXT_LENGTH,
+        max_length=MAX_AUDIT_REASON_LENGTH,
         examples=["the endpoint has been fixed"],
         extra_json_schema=LINE,
     ),

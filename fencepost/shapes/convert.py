@@ -28,10 +28,10 @@ from fencepost.health.story import IncidentReport, incident_headline
 from fencepost.health.story import build_incident_timeline as tell
 from fencepost.relay.rows import RefusedRowSummary
 from fencepost.relay.sources import Source
-from fencepost.stats.figures import Figures, Percentiles, Stats, TimeSeries, TimeWindow
+from fencepost.stats.figures import DeliveryMetrics, Percentiles, Stats, TimeSeries, TimeWindow
 from fencepost.subscriptions.credentials import MASKED_VALUE
 
-Shape = TypeVar("Shape")
+ShapeT = TypeVar("ShapeT")
 
 
 @overload
@@ -45,11 +45,11 @@ def format_rfc3339(at: datetime | None) -> str | None:
     return at.astimezone(UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 
-_FIELDS_ADDED_BY_CALLER: Final = frozenset({"warnings", "waiting"})
+_OPTIONAL_RESPONSE_FIELDS: Final = frozenset({"warnings", "waiting"})
 """Fields that only a response about a single subscription or tenant has. The caller adds them."""
 
 
-def to_shape(shape: type[Shape], source: object, /, **overrides: object) -> Shape:
+def json_from_attributes(shape: type[ShapeT], source: object, /, **overrides: object) -> ShapeT:
     """Fill each field of ``shape`` from ``overrides`` or the same attribute of ``source``."""
     fields: dict[str, object] = {}
     for name in shape.__annotations__:
@@ -57,9 +57,9 @@ def to_shape(shape: type[Shape], source: object, /, **overrides: object) -> Shap
             continue
         if name in overrides:
             fields[name] = _to_json_value(overrides[name])
-        elif name not in _FIELDS_ADDED_BY_CALLER or hasattr(source, name):
+        elif name not in _OPTIONAL_RESPONSE_FIELDS or hasattr(source, name):
             fields[name] = _to_json_value(getattr(source, name))
-    return cast("Shape", fields)
+    return cast("ShapeT", fields)
 
 
 def _to_json_value(value: object) -> object:
@@ -74,13 +74,13 @@ def _to_json_value(value: object) -> object:
 
 def delivery_json(delivery: models.Delivery) -> shapes.Delivery:
     """Convert a delivery."""
-    return to_shape(shapes.Delivery, delivery, state=delivery.current_state)
+    return json_from_attributes(shapes.Delivery, delivery, state=delivery.current_state)
 
 
 def catalogue_entry_json(entry: EventTypeWithUsage) -> shapes.DetailedCatalogueEntry:
     """Convert an event type with its example, schema and findings."""
-    findings = [to_shape(shapes.Finding, each) for each in entry.findings]
-    return to_shape(shapes.DetailedCatalogueEntry, entry, findings=findings)
+    findings = [json_from_attributes(shapes.Finding, each) for each in entry.findings]
+    return json_from_attributes(shapes.DetailedCatalogueEntry, entry, findings=findings)
 
 
 def event_json(
@@ -96,14 +96,14 @@ def event_json(
     ``deliveries`` is null in the result until the event has been fanned out.
     """
     delivery_shapes = [delivery_json(each) for each in deliveries] if event.is_fanned_out else None
-    return to_shape(
+    return json_from_attributes(
         shapes.Event,
         event,
         published_at=event.created_at,
         deliveries=delivery_shapes,
         refs=refs or {},
         schema_finding=schema_finding,
-        filtered=[to_shape(shapes.FilteredSubscription, each) for each in filtered],
+        filtered=[json_from_attributes(shapes.FilteredSubscription, each) for each in filtered],
     )
 
 
@@ -124,7 +124,7 @@ class _LoggedEventLike(Protocol):
 
 def logged_event_json(logged: _LoggedEventLike) -> shapes.LoggedEvent:
     """Convert an entry of the event log."""
-    return to_shape(
+    return json_from_attributes(
         shapes.LoggedEvent,
         logged.event,
         published_at=logged.event.created_at,
@@ -132,7 +132,9 @@ def logged_event_json(logged: _LoggedEventLike) -> shapes.LoggedEvent:
         routing=str(logged.routing),
         why=logged.routing.why_no_delivery,
         deliveries=[delivery_json(each) for each in logged.deliveries],
-        filtered=[to_shape(shapes.FilteredSubscription, each) for each in logged.filtered],
+        filtered=[
+            json_from_attributes(shapes.FilteredSubscription, each) for each in logged.filtered
+        ],
     )
 
 
@@ -148,7 +150,7 @@ class _ExpressionTrialLike(Protocol):
 def expression_trial_json(trial: _ExpressionTrialLike) -> shapes.Trial:
     """Convert the result of trying expressions on one event."""
     body = trial.body and request_body_json(trial.body)
-    return to_shape(shapes.Trial, trial, published_at=trial.created_at, body=body)
+    return json_from_attributes(shapes.Trial, trial, published_at=trial.created_at, body=body)
 
 
 def request_body_json(body: TransformedBody) -> shapes.Body:
@@ -158,53 +160,60 @@ def request_body_json(body: TransformedBody) -> shapes.Body:
 
 def trail_row_json(row: models.TrailRow) -> shapes.Row:
     """Convert a trail row."""
-    return to_shape(shapes.Row, row, at=row.created_at)
+    return json_from_attributes(shapes.Row, row, at=row.created_at)
 
 
 def fenced_write_json(write: models.FencedWrite) -> shapes.FencedWrite:
     """Convert a fenced write."""
-    return to_shape(shapes.FencedWrite, write, at=write.noted_at)
+    return json_from_attributes(shapes.FencedWrite, write, at=write.noted_at)
 
 
 def trail_json(timeline: Timeline) -> shapes.Trail:
     """Convert a timeline's rows, segments and fenced writes."""
     return {
         "rows": [trail_row_json(row) for row in timeline.rows],
-        "segments": [to_shape(shapes.Segment, segment) for segment in timeline.segments],
+        "segments": [
+            json_from_attributes(shapes.Segment, segment) for segment in timeline.segments
+        ],
         "fenced": [fenced_write_json(write) for write in timeline.fenced],
     }
 
 
 def timeline_json(timeline: Timeline, explanation: Explanation) -> shapes.Timeline:
     """Convert a timeline with its explanation."""
-    return {**trail_json(timeline), "explanation": to_shape(shapes.Explanation, explanation)}
+    return {
+        **trail_json(timeline),
+        "explanation": json_from_attributes(shapes.Explanation, explanation),
+    }
 
 
 def dead_letter_groups_json(groups: DeadGroups) -> shapes.DeadGroups:
     """Convert dead letters grouped by cause."""
     data = [
-        to_shape(shapes.DeadGroup, group, error=group.error or None, status=group.status or None)
+        json_from_attributes(
+            shapes.DeadGroup, group, error=group.error or None, status=group.status or None
+        )
         for group in groups.rows
     ]
-    return to_shape(shapes.DeadGroups, groups, data=data)
+    return json_from_attributes(shapes.DeadGroups, groups, data=data)
 
 
-def replay_json(replay: models.Replay) -> shapes.Replay:
+def bulk_replay_json(replay: models.Replay) -> shapes.Replay:
     """Convert a bulk replay."""
-    return to_shape(shapes.Replay, replay)
+    return json_from_attributes(shapes.Replay, replay)
 
 
 def detailed_replay_json(
     replay: models.Replay, parts: Iterable[models.SubscriptionReplayProgress]
 ) -> shapes.DetailedReplay:
     """Convert a bulk replay with its counts per subscription."""
-    subscriptions = [to_shape(shapes.ReplayPart, part) for part in parts]
-    return {**replay_json(replay), "subscriptions": subscriptions}
+    subscriptions = [json_from_attributes(shapes.ReplayPart, part) for part in parts]
+    return {**bulk_replay_json(replay), "subscriptions": subscriptions}
 
 
-def discard_json(discard: models.Discard) -> shapes.Discard:
+def bulk_discard_json(discard: models.Discard) -> shapes.Discard:
     """Convert a bulk discard."""
-    return to_shape(shapes.Discard, discard)
+    return json_from_attributes(shapes.Discard, discard)
 
 
 def subscription_json(
@@ -215,22 +224,24 @@ def subscription_json(
         "subject": sub.certificate_subject,
         "expires_at": format_rfc3339(sub.certificate_expires_at),
     }
-    return to_shape(
+    return json_from_attributes(
         shapes.Subscription,
         sub,
         url=url or sub.endpoint_masked,
         headers=dict.fromkeys(sub.header_names, MASKED_VALUE),
         client_certificate=certificate,
         state=sub.shown_state,
-        **_health_fields(diagnosis),
+        **_diagnosis_json_fields(diagnosis),
     )
 
 
-def _health_fields(diagnosis: Diagnosis | None) -> dict[str, object]:
+def _diagnosis_json_fields(diagnosis: Diagnosis | None) -> dict[str, object]:
     if diagnosis is None:
         return {"health": None, "problems": []}
     problems = [
-        to_shape(shapes.HealthProblem, problem.reason, detail=problem.detail, since=problem.since)
+        json_from_attributes(
+            shapes.HealthProblem, problem.reason, detail=problem.detail, since=problem.since
+        )
         for problem in diagnosis.problems
     ]
     return {"health": diagnosis.health, "problems": problems}
@@ -270,43 +281,50 @@ def subscription_with_secret_json(
 
 def tenant_json(tenant: models.Tenant, diagnosis: Diagnosis | None = None) -> shapes.Tenant:
     """Convert a tenant."""
-    return _move_node_field_last(
-        to_shape(shapes.Tenant, tenant, tenant=tenant.id, **_health_fields(diagnosis))
+    return _put_node_last_or_omit(
+        json_from_attributes(
+            shapes.Tenant, tenant, tenant=tenant.id, **_diagnosis_json_fields(diagnosis)
+        )
     )
 
 
 def detailed_tenant_json(
-    tenant: models.Tenant, activity: models.TenantActivity, diagnosis: Diagnosis | None = None
+    tenant: models.Tenant, activity: models.TenantHealthStats, diagnosis: Diagnosis | None = None
 ) -> shapes.DetailedTenant:
     """Convert a tenant with its activity."""
-    fields = to_shape(shapes.Tenant, tenant, tenant=tenant.id, **_health_fields(diagnosis))
-    return _move_node_field_last(to_shape(shapes.DetailedTenant, activity, **fields))
+    fields = json_from_attributes(
+        shapes.Tenant, tenant, tenant=tenant.id, **_diagnosis_json_fields(diagnosis)
+    )
+    return _put_node_last_or_omit(json_from_attributes(shapes.DetailedTenant, activity, **fields))
 
 
-def _move_node_field_last(fields: Shape) -> Shape:
+def _put_node_last_or_omit(fields: ShapeT) -> ShapeT:
     """Move ``node`` to the end, or leave it out if there is none."""
     result = dict(cast("Mapping[str, object]", fields))
     node = result.pop("node")
     if node is not None:
         result["node"] = node
-    return cast("Shape", result)
+    return cast("ShapeT", result)
 
 
 def user_json(user: models.User) -> shapes.User:
     """Convert a user."""
-    return to_shape(shapes.User, user)
+    return json_from_attributes(shapes.User, user)
 
 
 def user_with_sessions_json(
     user: models.User, sessions: Iterable[models.Session]
 ) -> shapes.UserWithSessions:
     """Convert a user with their open sessions."""
-    return {**user_json(user), "sessions": [to_shape(shapes.Session, each) for each in sessions]}
+    return {
+        **user_json(user),
+        "sessions": [json_from_attributes(shapes.Session, each) for each in sessions],
+    }
 
 
 def token_json(token: models.ApiToken) -> shapes.Token:
     """Convert an API token."""
-    return to_shape(shapes.Token, token)
+    return json_from_attributes(shapes.Token, token)
 
 
 def new_token_json(token: models.ApiToken, text: str) -> shapes.TokenWithText:
@@ -316,7 +334,7 @@ def new_token_json(token: models.ApiToken, text: str) -> shapes.TokenWithText:
 
 def alert_json(alert: Alert) -> shapes.Alert:
     """Convert an alert."""
-    shape = to_shape(shapes.Alert, alert, state="closed" if alert.closed_at else "open")
+    shape = json_from_attributes(shapes.Alert, alert, state="closed" if alert.closed_at else "open")
     if alert.node is None:
         del shape["node"]
     return shape
@@ -324,13 +342,13 @@ def alert_json(alert: Alert) -> shapes.Alert:
 
 def incident_json(incident: Incident) -> shapes.Incident:
     """Convert an incident."""
-    return to_shape(shapes.Incident, incident)
+    return json_from_attributes(shapes.Incident, incident)
 
 
 def detailed_incident_json(story: IncidentReport, *, for_customer: bool) -> shapes.DetailedIncident:
     """Convert an incident with its counts of deliveries by outcome, and its timeline."""
     entries = [
-        to_shape(
+        json_from_attributes(
             shapes.IncidentEntry, entry, delivery_id=entry.failure and entry.failure.delivery_id
         )
         for entry in tell(story, for_customer=for_customer)
@@ -338,7 +356,7 @@ def detailed_incident_json(story: IncidentReport, *, for_customer: bool) -> shap
     return {
         **incident_json(story.incident),
         "summary": incident_headline(story, for_customer=for_customer),
-        "account": to_shape(shapes.IncidentAccount, story.account),
+        "account": json_from_attributes(shapes.IncidentAccount, story.account),
         "timeline": entries,
     }
 
@@ -347,7 +365,7 @@ def sent_missing_events_json(
     replay: models.Replay | None, *, was_resumed: bool
 ) -> shapes.SentMissing:
     """Convert the result of sending an incident's missing events."""
-    return {"resumed": was_resumed, "replay": replay_json(replay) if replay else None}
+    return {"resumed": was_resumed, "replay": bulk_replay_json(replay) if replay else None}
 
 
 def audit_entry_json(
@@ -355,14 +373,14 @@ def audit_entry_json(
 ) -> shapes.Action:
     """Convert an audit log entry. Only admins may see the client's address."""
     address = action.address if with_address else None
-    shape = to_shape(shapes.Action, action, address=address, at=action.created_at)
+    shape = json_from_attributes(shapes.Action, action, address=address, at=action.created_at)
     return shape | {"fleet_node": node} if node else shape
 
 
 def worker_json(worker: models.Worker, *, health: str, node: str | None = None) -> shapes.Worker:
     """Convert a worker's status."""
     leases = {"oldest_lease_at": worker.oldest_at, "overdue_leases": worker.overdue}
-    shape = to_shape(shapes.Worker, worker, health=health, **leases)
+    shape = json_from_attributes(shapes.Worker, worker, health=health, **leases)
     return shape | {"fleet_node": node} if node else shape
 
 
@@ -374,7 +392,7 @@ def stats_json(stats: Stats, *, tenant: str | None = None) -> shapes.Stats:
         "as_of": format_rfc3339(stats.as_of),
         "subscription_id": None if stats.sub is None else str(stats.sub),
         "tenant": tenant,
-        "received": stats.received,
+        "received": stats.deliveries_created,
         "states": {state.value: count for state, count in stats.states.items()},
         **_figures_json(stats.figures),
     }
@@ -402,12 +420,14 @@ def time_series_json(
     }
 
 
-def _figures_json(figures: Figures) -> shapes.Figures:
-    return to_shape(
+def _figures_json(figures: DeliveryMetrics) -> shapes.Figures:
+    return json_from_attributes(
         shapes.Figures,
         figures,
-        segments={each.kind: _percentiles_json(each) for each in figures.segment_percentiles()},
-        waits={each.kind: _percentiles_json(each) for each in figures.wait_percentiles()},
+        segments={
+            each.kind: _percentiles_json(each) for each in figures.percentiles_by_timeline_segment()
+        },
+        waits={each.kind: _percentiles_json(each) for each in figures.percentiles_by_wait_reason()},
         dead_lettered=figures.dead,
         dead_letter_reasons=figures.dead_letters_by_reason,
         fenced_writes=figures.fenced,
@@ -417,17 +437,17 @@ def _figures_json(figures: Figures) -> shapes.Figures:
 def _percentiles_json(percentiles: Percentiles) -> shapes.Percentiles:
     names = ("p50_ms", "p95_ms", "p99_ms", "max_ms")
     rounded = {name: round(getattr(percentiles, name), 3) for name in names}
-    return to_shape(shapes.Percentiles, percentiles, **rounded)
+    return json_from_attributes(shapes.Percentiles, percentiles, **rounded)
 
 
 def source_json(source: Source) -> shapes.Source:
     """Convert a source, without its URL."""
-    return to_shape(shapes.Source, source)
+    return json_from_attributes(shapes.Source, source)
 
 
 def refused_row_json(row: RefusedRowSummary) -> shapes.RefusedRow:
     """Convert a source's refused row, without its content."""
-    return to_shape(shapes.RefusedRow, row)
+    return json_from_attributes(shapes.RefusedRow, row)
 
 
 def waiting_deliveries_json(count: int, oldest_at: datetime | None) -> shapes.WaitingDeliveries:

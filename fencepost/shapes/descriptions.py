@@ -11,12 +11,12 @@ from typing import Final
 
 from fencepost.subscriptions.options import OPTIONS
 
-_OPTION_DESCRIPTIONS: Final = {
+_SUBSCRIPTION_OPTION_HELP: Final = {
     name: option.help[0].lower() + option.help[1:].removesuffix(".")
     for name, option in OPTIONS.items()
 }
 
-FIELD_DESCRIPTIONS: Final[Mapping[str, str]] = _OPTION_DESCRIPTIONS | {
+FIELD_DESCRIPTIONS: Final[Mapping[str, str]] = _SUBSCRIPTION_OPTION_HELP | {
     "action": "what was done, such as delivery.replay",
     "actor": "who did it: a user, a token or the command line",
     "added": "the types that are new",

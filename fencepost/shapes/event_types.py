@@ -20,7 +20,7 @@ Validation: TypeAlias = Annotated[
     entries.ValidationMode, Meta(description="what happens to a payload that breaks the schema")
 ]
 Feature: TypeAlias = Annotated[
-    str, Meta(pattern=entries.FEATURE_NAME_PATTERN, examples=["beta-exports"])
+    str, Meta(pattern=entries.FEATURE_FLAG_NAME_PATTERN, examples=["beta-exports"])
 ]
 CatalogueFile: TypeAlias = Annotated[
     Any, Meta(description="OpenAPI with `webhooks`, AsyncAPI 2 or 3, or a list of `event_types`")

@@ -10,7 +10,7 @@ from typing import (
 
 from msgspec import Meta
 
-from fencepost.health.incidents import HistoryStepKind, Stage
+from fencepost.health.incidents import HistoryStepKind, IncidentStage
 from fencepost.health.story import TimelineEntryKind
 from fencepost.shapes.bulk import Replay
 from fencepost.shapes.common import Count, Id, Moment
@@ -24,7 +24,7 @@ class Incident(TypedDict):
     subscription_id: Id
     tenant: Annotated[str | None, Meta(description="the subscription's")]
     stage: Annotated[
-        str, Meta(description="how far it has come", extra_json_schema={"enum": [*Stage]})
+        str, Meta(description="how far it has come", extra_json_schema={"enum": [*IncidentStage]})
     ]
     cause: Annotated[str, Meta(description="the error class of its last failure")]
     status: Annotated[int | None, Meta(description="the HTTP status of its last failure")]

@@ -110,7 +110,7 @@ class DeliveryTraits(DeadTraits, total=False):
         str,
         Meta(
             description="counted in this figure between `from` and `to`",
-            extra_json_schema={"enum": [*filters.LISTABLE_STATISTICS]},
+            extra_json_schema={"enum": [*filters.FILTERABLE_STATISTIC_NAMES]},
         ),
     ]
 

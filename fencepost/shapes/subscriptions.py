@@ -63,10 +63,12 @@ _UNLESS_PRESET = Meta(description="ignored while there is a `retry_preset`, with
 Seconds: TypeAlias = Annotated[float, Meta(gt=0, le=options.MAX_BACKOFF_SECONDS)]
 Preset: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*retry.RETRY_PRESETS]})]
 Statuses: TypeAlias = Annotated[
-    list[Annotated[int, Meta(ge=300, le=599)]], Meta(max_length=options.MAX_HTTP_STATUSES_LISTED)
+    list[Annotated[int, Meta(ge=300, le=599)]],
+    Meta(max_length=options.MAX_HTTP_STATUSES_PER_OPTION),
 ]
 Successes: TypeAlias = Annotated[
-    list[Annotated[int, Meta(ge=200, le=599)]], Meta(max_length=options.MAX_HTTP_STATUSES_LISTED)
+    list[Annotated[int, Meta(ge=200, le=599)]],
+    Meta(max_length=options.MAX_HTTP_STATUSES_PER_OPTION),
 ]
 Phrase: TypeAlias = Annotated[
     str, Meta(max_length=options.MAX_TEXT_OPTION_LENGTH, extra_json_schema=LINE)
@@ -188,14 +190,14 @@ class Terms(Limits, Expressions, total=False):
     signature_algorithm: Algorithm | None
     signature_encoding: Encoding | None
     signature_prefix: Annotated[str, Meta(pattern=signing.SIGNATURE_PREFIX_PATTERN)] | None
-    signature_content: Annotated[str, Meta(pattern=signing.SIGNED_CONTENT_PATTERN)] | None
+    signature_content: Annotated[str, Meta(pattern=signing.SIGNED_CONTENT_OPTION_PATTERN)] | None
     signature_timestamp_header: HeaderName | None
     standard_signature: bool | None
     headers: Annotated[
         CustomHeaders | None,
         Meta(description="added to every request; masked values stay unchanged"),
     ]
-    max_attempts: Annotated[int, Meta(ge=1, le=options.MAX_ATTEMPTS)] | None
+    max_attempts: Annotated[int, Meta(ge=1, le=options.MAX_ATTEMPTS_UPPER_BOUND)] | None
     backoff_base_seconds: Annotated[Seconds | None, _UNLESS_PRESET]
     backoff_cap_seconds: Annotated[Seconds | None, _UNLESS_PRESET]
     retry_preset: Annotated[
@@ -215,8 +217,7 @@ class Terms(Limits, Expressions, total=False):
         ]
         | None,
         Meta(
-            description="for one request; bound tokens may set"
-            f" {spec.MAX_CUSTOMER_DEADLINE_SECONDS}"
+            description=f"for one request; bound tokens may set {spec.MAX_CUSTOMER_ATTEMPT_SECONDS}"
         ),
     ]
     user_agent: (

@@ -13,8 +13,8 @@ from typing import (
 from msgspec import Meta
 
 from fencepost.access.accounts import (
-    MAX_PORTAL_LINK_SECONDS,
-    MAX_PORTAL_NAME_LENGTH,
+    MAX_PORTAL_DISPLAY_NAME_LENGTH,
+    MAX_PORTAL_LINK_TTL_SECONDS,
     SESSION_LIFETIME_SECONDS,
 )
 from fencepost.models import MAX_TENANT_CONTACTS, MAX_TENANT_FEATURES
@@ -26,7 +26,7 @@ Address: TypeAlias = Annotated[
     str, Meta(examples=["ops@example.com"], extra_json_schema={"format": "email"})
 ]
 HostName: TypeAlias = Annotated[
-    str, Meta(max_length=MAX_PORTAL_NAME_LENGTH, extra_json_schema=LINE)
+    str, Meta(max_length=MAX_PORTAL_DISPLAY_NAME_LENGTH, extra_json_schema=LINE)
 ]
 
 
@@ -101,7 +101,9 @@ class PortalTerms(PortalUser, total=False):
     read_only: bool
     expires_in: Annotated[
         int,
-        Meta(ge=1, le=MAX_PORTAL_LINK_SECONDS, description="seconds to use it; default an hour"),
+        Meta(
+            ge=1, le=MAX_PORTAL_LINK_TTL_SECONDS, description="seconds to use it; default an hour"
+        ),
     ]
     session_expires_in: Annotated[
         int,

@@ -21,10 +21,10 @@ from fencepost.stats.histograms import OVERFLOW_BUCKET, Histogram
 # duration (measure) and histogram bucket, and one for each DLQ reason. Cell numbers are stored, so
 # never change their meaning; add new numbers at the end.
 
-CELLS_PER_MEASURE: Final = OVERFLOW_BUCKET + 1
-"""A duration is counted in cell ``measure * CELLS_PER_MEASURE + bucket``.
+BUCKETS_PER_DURATION_KIND: Final = OVERFLOW_BUCKET + 1
+"""A duration is counted in cell ``measure * BUCKETS_PER_DURATION_KIND + bucket``.
 
-The cells below ``CELLS_PER_MEASURE`` count dead letters by reason.
+The cells below ``BUCKETS_PER_DURATION_KIND`` count dead letters by reason.
 """
 
 
@@ -60,8 +60,8 @@ DURATION_KIND_BY_WAIT_REASON: Final = MappingProxyType(
     }
 )
 
-OTHER_DLQ_REASON_CELL: Final = 0
-CELL_BY_DLQ_REASON: Final = MappingProxyType(
+OTHER_DLQ_REASON_COUNTER_ID: Final = 0
+COUNTER_ID_BY_DLQ_REASON: Final = MappingProxyType(
     {
         ErrorClass.DNS: 1,
         ErrorClass.CONNECT: 2,
@@ -89,7 +89,7 @@ CELL_BY_DLQ_REASON: Final = MappingProxyType(
 )
 """Cell numbers of the errors that send a delivery to the DLQ."""
 
-FIRST_INTERNAL_EVENT_CELL: Final = 1000 * CELLS_PER_MEASURE
+FIRST_INTERNAL_EVENT_COUNTER_ID: Final = 1000 * BUCKETS_PER_DURATION_KIND
 """The first of four cells that count attempts for Fencepost's own alerts and notices.
 
 The cell's offset is 1 for a retry, plus 2 for a success. Only 0.2.0 workers write these cells;
@@ -97,7 +97,7 @@ later workers leave such events out of the rollups.
 """
 
 
-END_TO_END_KIND: Final = "total"
+END_TO_END_DURATION_NAME: Final = "total"
 """The name under which a delivery's end-to-end duration is listed among the timeline segments."""
 
 DURATION_KINDS_IN_SEGMENT: Final[Mapping[str, tuple[DurationKind, ...]]] = {
@@ -114,7 +114,7 @@ DURATION_KINDS_IN_SEGMENT: Final[Mapping[str, tuple[DurationKind, ...]]] = {
     SegmentKind.PREPARING: (DurationKind.PREPARING,),
     SegmentKind.IN_FLIGHT: (DurationKind.IN_FLIGHT,),
     SegmentKind.PARKED: (DurationKind.PARKED,),
-    END_TO_END_KIND: (DurationKind.TOTAL,),
+    END_TO_END_DURATION_NAME: (DurationKind.TOTAL,),
 }
 """The kinds of duration that make up each timeline segment, in display order."""
 
@@ -132,7 +132,7 @@ class TimeWindow:
 
 @dataclass(frozen=True, slots=True)
 class Percentiles:
-    """Percentiles of one kind of duration, accurate to ``histograms.MAX_PERCENTILE_ERROR``."""
+    """Percentiles of one kind of duration, accurate to ``histograms.MAX_RELATIVE_ERROR``."""
 
     kind: str
     count: int
@@ -143,7 +143,7 @@ class Percentiles:
 
 
 @dataclass(frozen=True, slots=True)
-class Figures:
+class DeliveryMetrics:
     """Delivery statistics, summed from rollups. Each thing is counted at the time when it ended.
 
     Attributes:
@@ -172,7 +172,7 @@ class Figures:
     cells: Mapping[int, int] = field(default_factory=dict, repr=False)
 
     @classmethod
-    def sum_of(cls, parts: Iterable[Figures]) -> Self:
+    def sum_of(cls, parts: Iterable[DeliveryMetrics]) -> Self:
         """Return the sum of several periods or nodes."""
         counters = Counter[str]()
         cells = Counter[int]()
@@ -185,7 +185,7 @@ class Figures:
     def retried_failures(self) -> int:
         """The number of failures that led to a retry."""
         expired = sum(
-            self.cells.get(CELL_BY_DLQ_REASON[each], 0) for each in _NON_FAILURE_DLQ_REASONS
+            self.cells.get(COUNTER_ID_BY_DLQ_REASON[each], 0) for each in _NON_FAILURE_DLQ_REASONS
         )
         return max(0, self.failed - self.dead + expired)
 
@@ -205,7 +205,7 @@ class Figures:
         return _ratio_or_none(self.retries, self.ended or self.delivered + self.failed)
 
     @property
-    def first_try_rate(self) -> float | None:
+    def first_try_success_rate(self) -> float | None:
         """The fraction of ended first attempts that succeeded."""
         return _ratio_or_none(self.first_delivered, self.ended - self.retries)
 
@@ -217,11 +217,11 @@ class Figures:
     @property
     def dead_letters_by_reason(self) -> Mapping[str, int]:
         """DLQ entries by error class, most frequent first."""
-        names = {number: str(reason) for reason, number in CELL_BY_DLQ_REASON.items()}
+        names = {number: str(reason) for reason, number in COUNTER_ID_BY_DLQ_REASON.items()}
         counts = {
             names.get(cell, "other"): count
             for cell, count in self.cells.items()
-            if cell < CELLS_PER_MEASURE
+            if cell < BUCKETS_PER_DURATION_KIND
         }
         return dict(sorted(counts.items(), key=lambda item: (-item[1], item[0])))
 
@@ -230,14 +230,14 @@ class Figures:
         cells = sorted(self.cells)
         counts: dict[int, int] = {}
         for measure in measures:
-            start = measure * CELLS_PER_MEASURE
+            start = measure * BUCKETS_PER_DURATION_KIND
             first_index = bisect_left(cells, start)
-            end_index = bisect_left(cells, start + CELLS_PER_MEASURE)
+            end_index = bisect_left(cells, start + BUCKETS_PER_DURATION_KIND)
             for cell in cells[first_index:end_index]:
                 counts[cell - start] = counts.get(cell - start, 0) + self.cells[cell]
         return Histogram(counts)
 
-    def segment_percentiles(self) -> tuple[Percentiles, ...]:
+    def percentiles_by_timeline_segment(self) -> tuple[Percentiles, ...]:
         """Return percentiles for each kind of timeline segment that has data, and for the total.
 
         Every occurrence counts: a delivery with three attempts was in flight three times.
@@ -257,7 +257,7 @@ class Figures:
         histogram = self.duration_histogram(*DURATION_KINDS_IN_SEGMENT[kind])
         return _histogram_percentiles(kind, histogram) if histogram.total_count else None
 
-    def wait_percentiles(self) -> tuple[Percentiles, ...]:
+    def percentiles_by_wait_reason(self) -> tuple[Percentiles, ...]:
         """Return percentiles of waiting time for each reason to wait, including a pause."""
         merged = (
             (reason, self.duration_histogram(DURATION_KIND_BY_WAIT_REASON[reason]))
@@ -278,7 +278,9 @@ def _ratio_or_none(part: int, whole: int) -> float | None:
     return part / whole if whole else None
 
 
-_COUNTER_FIELDS: Final = tuple(each.name for each in fields(Figures) if each.name != "cells")
+_COUNTER_FIELDS: Final = tuple(
+    each.name for each in fields(DeliveryMetrics) if each.name != "cells"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -288,17 +290,17 @@ class TimeSeries:
     The steps add up to the whole, so the first and the last may be incomplete.
     """
 
-    whole: Figures
-    steps: Sequence[tuple[datetime, Figures]]
+    whole: DeliveryMetrics
+    steps: Sequence[tuple[datetime, DeliveryMetrics]]
 
     @classmethod
     def sum_of(cls, parts: Sequence[TimeSeries]) -> Self:
         """Return the sum of series that have the same steps."""
         steps = [
-            (step_parts[0][0], Figures.sum_of(figures for _, figures in step_parts))
+            (step_parts[0][0], DeliveryMetrics.sum_of(figures for _, figures in step_parts))
             for step_parts in zip(*(part.steps for part in parts), strict=True)
         ]
-        return cls(Figures.sum_of(part.whole for part in parts), steps)
+        return cls(DeliveryMetrics.sum_of(part.whole for part in parts), steps)
 
 
 @dataclass(frozen=True, slots=True)
@@ -315,10 +317,10 @@ class Stats:
     sub: UUID | None
     as_of: datetime
     states: Mapping[State, int]
-    figures: Figures
+    figures: DeliveryMetrics
 
     @property
-    def received(self) -> int:
+    def deliveries_created(self) -> int:
         """The number of deliveries created in the window."""
         return sum(self.states.values())
 
@@ -338,7 +340,7 @@ PERIOD_ALIGNMENT_EPOCH: Final = datetime(1970, 1, 5, tzinfo=UTC)
 """Rollup periods of every length are aligned to this time, which is midnight on a Monday."""
 
 
-class PeriodRange(NamedTuple):
+class RollupPeriodRange(NamedTuple):
     """Consecutive periods of one length that cover ``[since, until)``."""
 
     length: timedelta
@@ -358,7 +360,7 @@ def round_up_to_period(at: datetime, length: timedelta) -> datetime:
 
 def split_into_periods(
     since: datetime, until: datetime, lengths: Sequence[timedelta] = ROLLUP_PERIOD_LENGTHS
-) -> Iterator[PeriodRange]:
+) -> Iterator[RollupPeriodRange]:
     """Cover an interval with as few periods as possible.
 
     Each length must be a multiple of the previous one, and both bounds aligned to the first.
@@ -372,5 +374,5 @@ def split_into_periods(
         yield from split_into_periods(since, until, shorter)
         return
     yield from split_into_periods(since, first, shorter)
-    yield PeriodRange(longest, first, last)
+    yield RollupPeriodRange(longest, first, last)
     yield from split_into_periods(last, until, shorter)

@@ -10,30 +10,32 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Final, Self
 
-MAX_PERCENTILE_ERROR: Final = 0.02
+MAX_RELATIVE_ERROR: Final = 0.02
 """The maximum error of a percentile, relative to the exact nearest-rank value."""
 
-ZERO_THRESHOLD_MS: Final = 0.01
+FIRST_BUCKET_MAX_MS: Final = 0.01
 """Durations up to this count as zero."""
 
 OVERFLOW_BUCKET: Final = 999
 """The overflow bucket, for durations of thousands of years."""
 
-LOG_BUCKET_RATIO: Final = math.log((1 + MAX_PERCENTILE_ERROR) / (1 - MAX_PERCENTILE_ERROR))
+LN_OF_BUCKET_GROWTH_FACTOR: Final = math.log((1 + MAX_RELATIVE_ERROR) / (1 - MAX_RELATIVE_ERROR))
 """The natural logarithm of gamma, the ratio between the upper bounds of adjacent buckets."""
 
 
 def bucket_of_duration(ms: float) -> int:
     """Return the bucket of a duration. ``rollups.sql`` uses the same formula.
 
-    Bucket ``n`` has the inclusive upper bound ``ZERO_THRESHOLD_MS * gamma ** n``.
+    Bucket ``n`` has the inclusive upper bound ``FIRST_BUCKET_MAX_MS * gamma ** n``.
     """
-    if ms <= ZERO_THRESHOLD_MS:
+    if ms <= FIRST_BUCKET_MAX_MS:
         return 0
-    return min(OVERFLOW_BUCKET, math.ceil(math.log(ms / ZERO_THRESHOLD_MS) / LOG_BUCKET_RATIO))
+    return min(
+        OVERFLOW_BUCKET, math.ceil(math.log(ms / FIRST_BUCKET_MAX_MS) / LN_OF_BUCKET_GROWTH_FACTOR)
+    )
 
 
-def bucket_duration_ms(bucket: int) -> float:
+def representative_ms_of_bucket(bucket: int) -> float:
     """Return the duration that represents a bucket, in milliseconds.
 
     With gamma = (1 + e) / (1 - e), its relative error is at most e for every value in the bucket.
@@ -41,7 +43,11 @@ def bucket_duration_ms(bucket: int) -> float:
     """
     if bucket == 0:
         return 0.0
-    return ZERO_THRESHOLD_MS * math.exp(LOG_BUCKET_RATIO * bucket) * (1 - MAX_PERCENTILE_ERROR)
+    return (
+        FIRST_BUCKET_MAX_MS
+        * math.exp(LN_OF_BUCKET_GROWTH_FACTOR * bucket)
+        * (1 - MAX_RELATIVE_ERROR)
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +57,7 @@ class Histogram:
     counts: Mapping[int, int] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, durations_ms: Iterable[float]) -> Self:
+    def from_durations(cls, durations_ms: Iterable[float]) -> Self:
         """Build a histogram from durations."""
         return cls(Counter(bucket_of_duration(ms) for ms in durations_ms))
 
@@ -77,6 +83,6 @@ class Histogram:
         if not (ranks and ranks[-1]):
             return []
         return [
-            bucket_duration_ms(buckets[bisect_left(ranks, math.ceil(each * ranks[-1]))])
+            representative_ms_of_bucket(buckets[bisect_left(ranks, math.ceil(each * ranks[-1]))])
             for each in shares
         ]

@@ -8,12 +8,12 @@ from datetime import timedelta
 from itertools import accumulate
 from typing import Final, Literal
 
-from fencepost.stats.figures import DAY, HOUR, MINUTE, Figures
+from fencepost.stats.figures import DAY, HOUR, MINUTE, DeliveryMetrics
 
 TREND_WINDOW: Final = timedelta(minutes=5)
 MAX_BACKLOG_COUNTED: Final = 100_000
 
-_MIN_SIGNIFICANT_CHANGE: Final = 3
+_BACKLOG_NOISE_DELIVERIES: Final = 3
 _BACKLOG_NOISE_FRACTION: Final = 0.005
 """A change in the backlog below this fraction of the new deliveries is ignored as noise."""
 
@@ -30,20 +30,22 @@ class BacklogTrend:
     is_known: bool = True
 
     @classmethod
-    def of(cls, size: int, recent: Figures, covered: timedelta) -> BacklogTrend:
+    def from_recent_metrics(
+        cls, size: int, recent: DeliveryMetrics, covered: timedelta
+    ) -> BacklogTrend:
         """Build a trend from recent figures and the time that they cover."""
-        noise = max(_MIN_SIGNIFICANT_CHANGE, _BACKLOG_NOISE_FRACTION * recent.received)
+        noise = max(_BACKLOG_NOISE_DELIVERIES, _BACKLOG_NOISE_FRACTION * recent.received)
         if not size or abs(recent.backlog_growth) < noise:
             return cls(size, is_known=covered > timedelta())
         per_minute = recent.backlog_growth / max(1.0, covered / MINUTE)
-        return cls(size, _round_to_two_digits(per_minute))
+        return cls(size, _round_to_2_significant_digits(per_minute))
 
     @classmethod
     def sum_of(cls, parts: Sequence[BacklogTrend]) -> BacklogTrend:
         """Return the combined trend of several nodes, whose rollups may lag differently."""
         return cls(
             min(sum(part.size for part in parts), MAX_BACKLOG_COUNTED + 1),
-            _round_to_two_digits(sum(part.per_minute for part in parts)),
+            _round_to_2_significant_digits(sum(part.per_minute for part in parts)),
             all(part.is_known for part in parts),
         )
 
@@ -87,7 +89,7 @@ class BacklogTrend:
         return f" Backlog: {size}, {self.in_words}{when}." if self.size else ""
 
 
-def _round_to_two_digits(rate: float) -> float:
+def _round_to_2_significant_digits(rate: float) -> float:
     return float(f"{rate:.2g}")
 
 

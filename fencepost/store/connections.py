@@ -40,7 +40,7 @@ Such a transaction can deadlock with ``REINDEX``. It then times out before Postg
 detection, which runs after a second, could abort the ``REINDEX`` instead.
 """
 
-_REQUIRED_SETTINGS: Final[Mapping[str, str]] = {
+_REQUIRED_SESSION_SETTINGS: Final[Mapping[str, str]] = {
     # Fencepost's SQL depends on these session settings, so they override the database's defaults.
     "default_transaction_isolation": "read committed",
     "standard_conforming_strings": "on",
@@ -51,7 +51,7 @@ _REQUIRED_SETTINGS: Final[Mapping[str, str]] = {
     "jit": "off",
 }
 
-_POSTGRES_DEFAULTS: Final[Mapping[str, str]] = {
+_SETTINGS_RESET_TO_DEFAULT: Final[Mapping[str, str]] = {
     "extra_float_digits": "1",
     "quote_all_identifiers": "off",
     "transform_null_equals": "off",
@@ -151,7 +151,7 @@ def configure_session(
         replace_unstorable_chars(conn)
     settings = {
         "search_path": f'"{schema}", pg_temp',
-        **_REQUIRED_SETTINGS,
+        **_REQUIRED_SESSION_SETTINGS,
         "statement_timeout": format_postgres_duration(statement_limit),
         **_SESSION_TIMEOUT_SETTINGS,
     }
@@ -159,7 +159,7 @@ def configure_session(
     # Behind a pooler, only workers need synchronous_commit on. For the other roles, the
     # webhook_durable triggers make commits durable.
     if role == "worker" or not is_pooled:
-        settings |= _durable_commit_setting(conn)
+        settings |= _synchronous_commit_override(conn)
     if is_pooled:
         # Do not prepare statements: the next transaction may get another server connection.
         conn.prepare_threshold = None
@@ -178,10 +178,10 @@ def configure_session(
         raise SettingsError(
             f"The login {conn.info.user!r} may not act as fencepost_{role}; {advice}"
         ) from error
-    _set_session_settings(conn, {**_POSTGRES_DEFAULTS, **settings})
+    _set_session_settings(conn, {**_SETTINGS_RESET_TO_DEFAULT, **settings})
 
 
-def prefer_indexes(conn: Connection[Any]) -> None:
+def force_index_scans(conn: Connection[Any]) -> None:
     """Force index scans and generic plans, for a connection that repeats small statements.
 
     Otherwise a plan that was cached while a table was tiny would scan the whole table for every row
@@ -198,12 +198,12 @@ def prefer_indexes(conn: Connection[Any]) -> None:
         conn.prepare_threshold = 1
 
 
-def prepare_for_migration(conn: Connection[Any]) -> None:
+def configure_migration_session(conn: Connection[Any]) -> None:
     """Override the database's own settings on a direct connection, and lift its time limits."""
     settings = {
-        **_POSTGRES_DEFAULTS,
-        **_REQUIRED_SETTINGS,
-        **_durable_commit_setting(conn),
+        **_SETTINGS_RESET_TO_DEFAULT,
+        **_REQUIRED_SESSION_SETTINGS,
+        **_synchronous_commit_override(conn),
         "statement_timeout": "0",
         "idle_in_transaction_session_timeout": "0",
         # Citus would repeat our DDL on its other nodes, as a role that cannot log in.
@@ -283,7 +283,7 @@ def format_postgres_duration(limit: timedelta) -> str:
     return f"{limit // timedelta(milliseconds=1)}ms"
 
 
-def _durable_commit_setting(conn: Connection[Any]) -> dict[str, str]:
+def _synchronous_commit_override(conn: Connection[Any]) -> dict[str, str]:
     """Return a setting that turns ``synchronous_commit`` on if it is off, and otherwise none."""
     row = conn.execute("SELECT current_setting('synchronous_commit') = 'off'").fetchone()
     return {"synchronous_commit": "on"} if row is not None and row[0] else {}

@@ -12,9 +12,9 @@ from psycopg import Connection, sql
 from psycopg.rows import RowFactory, class_row, scalar_row
 
 from fencepost.deliveries.filters import (
-    COUNT_STATISTICS,
-    DURATION_STATISTICS,
-    NO_RESPONSE_RANGE,
+    COUNT_STATISTIC_NAMES,
+    DURATION_STATISTIC_NAMES,
+    NO_RESPONSE_STATUS_RANGE,
     DeliveryFilter,
     KeysetPosition,
     Page,
@@ -23,17 +23,20 @@ from fencepost.deliveries.filters import (
 from fencepost.deliveries.states import HELD, WAITING, Phase, State
 from fencepost.deliveries.timeline import SEGMENT_RULES, SegmentKind
 from fencepost.events import glob_to_sql_like
-from fencepost.store.queries import load_sql_file
-from fencepost.subscriptions.conventions import BRANDED_TYPE_PREFIX_PATTERN, UNBRANDED_TYPE_PREFIX
+from fencepost.store.queries import load_named_statements
+from fencepost.subscriptions.conventions import (
+    FENCEPOST_EVENT_PREFIX_PATTERN,
+    WHITE_LABEL_EVENT_PREFIX,
+)
 
-_SQL = load_sql_file("lists.sql")
+_SQL = load_named_statements("lists.sql")
 Row = TypeVar("Row")
 _Query: TypeAlias = LiteralString | bytes | sql.SQL | sql.Composed
 _Params: TypeAlias = Mapping[str, Any] | None
 _ConditionWithParams: TypeAlias = tuple[sql.Composable, dict[str, Any]]
 _ID_PREFIX_PATTERN = re.compile(r"[0-9a-f]{8,32}")
-_TYPE_AS_SENT_CONDITION = sql.SQL(_SQL.type_as_sent).format(
-    renamed=BRANDED_TYPE_PREFIX_PATTERN.pattern, name=UNBRANDED_TYPE_PREFIX
+_RAW_OR_RENAMED_TYPE_CONDITION = sql.SQL(_SQL.type_as_sent).format(
+    renamed=FENCEPOST_EVENT_PREFIX_PATTERN.pattern, name=WHITE_LABEL_EVENT_PREFIX
 )
 _STATE_PREDICATES = ((WAITING, _SQL.waiting), (HELD, _SQL.held), ({State.DLQ}, _SQL.dead))
 """The indexed condition that is equivalent to each group of states.
@@ -42,7 +45,7 @@ The constraints ``unfinished_has_due`` and ``dead_says_why`` guarantee the equiv
 """
 MAX_SUCCESS_STATUS = 299
 """The highest 2xx status. Higher ones are failures, which have a partial index."""
-_PHASE_PREDICATES = {
+_DELIVERY_PHASE_PREDICATES = {
     Phase.WAITING: _SQL.phase_waiting,
     Phase.SLEEPING: _SQL.phase_sleeping,
     Phase.INFLIGHT: _SQL.held,
@@ -95,8 +98,8 @@ def filter_to_sql(scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
     parts = [
         *_id_and_state_conditions(scope),
         *_time_range_conditions(scope),
-        *_outcome_conditions(scope),
-        *_history_conditions(scope),
+        *_last_result_conditions(scope),
+        *_search_and_history_conditions(scope),
     ]
     conditions = [condition for condition, _ in parts] or [sql.SQL(_SQL.everything)]
     params = {name: value for _, part_params in parts for name, value in part_params.items()}
@@ -122,9 +125,9 @@ def _id_and_state_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithPa
     if scope.state:
         yield from _state_conditions(scope.state)
     if scope.phase is not None:
-        yield sql.SQL(_PHASE_PREDICATES[scope.phase]), {}
+        yield sql.SQL(_DELIVERY_PHASE_PREDICATES[scope.phase]), {}
     if scope.type:
-        condition = _TYPE_AS_SENT_CONDITION if scope.as_sent else sql.SQL(_SQL.type)
+        condition = _RAW_OR_RENAMED_TYPE_CONDITION if scope.as_sent else sql.SQL(_SQL.type)
         yield condition, {"f_type": [glob_to_sql_like(glob) for glob in scope.type]}
 
 
@@ -138,7 +141,7 @@ def _state_conditions(states: Sequence[State]) -> Iterator[_ConditionWithParams]
         yield sql.SQL(_SQL.state).format(states=state_literals), {}
 
 
-def _outcome_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithParams]:
+def _last_result_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithParams]:
     can_use_dlq_index = scope.is_sorted_by_dlq_time and len(scope.sub) == 1
     if can_use_dlq_index and len(scope.code) == 1 and scope.code[0].low == scope.code[0].high:
         yield sql.SQL(_SQL.code_one), {"f_code": scope.code[0].low}
@@ -154,8 +157,8 @@ def _outcome_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithParams]
         yield sql.SQL(_SQL.err_one), {"f_err": str(scope.stored_error_classes[0])}
     elif scope.err:
         yield sql.SQL(_SQL.err), {"f_err": [str(item) for item in scope.stored_error_classes]}
-    if scope.requires_http_status is not None:
-        yield sql.SQL(_SQL.err_5xx), {"f_answered": scope.requires_http_status}
+    if scope.must_5xx_have_status is not None:
+        yield sql.SQL(_SQL.err_5xx), {"f_answered": scope.must_5xx_have_status}
     yield from _attempt_and_duration_conditions(scope)
 
 
@@ -164,17 +167,17 @@ def _attempt_and_duration_conditions(scope: DeliveryFilter) -> Iterator[_Conditi
         yield sql.SQL(_SQL.min_attempts), {"f_min_attempts": scope.min_attempts}
     if scope.max_attempts is not None:
         yield sql.SQL(_SQL.max_attempts), {"f_max_attempts": scope.max_attempts}
-    if scope.min_ms is not None and scope.counted not in DURATION_STATISTICS:
+    if scope.min_ms is not None and scope.counted not in DURATION_STATISTIC_NAMES:
         yield sql.SQL(_SQL.min_ms), {"f_min_ms": scope.min_ms}
 
 
 def _http_status_condition(code: StatusCodeRange) -> sql.Composable:
-    if code == NO_RESPONSE_RANGE:
+    if code == NO_RESPONSE_STATUS_RANGE:
         return sql.SQL(_SQL.no_code)
     return sql.SQL(_SQL.code).format(low=sql.Literal(code.low), high=sql.Literal(code.high))
 
 
-def _history_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithParams]:
+def _search_and_history_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithParams]:
     if scope.q is not None or scope.ref_hash:
         yield _search_condition(scope)
     if scope.replay is not None:
@@ -205,7 +208,7 @@ def _time_range_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithPara
     if scope.has_relative_time:
         raise ValueError("pin the filter first")
     if scope.counted:
-        yield from _statistic_conditions(scope, scope.counted)
+        yield from _counted_in_rollup_conditions(scope, scope.counted)
         return
     if scope.since is not None:
         condition = _SQL.entered_since if scope.is_sorted_by_dlq_time else _SQL.since
@@ -215,7 +218,9 @@ def _time_range_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithPara
         yield sql.SQL(condition), {"f_until": scope.until}
 
 
-def _statistic_conditions(scope: DeliveryFilter, statistic: str) -> Iterator[_ConditionWithParams]:
+def _counted_in_rollup_conditions(
+    scope: DeliveryFilter, statistic: str
+) -> Iterator[_ConditionWithParams]:
     """Yield conditions for the deliveries that the rollups counted in one statistic.
 
     If the statistic is a duration, ``min_ms`` is its lower bound.
@@ -229,7 +234,7 @@ def _statistic_conditions(scope: DeliveryFilter, statistic: str) -> Iterator[_Co
 
 
 def _counted_in_statistic_sql(statistic: str) -> sql.Composable:
-    if statistic in COUNT_STATISTICS or statistic == "total":
+    if statistic in COUNT_STATISTIC_NAMES or statistic == "total":
         return sql.SQL(getattr(_SQL, f"counted_{statistic}"))
     is_held = statistic == SegmentKind.HELD
     kind = SegmentKind.WAITING if is_held else SegmentKind(statistic)
@@ -270,7 +275,7 @@ def _search_condition(scope: DeliveryFilter) -> _ConditionWithParams:
 # Keyset pagination: a page costs the same at any depth
 
 
-class ScanEndFinder(Protocol):
+class LastRowToScanFinder(Protocol):
     """Limits how many rows a page scans."""
 
     def __call__(
@@ -293,7 +298,7 @@ def fetch_page(
     is_by_entry: bool = False,
     is_oldest_first: bool = False,
     parts: Mapping[str, sql.Composable] | None = None,
-    scan_end_finder: ScanEndFinder | None = None,
+    scan_end_finder: LastRowToScanFinder | None = None,
 ) -> Page[Row]:
     """Return one page, with the positions of the previous and next pages.
 
@@ -317,7 +322,7 @@ def fetch_page(
         else scan_end_finder(keyset=keyset, order=order, place=place)
     )
     if scan_end is not None:
-        bound = scan_end_condition(is_by_entry=is_by_entry, ascending=ascending)
+        bound = last_row_to_scan_condition(is_by_entry=is_by_entry, ascending=ascending)
         keyset = sql.SQL("{} AND {}").format(keyset, bound)
         place |= {"reach_id": scan_end.id, "reach_at": scan_end.at}
     composed = query.format(keyset=keyset, order=order, **(parts or {}))
@@ -332,7 +337,7 @@ def fetch_page(
     return Page(rows, onward_position, back_position)
 
 
-def scan_end_condition(*, is_by_entry: bool, ascending: bool) -> sql.SQL:
+def last_row_to_scan_condition(*, is_by_entry: bool, ascending: bool) -> sql.SQL:
     """Return the condition that ends a scan at the parameters ``reach_at`` and ``reach_id``."""
     if is_by_entry:
         condition = _SQL.entered_up_to if ascending else _SQL.entered_down_to

@@ -24,7 +24,7 @@ _PLACEHOLDER_PATTERN = re.compile(r"%\((\w+)\)s")
 _SQL_FOLDER = Path(__file__).parent
 
 
-class Queries:
+class NamedStatements:
     """The named statements of one ``.sql`` file, as attributes."""
 
     def __init__(self, statements: dict[str, LiteralString]) -> None:
@@ -40,29 +40,29 @@ class Queries:
         return iter(self._statements.items())
 
 
-def read_sql_text(file: str) -> str:
+def read_whole_sql_file(file: str) -> str:
     """Return the whole text of a ``.sql`` file."""
     return (_SQL_FOLDER / file).read_text(encoding="utf-8")
 
 
 @cache
-def load_sql_file(file: str) -> Queries:
+def load_named_statements(file: str) -> NamedStatements:
     """Read a ``.sql`` file: each statement follows a line ``-- name: verb_object``.
 
     Parameters are named, ``%(like_this)s``; a literal percent sign is ``%%``.
     """
-    parts = _STATEMENT_NAME_PATTERN.split(read_sql_text(file))
+    parts = _STATEMENT_NAME_PATTERN.split(read_whole_sql_file(file))
     names = parts[1::2]
     texts = parts[2::2]
     if len(set(names)) != len(names):
         raise ValueError(f"{file} names a statement twice")
     # The cast to LiteralString is safe: the SQL comes from our own files, never from input.
-    return Queries(
+    return NamedStatements(
         {name: cast("LiteralString", text.strip()) for name, text in zip(names, texts, strict=True)}
     )
 
 
-def fetch_rows_fast(
+def fetch_all_with_raw_cursor(
     conn: psycopg.Connection[Any],
     query: LiteralString,
     params: Mapping[str, object],
@@ -80,12 +80,12 @@ def to_positional_params(
 
     Other cursors convert statements over 4 kB again on every call, which costs 0.3 ms per claim.
     """
-    text, names = _number_placeholders(query)
+    text, names = _to_numbered_placeholders(query)
     return text, [params[name] for name in names]
 
 
 @cache
-def _number_placeholders(query: str) -> tuple[bytes, list[str]]:
+def _to_numbered_placeholders(query: str) -> tuple[bytes, list[str]]:
     names = list(dict.fromkeys(_PLACEHOLDER_PATTERN.findall(query)))
     return (query % {name: f"${n}" for n, name in enumerate(names, 1)}).encode(), names
 
@@ -97,41 +97,43 @@ def _number_placeholders(query: str) -> tuple[bytes, list[str]]:
 # for NULL.
 
 _PACK_ARRAY_HEADER: Final = struct.Struct("!iiIii").pack
-_PACK_LENGTH: Final = struct.Struct("!i").pack
-_ENCODED_NULL: Final = _PACK_LENGTH(-1)
+_PACK_ELEMENT_LENGTH: Final = struct.Struct("!i").pack
+_NULL_ARRAY_ELEMENT: Final = _PACK_ELEMENT_LENGTH(-1)
 _pack_bigint: Final = struct.Struct("!iq").pack
 _pack_float: Final = struct.Struct("!id").pack
-_ENCODED_BOOLS: Final = {value: _PACK_LENGTH(1) + bytes((value,)) for value in (False, True)}
-_UUID_LENGTH_PREFIX: Final = _PACK_LENGTH(16)
+_BOOL_ARRAY_ELEMENTS: Final = {
+    value: _PACK_ELEMENT_LENGTH(1) + bytes((value,)) for value in (False, True)
+}
+_UUID_LENGTH_PREFIX: Final = _PACK_ELEMENT_LENGTH(16)
 _POSTGRES_EPOCH: Final = datetime(2000, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
 _JSONB_VERSION: Final = b"\x01"
 _encode_compact_json: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False).encode
 
 
-class _EncodedArray(bytes):
+class _BinaryArrayParam(bytes):
     """An array in PostgreSQL's binary format. Each element type has a subclass."""
 
     __slots__ = ()
 
 
-def _register_array_type(name: str) -> Callable[[list[bytes]], _EncodedArray]:
+def _register_array_type(name: str) -> Callable[[list[bytes]], _BinaryArrayParam]:
     """Register a pass-through dumper for arrays of one type and return their builder."""
     element_type = psycopg.adapters.types[name]
-    array_class: type[_EncodedArray] = type(
-        f"_{name.capitalize()}Array", (_EncodedArray,), {"__slots__": ()}
+    array_class: type[_BinaryArrayParam] = type(
+        f"_{name.capitalize()}Array", (_BinaryArrayParam,), {"__slots__": ()}
     )
 
     class _Dumper(Dumper):
         format = Format.BINARY
         oid = element_type.array_oid
 
-        def dump(self, obj: _EncodedArray) -> bytes:
+        def dump(self, obj: _BinaryArrayParam) -> bytes:
             return obj
 
     psycopg.adapters.register_dumper(array_class, _Dumper)
 
-    def build_array(elements: list[bytes]) -> _EncodedArray:
+    def build_array(elements: list[bytes]) -> _BinaryArrayParam:
         return array_class(
             _PACK_ARRAY_HEADER(1, 1, element_type.oid, len(elements), 1) + b"".join(elements)
         )
@@ -149,61 +151,61 @@ _build_bytea_array = _register_array_type("bytea")
 _build_timestamp_array = _register_array_type("timestamptz")
 
 
-def uuid_array(values: Iterable[UUID]) -> _EncodedArray:
+def uuid_array(values: Iterable[UUID]) -> _BinaryArrayParam:
     """Encode a ``uuid[]``."""
     return _build_uuid_array([_UUID_LENGTH_PREFIX + value.int.to_bytes(16) for value in values])
 
 
-def uuid_array_from_bytes(values: Iterable[bytes]) -> _EncodedArray:
+def uuid_array_from_bytes(values: Iterable[bytes]) -> _BinaryArrayParam:
     """Encode a ``uuid[]`` from UUIDs that are given as 16 raw bytes."""
     return _build_uuid_array([_UUID_LENGTH_PREFIX + value for value in values])
 
 
-def bigint_array(values: Iterable[int | None]) -> _EncodedArray:
+def bigint_array(values: Iterable[int | None]) -> _BinaryArrayParam:
     """Encode a ``bigint[]``."""
     return _build_bigint_array(
-        [_ENCODED_NULL if value is None else _pack_bigint(8, value) for value in values]
+        [_NULL_ARRAY_ELEMENT if value is None else _pack_bigint(8, value) for value in values]
     )
 
 
-def float_array(values: Iterable[float | None]) -> _EncodedArray:
+def float_array(values: Iterable[float | None]) -> _BinaryArrayParam:
     """Encode a ``double precision[]``."""
     return _build_float_array(
-        [_ENCODED_NULL if value is None else _pack_float(8, value) for value in values]
+        [_NULL_ARRAY_ELEMENT if value is None else _pack_float(8, value) for value in values]
     )
 
 
-def timestamp_array(values: Iterable[datetime | None]) -> _EncodedArray:
+def timestamp_array(values: Iterable[datetime | None]) -> _BinaryArrayParam:
     """Encode a ``timestamptz[]`` from aware datetimes."""
     microseconds = (None if at is None else (at - _POSTGRES_EPOCH) // _MICROSECOND for at in values)
     return _build_timestamp_array(
-        [_ENCODED_NULL if value is None else _pack_bigint(8, value) for value in microseconds]
+        [_NULL_ARRAY_ELEMENT if value is None else _pack_bigint(8, value) for value in microseconds]
     )
 
 
-def bool_array(values: Iterable[bool]) -> _EncodedArray:
+def bool_array(values: Iterable[bool]) -> _BinaryArrayParam:
     """Encode a ``boolean[]``."""
-    return _build_bool_array([_ENCODED_BOOLS[value] for value in values])
+    return _build_bool_array([_BOOL_ARRAY_ELEMENTS[value] for value in values])
 
 
-def text_array(values: Iterable[str | None]) -> _EncodedArray:
+def text_array(values: Iterable[str | None]) -> _BinaryArrayParam:
     """Encode a ``text[]``."""
     return _build_text_array(
         [
-            _ENCODED_NULL if value is None else _with_length_prefix(value.encode())
+            _NULL_ARRAY_ELEMENT if value is None else _with_length_prefix(value.encode())
             for value in values
         ]
     )
 
 
-def bytea_array(values: Iterable[bytes | None]) -> _EncodedArray:
+def bytea_array(values: Iterable[bytes | None]) -> _BinaryArrayParam:
     """Encode a ``bytea[]``."""
     return _build_bytea_array(
-        [_ENCODED_NULL if value is None else _with_length_prefix(value) for value in values]
+        [_NULL_ARRAY_ELEMENT if value is None else _with_length_prefix(value) for value in values]
     )
 
 
-def jsonb_array(values: Iterable[Any]) -> _EncodedArray:
+def jsonb_array(values: Iterable[Any]) -> _BinaryArrayParam:
     """Encode a ``jsonb[]``."""
     return _build_jsonb_array(
         [_with_length_prefix(_JSONB_VERSION + to_json_bytes(value)) for value in values]
@@ -216,4 +218,4 @@ def to_json_bytes(value: object) -> bytes:
 
 
 def _with_length_prefix(raw: bytes) -> bytes:
-    return _PACK_LENGTH(len(raw)) + raw
+    return _PACK_ELEMENT_LENGTH(len(raw)) + raw

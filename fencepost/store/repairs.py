@@ -11,19 +11,19 @@ from psycopg import Connection
 
 from fencepost.store.installation import ddl
 from fencepost.store.lists import fetch_column, fetch_value
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
-_SQL: Final = load_sql_file("repairs.sql")
+_SQL: Final = load_named_statements("repairs.sql")
 
 MAX_TRAIL_ROWS_TO_COPY: Final = 50_000
 """``unpartition_trail`` blocks workers while it copies, so it copies fewer trail rows than this."""
 
 
-def restore_seeds_and_triggers(conn: Connection[Any], patience: timedelta) -> None:
+def restore_seed_rows_and_triggers(conn: Connection[Any], patience: timedelta) -> None:
     """Restore the seed rows and trigger modes that schema-only dumps and test frameworks lose."""
     conn.execute(_SQL.seed)
     for repair in fetch_column(conn, _SQL.list_trigger_repairs):
-        ddl.run_with_lock_retries(conn, partial(conn.execute, repair), patience)
+        ddl.run_transaction_with_retries(conn, partial(conn.execute, repair), patience)
 
 
 def list_partitions(conn: Connection[Any]) -> list[str]:
@@ -48,6 +48,6 @@ def unpartition_trail(conn: Connection[Any]) -> None:
     if rows < MAX_TRAIL_ROWS_TO_COPY:
         # If the trail is locked, the next migration tries again.
         with suppress(ddl.TableLockedError):
-            ddl.run_with_lock_retries(
+            ddl.run_transaction_with_retries(
                 conn, partial(conn.execute, _SQL.end_partitioning), timedelta(seconds=5)
             )

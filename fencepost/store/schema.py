@@ -22,23 +22,23 @@ from fencepost.errors import SchemaError
 from fencepost.resources import resource_path
 from fencepost.store import connections, repairs
 from fencepost.store.connections import (
+    configure_migration_session,
     connect_without_role,
-    prepare_for_migration,
     translate_database_errors,
 )
 from fencepost.store.installation import ddl, grants, objects, rights
 from fencepost.store.lists import fetch_column, fetch_value
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
-DATABASE_ROLES = rights.ROLES
-RIGHTS_LOST_MESSAGE = (
+DATABASE_ROLES = rights.NON_TENANT_ROLES
+MISSING_GRANTS_MESSAGE = (
     "Fencepost's roles lack their rights, as after a restore; run `fencepost migrate`."
 )
 
 _MIGRATION_LOCK_KEY = 0x66656E6365  # the advisory lock of migrations; "fence" in ASCII
 _CREATE_INDEX_PATTERN = re.compile(r"^CREATE (UNIQUE |)INDEX (\w+) ON (\w+)([^;]+);", re.MULTILINE)
-_SQL = load_sql_file("schema.sql")
-_FIRST_GRANTS_TOML_REVISION = "0089"
+_SQL = load_named_statements("schema.sql")
+_GRANTS_TOML_SINCE_REVISION = "0089"
 """The first revision whose grants come from ``grants.toml``. Earlier ones have GRANT statements."""
 _NAME_CLASH_ERRORS = (
     psycopg.errors.DuplicateTable,
@@ -51,7 +51,7 @@ def migrate(
     url: str,
     schema: str = "public",
     *,
-    patience: timedelta = ddl.LOCK_RETRY_TIMEOUT,
+    patience: timedelta = ddl.TOTAL_LOCK_RETRY_TIME,
     despite_subscribers: bool = False,
     say: Callable[[str], object] = lambda _line: None,
 ) -> str:
@@ -71,15 +71,15 @@ def migrate(
         DatabaseUnavailableError: the server is unreachable.
         SchemaError: the migration cannot run; the message explains why.
     """
-    with locked_admin_connection(url, schema, patience) as conn:
+    with connect_with_migration_lock(url, schema, patience) as conn:
         # Check for obstacles before any role or schema is created.
         if not _is_installed(conn, schema):
             _check_can_upgrade(conn, schema, None, despite_subscribers=despite_subscribers)
         rights.create_roles_and_schemas(conn, schema)
         with _explain_migration_errors(conn, schema):
-            current = _find_revision(conn)
+            current = _detect_installed_revision(conn)
             if current is not None and current > head_revision():
-                check_revision(conn)
+                check_schema_compatible(conn)
                 return current
             if current is not None:
                 _check_can_upgrade(conn, schema, current, despite_subscribers=despite_subscribers)
@@ -89,15 +89,15 @@ def migrate(
             _take_owner_role(conn)
             if current != head_revision():
                 _run_pending_migrations(url, schema, patience, is_new=current is None)
-            _keep_revision_in_dumps(conn, patience)
-            repairs.restore_seeds_and_triggers(conn, patience)
+            _write_revision_to_pg_catalog(conn, patience)
+            repairs.restore_seed_rows_and_triggers(conn, patience)
             if not _list_replication_subscribers(conn, schema):
                 repairs.unpartition_trail(conn)
     return head_revision()
 
 
 @contextmanager
-def locked_admin_connection(
+def connect_with_migration_lock(
     url: str, schema: str, patience: timedelta
 ) -> Iterator[Connection[Any]]:
     """Yield a direct autocommit connection as the login itself, holding the migration lock."""
@@ -109,7 +109,7 @@ def locked_admin_connection(
                 "A migration cannot run through a pooler; set FENCEPOST_DATABASE_URL to the"
                 " database's own address for it."
             )
-        prepare_for_migration(conn)
+        configure_migration_session(conn)
         _take_migration_lock(conn, patience)
         _set_search_path(conn, schema)
         yield conn
@@ -137,7 +137,7 @@ def revision_from_pg_catalog(conn: Connection[Any]) -> str | None:
     return fetch_value(conn, _SQL.read_dumped_revision)
 
 
-def _find_revision(conn: Connection[Any]) -> str | None:
+def _detect_installed_revision(conn: Connection[Any]) -> str | None:
     """Like ``current_revision``, but also works as the plain login and after a schema-only dump."""
     if fetch_value(conn, "SELECT to_regclass('fencepost_schema_version')") is None:
         return None
@@ -156,7 +156,7 @@ def _find_revision(conn: Connection[Any]) -> str | None:
     return current
 
 
-def check_revision(conn: Connection[Any]) -> None:
+def check_schema_compatible(conn: Connection[Any]) -> None:
     """Raise SchemaError if the schema is missing, too old or too new for this version.
 
     A newer schema is fine unless a breaking revision has raised ``serves_from`` above ours.
@@ -164,10 +164,10 @@ def check_revision(conn: Connection[Any]) -> None:
     try:
         current = current_revision(conn)
     except psycopg.errors.InsufficientPrivilege as error:
-        raise SchemaError(RIGHTS_LOST_MESSAGE) from error
+        raise SchemaError(MISSING_GRANTS_MESSAGE) from error
     needed_revision = head_revision()
     if current is None and fetch_value(conn, _SQL.is_out_of_reach):
-        raise SchemaError(RIGHTS_LOST_MESSAGE)
+        raise SchemaError(MISSING_GRANTS_MESSAGE)
     if current is None:
         raise SchemaError(
             "This database has no Fencepost schema of this name; check FENCEPOST_SCHEMA, or run"
@@ -214,7 +214,7 @@ def _take_owner_role(conn: Connection[Any]) -> None:
 
 def _is_installed(conn: Connection[Any], schema: str) -> bool:
     query = "SELECT FROM pg_tables WHERE schemaname = %s AND tablename = %s"
-    return conn.execute(query, (schema, objects.VERSION_TABLE)).rowcount > 0
+    return conn.execute(query, (schema, objects.ALEMBIC_VERSION_TABLE)).rowcount > 0
 
 
 @contextmanager
@@ -287,11 +287,11 @@ def _restore_rights(
         )
 
 
-def _keep_revision_in_dumps(conn: Connection[Any], patience: timedelta) -> None:
+def _write_revision_to_pg_catalog(conn: Connection[Any], patience: timedelta) -> None:
     if revision_from_pg_catalog(conn) != head_revision():
         serves_from = fetch_value(conn, "SELECT serves_from FROM fencepost_schema_version")
         statement = sql.SQL(_SQL.keep_revision_in_dumps).format(head_revision(), serves_from)
-        ddl.run_with_lock_retries(conn, partial(conn.execute, statement), patience)
+        ddl.run_transaction_with_retries(conn, partial(conn.execute, statement), patience)
 
 
 def _list_replication_subscribers(conn: Connection[Any], schema: str) -> list[str]:
@@ -307,7 +307,7 @@ def _run_pending_migrations(url: str, schema: str, patience: timedelta, *, is_ne
 
     def open_connection() -> Connection[Any]:
         conn = connect_without_role(url)
-        prepare_for_migration(conn)
+        configure_migration_session(conn)
         _take_owner_role(conn)
         _set_search_path(conn, schema)
         conn.autocommit = False
@@ -316,7 +316,7 @@ def _run_pending_migrations(url: str, schema: str, patience: timedelta, *, is_ne
     def apply_grants(heads: set[str], **_: object) -> None:
         """Apply grants in each revision's transaction, so PUBLIC can never run a new function."""
         revision = max(heads)
-        if revision >= _FIRST_GRANTS_TOML_REVISION:
+        if revision >= _GRANTS_TOML_SINCE_REVISION:
             grants.restore_grants(driver_conn, objects.list_objects(driver_conn, schema, revision))
 
     def try_upgrade() -> None:

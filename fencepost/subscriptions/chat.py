@@ -49,20 +49,20 @@ BODY_TEMPLATES: Final = MappingProxyType(
     }
 )
 
-_SUCCESS_WORDS: Final = frozenset({"", "1", "ok", "accepted", "success", "true"})
-_FAILURE_WORDS: Final = frozenset({"error", "fail", "failed", "failure"})
+_SUCCESS_RESPONSE_BODIES: Final = frozenset({"", "1", "ok", "accepted", "success", "true"})
+_FAILURE_STATUS_VALUES: Final = frozenset({"error", "fail", "failed", "failure"})
 _DISCORD_URL_PATTERN: Final = re.compile(r"https://([a-z]+\.)?discord(app)?\.com/api/")
 _DISCORD_VERSION_PATTERN: Final = re.compile(r"/api/v([0-9]{1,3})/")
 # From this version on, Discord's API gives retry delays in seconds. Its default version is 6.
-_FIRST_API_WITH_RETRY_SECONDS: Final = 8
+_DISCORD_SECONDS_SINCE_VERSION: Final = 8
 
 
-def resolve_transform(transform: str) -> str:
+def expand_transform_template(transform: str) -> str:
     """Return the expression for a subscription's ``transform``, which may name a template."""
     return BODY_TEMPLATES.get(transform, transform)
 
 
-def body_reports_failure(body: bytes) -> bool:
+def response_reports_failure(body: bytes) -> bool:
     """Return whether a chat service's 2xx response reports a failure.
 
     For a success Slack says ``ok``, Teams ``1`` or nothing, and Discord nothing or the message.
@@ -71,13 +71,13 @@ def body_reports_failure(body: bytes) -> bool:
     """
     parsed_body = _parse_json_or_text(body)
     if not isinstance(parsed_body, dict):
-        return str(parsed_body).strip().lower() not in _SUCCESS_WORDS
+        return str(parsed_body).strip().lower() not in _SUCCESS_RESPONSE_BODIES
     for name in ("ok", "success"):
         if isinstance(parsed_body.get(name), bool):
             return not parsed_body[name]
     statuses = {str(parsed_body.get(name)).lower() for name in ("status", "state", "result")}
     has_error_field = any(map(parsed_body.get, ("error", "errors", "errcode")))
-    return has_error_field or bool(statuses & _FAILURE_WORDS)
+    return has_error_field or bool(statuses & _FAILURE_STATUS_VALUES)
 
 
 def with_discord_wait_param(url: str) -> str:
@@ -97,7 +97,7 @@ def discord_retry_after(url: str, transform: str | None, reply: AttemptResult) -
     if transform != "discord" and not _DISCORD_URL_PATTERN.match(url):
         return None
     version = _DISCORD_VERSION_PATTERN.search(url)
-    is_old_api = version is None or int(version[1]) < _FIRST_API_WITH_RETRY_SECONDS
+    is_old_api = version is None or int(version[1]) < _DISCORD_SECONDS_SINCE_VERSION
     parsed_body = _parse_json_or_text(reply.body)
     wait = parsed_body.get("retry_after") if isinstance(parsed_body, dict) else None
     if is_old_api and not reply.body:

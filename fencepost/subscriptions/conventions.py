@@ -15,8 +15,8 @@ from fencepost.subscriptions.headers import check_name
 DEFAULT_HEADER_PREFIX: Final = "Fencepost-"
 RETRY_PRESET_NAMES: Final = ("standard-webhooks", "three-days")
 
-BRANDED_TYPE_PREFIX_PATTERN: Final = re.compile(r"^fencepost(?=[.](test|endpoint[.]))")
-UNBRANDED_TYPE_PREFIX: Final = "webhook"
+FENCEPOST_EVENT_PREFIX_PATTERN: Final = re.compile(r"^fencepost(?=[.](test|endpoint[.]))")
+WHITE_LABEL_EVENT_PREFIX: Final = "webhook"
 """Replaces "fencepost" in the event types that customers see. The pattern also runs in SQL."""
 
 
@@ -94,11 +94,11 @@ class Conventions:
             self.fill_signature_defaults({}), self.header_templates, taken=self.header_names
         )
 
-    def event_type_for_customer(self, event_type: str) -> str:
+    def white_label_event_type(self, event_type: str) -> str:
         """Return an event type as customers see it. Only Fencepost's own types can differ."""
         if not self.has_custom_header_prefix:
             return event_type
-        return BRANDED_TYPE_PREFIX_PATTERN.sub(UNBRANDED_TYPE_PREFIX, event_type)
+        return FENCEPOST_EVENT_PREFIX_PATTERN.sub(WHITE_LABEL_EVENT_PREFIX, event_type)
 
     def prefixed_header_name(self, name: str) -> str:
         """Replace ``Fencepost-`` in a header's name with the installation's prefix."""
@@ -106,9 +106,9 @@ class Conventions:
 
     def event_type_as_sent(self, event_type: str, *, to_tenant: bool) -> str:
         """Return the event type to send in a request. Alerts to the operator are not renamed."""
-        test_event_type = events.type_of_test_event(event_type)
+        test_event_type = events.type_test_event_is_sent_as(event_type)
         if test_event_type or to_tenant:
-            return self.event_type_for_customer(test_event_type or event_type)
+            return self.white_label_event_type(test_event_type or event_type)
         return event_type
 
     def fill_signature_defaults(self, requested_fields: Mapping[str, Any]) -> dict[str, Any]:
@@ -137,7 +137,8 @@ class Conventions:
             fields.setdefault("standard_signature", True)
         fields["signature_scheme"] = requested_scheme or self.default_signature_scheme
         uses_fencepost_header = (
-            signing.signature_from_fields(fields).header == f"{DEFAULT_HEADER_PREFIX}Signature"
+            signing.signature_format_from_fields(fields).header
+            == f"{DEFAULT_HEADER_PREFIX}Signature"
         )
         if (
             self.has_custom_header_prefix
@@ -153,7 +154,7 @@ def check_signature_fields(
 ) -> signing.SignatureFormat:
     """Raise InvalidInputError unless the signature's fields and the header templates agree."""
     has_signing_template = templates.needs_secret(header_templates)
-    signature = signing.check_signature(
+    signature = signing.validate_signature_format(
         fields, taken=taken, has_signing_template=has_signing_template
     )
     templates.check_no_header_conflicts(

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from fencepost.errors import InvalidInputError
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.options import MAX_PEM_LENGTH
-from fencepost.subscriptions.urls import check_new_url
+from fencepost.subscriptions.urls import check_url_rejecting_masked
 from fencepost.text import check_single_line_text, mask_url
 from fencepost.trust import tls_context_without_cas
 from fencepost.trust.pem import PEM_BLOCK_PATTERN, load_client_certificate
@@ -32,7 +32,7 @@ MAX_OAUTH2_VALUE_LENGTH: Final = 1000
 MAX_CREDENTIAL_FILE_BYTES: Final = 4 * MAX_PEM_LENGTH  # fits a certificate and its key in UTF-16
 MAX_OAUTH2_PARAMETERS: Final = 20
 _MIN_RSA_BITS: Final = 2048
-_PARAMETER_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9_.:-]{1,100}")
+_OAUTH2_PARAM_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9_.:-]{1,100}")
 _SECRET_PARAMETER_NAMES: Final = ("assertion", "client_assertion", "password", "refresh_token")
 
 
@@ -65,7 +65,7 @@ class OAuth2Client:
         return {k: v for k, v in fields.items() if v or k not in {"resource", "parameters"}}
 
     @property
-    def masked_fields(self) -> dict[str, Any]:
+    def as_masked_json(self) -> dict[str, Any]:
         """The fields with their secrets masked."""
         return self.as_json() | {
             "token_url": mask_url(self.token_url),
@@ -80,7 +80,7 @@ class OAuth2Client:
 
     def with_stored_secrets(self, stored: OAuth2Client) -> OAuth2Client:
         """Replace masked values with stored ones. A new token URL never gets the stored secret."""
-        is_same_url = self.token_url in (stored.token_url, stored.masked_fields["token_url"])
+        is_same_url = self.token_url in (stored.token_url, stored.as_masked_json["token_url"])
         if self.client_secret == MASKED_VALUE and not is_same_url:
             raise _invalid_field_error(
                 "oauth2", "a new token_url needs the client_secret again", "client_secret"
@@ -119,7 +119,7 @@ def parse_oauth2_client(
     """Validate a subscription's ``oauth2``. A masked secret or token URL is left masked."""
     if value is None:
         return None
-    fields = _check_known_fields("oauth2", value, tuple(OAuth2Client.__dataclass_fields__))
+    fields = _reject_unknown_fields("oauth2", value, tuple(OAuth2Client.__dataclass_fields__))
     if masked_stored is not None:
         fields.setdefault("client_secret", MASKED_VALUE)
     for name in ("token_url", "client_id", "client_secret"):
@@ -132,7 +132,7 @@ def parse_oauth2_client(
                 fields[name], field=name, max_length=MAX_OAUTH2_VALUE_LENGTH
             )
         if masked_stored is None or fields["token_url"] != masked_stored["token_url"]:
-            fields["token_url"] = check_new_url(fields["token_url"], rules).url
+            fields["token_url"] = check_url_rejecting_masked(fields["token_url"], rules).url
     except InvalidInputError as error:
         message_prefix = "token_url: " if error.field == "url" else ""
         part = "token_url" if error.field == "url" else error.field.partition(":")[0]
@@ -154,7 +154,7 @@ def _parse_oauth2_parameters(value: object) -> dict[str, str]:
             f"expected an object of at most {MAX_OAUTH2_PARAMETERS} names and values"
         )
     for name in value:
-        if not isinstance(name, str) or not _PARAMETER_NAME_PATTERN.fullmatch(name):
+        if not isinstance(name, str) or not _OAUTH2_PARAM_NAME_PATTERN.fullmatch(name):
             raise parameters_error("a name has 1 to 100 letters, digits and _.:-")
         if name in {"client_id", "client_secret", "scope", "audience", "resource"}:
             raise parameters_error(f"{name} has a field of its own")
@@ -175,7 +175,7 @@ def parse_client_certificate(value: object) -> ClientCertificate | None:
     """Validate a subscription's ``client_certificate``. The key may be in the certificate's PEM."""
     if value is None:
         return None
-    fields = _check_known_fields("client_certificate", value, ("certificate", "key"))
+    fields = _reject_unknown_fields("client_certificate", value, ("certificate", "key"))
     texts = [fields.get("certificate", ""), fields.get("key") or fields.get("certificate", "")]
     if not all(isinstance(text, str) and len(text) <= MAX_PEM_LENGTH for text in texts):
         raise _bad_certificate_error(
@@ -237,7 +237,9 @@ def _check_certificate_usable(certificate: ClientCertificate, valid_from: dateti
         raise _bad_certificate_error(f"TLS cannot use it ({reason}); {advice}") from None
 
 
-def _check_known_fields(name: str, value: object, field_names: tuple[str, ...]) -> dict[str, Any]:
+def _reject_unknown_fields(
+    name: str, value: object, field_names: tuple[str, ...]
+) -> dict[str, Any]:
     if not isinstance(value, Mapping):
         raise _invalid_field_error(name, f"expected an object with {', '.join(field_names)}")
     for key in value:

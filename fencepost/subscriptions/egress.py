@@ -9,9 +9,9 @@ from functools import cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from typing import Final
 
-from fencepost.events import EVERY_TENANT
+from fencepost.events import TENANT_WILDCARD
 
-Address = IPv4Address | IPv6Address
+IpAddress = IPv4Address | IPv6Address
 Network = IPv4Network | IPv6Network
 
 HOST_NOT_PUBLIC_MESSAGE: Final = "{host} is not allowed; use a server with a public address"
@@ -80,10 +80,10 @@ _CLOUD_METADATA_ADDRESSES: Final = frozenset(
 _OVERRIDABLE_BLOCK_REASONS: Final = frozenset(
     {"a loopback address", "a private address", "a carrier-grade NAT address"}
 )
-_WILDCARD_HOSTS: Final = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 - only compared, never bound
+_LISTEN_ON_ALL_HOSTS: Final = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 - only compared, never bound
 
 
-def parse_ip_address(text: str) -> Address | None:
+def parse_ip_address(text: str) -> IpAddress | None:
     """Parse an IP address, unwrapping IPv4-mapped IPv6.
 
     Return None for names, zones (``fe80::1%eth0``), and the short, octal or hexadecimal forms that
@@ -100,7 +100,7 @@ def parse_ip_address(text: str) -> Address | None:
     return address
 
 
-def reason_blocked(address: str, *, allow_networks: Iterable[Network] = ()) -> str | None:
+def reason_ip_blocked(address: str, *, allow_networks: Iterable[Network] = ()) -> str | None:
     """Return why an IP address is blocked, such as ``a private address``, or None if it is not.
 
     ``allow_networks`` are exempt. A cloud metadata service must be listed exactly (/32 or /128), so
@@ -147,53 +147,53 @@ class EndpointRules:
     practice: tuple[str, int] | None = None
     """The address and port of the practice receiver, which may use plain HTTP."""
 
-    def for_tenant(self, tenant: str | None) -> EndpointRules:
+    def for_subscription_tenant(self, tenant: str | None) -> EndpointRules:
         """Return the rules for a subscription's tenant. None and ``*`` get the operator's rules."""
-        return self if tenant in (None, EVERY_TENANT) else self.for_tenant_endpoints()
+        return self if tenant in (None, TENANT_WILDCARD) else self.with_tenant_allowlist()
 
-    def for_tenant_endpoints(self) -> EndpointRules:
+    def with_tenant_allowlist(self) -> EndpointRules:
         """Return the rules for tenants' endpoints, which get none of the operator's exemptions."""
         setting = "FENCEPOST_TENANT_ALLOW_NETWORKS"
         return replace(self, allow_networks=self.tenant_networks, setting=setting, practice=None)
 
-    def for_bound_tenant(self, tenant: str | None) -> EndpointRules:
+    def with_safe_errors_if_bound(self, tenant: str | None) -> EndpointRules:
         """Return the rules for a user or token that is bound to ``tenant``, or for an operator."""
         return self if tenant is None else self.with_customer_safe_errors()
 
     def with_customer_safe_errors(self) -> EndpointRules:
         """Return the rules for tenants' endpoints, with error messages that tenants may see."""
-        return replace(self.for_tenant_endpoints(), is_discreet=True)
+        return replace(self.with_tenant_allowlist(), is_discreet=True)
 
-    def reason_refused(self, address: str, port: int) -> str | None:
+    def reason_ip_and_port_blocked(self, address: str, port: int) -> str | None:
         """Return why an address and port are blocked, or None. Fencepost's own are blocked too."""
         is_practice = (address, port) == self.practice
         reason = (
-            None if is_practice else reason_blocked(address, allow_networks=self.allow_networks)
+            None if is_practice else reason_ip_blocked(address, allow_networks=self.allow_networks)
         )
         if reason is not None or _is_exact_ip_allowed(self.allow_networks, address):
             return reason
         own_hosts = (host for host, own_port in self.own if own_port == port)
-        if any(_reaches_host(host, address) for host in own_hosts):
+        if any(_address_reaches_listener(host, address) for host in own_hosts):
             return "Fencepost's own"
         return None
 
     def setting_to_allow_address(self, address: str) -> str | None:
         """Return the ``NAME=value`` that allows a blocked loopback, private or NAT address."""
-        reason = reason_blocked(address, allow_networks=self.allow_networks)
+        reason = reason_ip_blocked(address, allow_networks=self.allow_networks)
         if reason not in _OVERRIDABLE_BLOCK_REASONS:
             return None
         networks = (*self.allow_networks, ip_network(address))
         return f"{self.setting}={','.join(map(str, networks))}"
 
 
-def _reaches_host(host: str, address: str) -> bool:
+def _address_reaches_listener(host: str, address: str) -> bool:
     """Return whether ``address`` reaches a server that listens on ``host``."""
     ip = parse_ip_address(address)
     if ip is None:
         return False
-    if host in _WILDCARD_HOSTS:
+    if host in _LISTEN_ON_ALL_HOSTS:
         return _is_address_of_this_host(str(ip))
-    return str(ip) in _resolve_own_host(host)
+    return str(ip) in _resolve_host_to_ips(host)
 
 
 @cache
@@ -209,7 +209,7 @@ def _is_address_of_this_host(address: str) -> bool:
 
 
 @cache
-def _resolve_own_host(host: str) -> frozenset[str]:
+def _resolve_host_to_ips(host: str) -> frozenset[str]:
     """Return the IP addresses of a host of Fencepost or its database; none if the lookup fails."""
     try:
         results = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)

@@ -25,9 +25,9 @@ from fencepost.text import check_single_line_text
 MAX_SUBSCRIPTION_NAME_LENGTH: Final = 120
 MAX_TEXT_OPTION_LENGTH: Final = 200
 MAX_PEM_LENGTH: Final = 32_768
-MAX_ATTEMPTS: Final = 1000
+MAX_ATTEMPTS_UPPER_BOUND: Final = 1000
 MAX_EVENT_TYPE_PATTERNS: Final = 200
-MAX_HTTP_STATUSES_LISTED: Final = 100
+MAX_HTTP_STATUSES_PER_OPTION: Final = 100
 MAX_IN_FLIGHT_REQUESTS: Final = 10_000
 MAX_BACKOFF_SECONDS: Final = 7 * 86_400
 MIN_RATE_PER_SECOND: Final = 0.001
@@ -102,7 +102,7 @@ class Choice(OptionType):
 
 
 @dataclass(frozen=True)
-class RegexText(OptionType):
+class TextMatchingPattern(OptionType):
     """Text that must match a pattern, and is stored unchanged."""
 
     pattern: str
@@ -187,13 +187,13 @@ class HttpStatusSet(OptionType):
     @property
     def valid_values_text(self) -> str:
         bounds = f"from {self.lowest} to {_HIGHEST_HTTP_STATUS}"
-        return f"a list of up to {MAX_HTTP_STATUSES_LISTED} statuses {bounds}"
+        return f"a list of up to {MAX_HTTP_STATUSES_PER_OPTION} statuses {bounds}"
 
     def check(self, name: str, value: object) -> object:
         status_type = Number(self.lowest, _HIGHEST_HTTP_STATUS, is_whole=True)
         if (
             not isinstance(value, list | tuple)
-            or len(value) > MAX_HTTP_STATUSES_LISTED
+            or len(value) > MAX_HTTP_STATUSES_PER_OPTION
             or not all(map(status_type.accepts, value))
         ):
             raise InvalidInputError(name, f"{name} must be {self.valid_values_text}")
@@ -252,7 +252,7 @@ class CaCertificates(OptionType):
         raise InvalidInputError(name, f"{name} must be {self.valid_values_text}")
 
 
-class FormInput(NamedTuple):
+class FormFieldLayout(NamedTuple):
     """An option's input in the subscription form. Without ``group``, the template places it."""
 
     group: str = ""
@@ -273,7 +273,7 @@ class Option:
 
     kind: OptionType
     help: str
-    form: FormInput | None = None
+    form: FormFieldLayout | None = None
     _: KW_ONLY
     flag: str = ""
     by_customers: bool = False
@@ -281,7 +281,7 @@ class Option:
     name: str = ""
     default: Any = None
 
-    def validate_or_default(self, value: object) -> Any:  # noqa: ANN401 - the field's type
+    def validate_or_default_if_none(self, value: object) -> Any:  # noqa: ANN401 - the field's type
         """Return a validated value in its stored form, or the option's default for None."""
         return self.default if value is None else self.kind.check(self.name, value)
 
@@ -296,48 +296,49 @@ class SendingOptions:
 
     signature_scheme: Annotated[str, Option(
         Choice(signing.SCHEMES),
-        "How requests are signed.", FormInput(), by_customers=True,
+        "How requests are signed.", FormFieldLayout(), by_customers=True,
     )] = "standard"
     signature_header: Annotated[str | None, Option(
-        Text(), "The signature's header, if the scheme allows a choice.", FormInput(),
+        Text(), "The signature's header, if the scheme allows a choice.", FormFieldLayout(),
     )] = None
     signature_algorithm: Annotated[str | None, Option(
         Choice(signing.HMAC_ALGORITHMS), "The hash of a custom signature; sha256 if unset.",
-        FormInput("custom", "Algorithm", "default: sha256"),
+        FormFieldLayout("custom", "Algorithm", "default: sha256"),
     )] = None
     signature_encoding: Annotated[str | None, Option(
         Choice(signing.SIGNATURE_ENCODINGS), "How a custom signature is written; hex if unset.",
-        FormInput("custom", "Encoding", "default: hex"),
+        FormFieldLayout("custom", "Encoding", "default: hex"),
     )] = None
     signature_prefix: Annotated[str | None, Option(
-        RegexText(signing.SIGNATURE_PREFIX_PATTERN, "up to 32 ASCII characters"),
+        TextMatchingPattern(signing.SIGNATURE_PREFIX_PATTERN, "up to 32 ASCII characters"),
         "Text in front of a custom signature, such as 'sha256='.",
-        FormInput("custom", "Prefix", "none"),
+        FormFieldLayout("custom", "Prefix", "none"),
     )] = None
     signature_content: Annotated[str | None, Option(
-        RegexText(
-            signing.SIGNED_CONTENT_PATTERN,
+        TextMatchingPattern(
+            signing.SIGNED_CONTENT_OPTION_PATTERN,
             "body, or timestamp, a separator and body, as in timestamp.body",
         ),
         "What a custom signature covers; the body if unset.",
-        FormInput("custom", "What is signed", "body, or timestamp.body"),
+        FormFieldLayout("custom", "What is signed", "body, or timestamp.body"),
     )] = None
     signature_timestamp_header: Annotated[str | None, Option(
         Text(), "The header for the timestamp of a custom signature.",
-        FormInput("custom", "Timestamp's header", "none"),
+        FormFieldLayout("custom", "Timestamp's header", "none"),
     )] = None
     standard_signature: Annotated[bool, Option(
         Flag(), "Send the signature of Standard Webhooks too, so that the receiver can move to it.",
-        FormInput(), by_customers=True,
+        FormFieldLayout(), by_customers=True,
     )] = False
     retry_preset: Annotated[str | None, Option(
         Choice(RETRY_PRESET_NAMES),
         "A named retry schedule. A new subscription gets the installation's, unless it sets"
-        " attempts, delays or ordered.", FormInput(),
+        " attempts, delays or ordered.", FormFieldLayout(),
     )] = None
     max_attempts: Annotated[int, Option(
-        Number(1, MAX_ATTEMPTS, is_whole=True),
-        "Attempts before a delivery is a dead letter.", FormInput("limits", "Attempts", "default"),
+        Number(1, MAX_ATTEMPTS_UPPER_BOUND, is_whole=True),
+        "Attempts before a delivery is a dead letter.",
+        FormFieldLayout("limits", "Attempts", "default"),
     )] = 5
     backoff_base_seconds: Annotated[float, Option(
         _BACKOFF_SECONDS_TYPE, "The delay after the first failure, without a preset.",
@@ -353,62 +354,62 @@ class SendingOptions:
     )] = ()
     filter: Annotated[str | None, Option(
         Expression(), "Send only events for which this is true, such as 'payload.total > 100'.",
-        FormInput(), by_customers=True,
+        FormFieldLayout(), by_customers=True,
     )] = None
     transform: Annotated[str | None, Option(
         Expression(), "Send this instead of the payload: an expression, slack, teams or discord.",
-        FormInput(), by_customers=True,
+        FormFieldLayout(), by_customers=True,
     )] = None
     transform_content_type: Annotated[str | None, Option(
         MediaType(), "The Content-Type of a transformed body. A form's type sends a map as a form.",
-        FormInput(), by_customers=True,
+        FormFieldLayout(), by_customers=True,
     )] = None
     user_agent: Annotated[str | None, Option(
         Text(is_ascii=True), "The User-Agent header.",
-        FormInput("request", "User-Agent", "default"), by_customers=True,
+        FormFieldLayout("request", "User-Agent", "default"), by_customers=True,
     )] = None
     deadline_seconds: Annotated[float | None, Option(
         Number(MIN_ATTEMPT_DEADLINE_SECONDS, MAX_ATTEMPT_DEADLINE_SECONDS),
         "How long one attempt may take.",
-        FormInput("request", "Deadline (seconds)"), by_customers=True,
+        FormFieldLayout("request", "Deadline (seconds)"), by_customers=True,
     )] = None
     success_statuses: Annotated[Sequence[int], Option(
         HttpStatusSet(200), "The HTTP statuses that count as success, instead of any 2xx.",
-        FormInput(), flag="--success-status", by_customers=True,
+        FormFieldLayout(), flag="--success-status", by_customers=True,
     )] = ()
     success_text: Annotated[str | None, Option(
         Text(), "Text that a successful answer must contain.",
-        FormInput("success", "The body must contain"), by_customers=True,
+        FormFieldLayout("success", "The body must contain"), by_customers=True,
     )] = None
     failure_text: Annotated[str | None, Option(
         Text(), "Text that makes an answer a failure.",
-        FormInput("success", "The body must not contain"), by_customers=True,
+        FormFieldLayout("success", "The body must not contain"), by_customers=True,
     )] = None
     certificate_authority: Annotated[str | None, Option(
         CaCertificates(), "Trust these for this endpoint, in place of the public authorities.",
-        FormInput(), by_customers=True,
+        FormFieldLayout(), by_customers=True,
     )] = None
     header_templates: Annotated[Sequence[str], Option(
         HeaderTemplates(), "Headers whose values have parts, such as 'X-Event: {event.type}'.",
-        FormInput(), flag="--header-template", since="0102",
+        FormFieldLayout(), flag="--header-template", since="0102",
     )] = ()
     http_method: Annotated[str, Option(
         Choice(HTTP_METHODS), "The method of its requests.",
-        FormInput("request", "Method"), by_customers=True, since="0102",
+        FormFieldLayout("request", "Method"), by_customers=True, since="0102",
     )] = "POST"
 
     @property
     def signs_with_one_secret(self) -> bool:
         """Whether requests have room for one signature only, made with the oldest valid secret."""
-        signature = self.signature
+        signature = self.signature_format
         is_single = signature.fits_one_signature_only and bool(signature.header)
-        return is_single or templates.uses_only_one_secret(self.header_templates)
+        return is_single or templates.any_uses_only_one_secret(self.header_templates)
 
     @property
-    def signature(self) -> signing.SignatureFormat:
+    def signature_format(self) -> signing.SignatureFormat:
         """How the subscription's requests are signed."""
         fields = {name: getattr(self, name) for name in signing.SIGNATURE_FIELDS}
-        return signing.signature_from_fields(fields)
+        return signing.signature_format_from_fields(fields)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -419,22 +420,22 @@ class SubscriptionOptions(SendingOptions):
     tenant: str | None = None  # "*" receives the events of every tenant
     event_types: Annotated[tuple[str, ...], Option(
         EventTypePatterns(), "The event types to send, such as 'invoice.*'.",
-        FormInput(), flag="--event-type", by_customers=True,
+        FormFieldLayout(), flag="--event-type", by_customers=True,
     )] = ("*",)
     rate_limit_per_second: Annotated[float | None, Option(
         Number(MIN_RATE_PER_SECOND, MAX_RATE_PER_SECOND), "Requests per second, over all workers.",
-        FormInput("limits", "Requests per second", "no limit"),
+        FormFieldLayout("limits", "Requests per second", "no limit"),
     )] = None
     max_in_flight: Annotated[int | None, Option(
         Number(1, MAX_IN_FLIGHT_REQUESTS, is_whole=True), "Concurrent requests, over all workers.",
-        FormInput("limits", "Max. in flight", "no limit"),
+        FormFieldLayout("limits", "Max. in flight", "no limit"),
     )] = None
     ordered: Annotated[bool, Option(
-        Flag(), "Send one event at a time, in publishing order.", FormInput(),
+        Flag(), "Send one event at a time, in publishing order.", FormFieldLayout(),
     )] = False
     off_when_gone: Annotated[bool, Option(
         Flag(), "Let a 410 turn it off, instead of pausing it.",
-        FormInput("success", "A 410 turns it off"), since="0103",
+        FormFieldLayout("success", "A 410 turns it off"), since="0103",
     )] = False
 # fmt: on
 

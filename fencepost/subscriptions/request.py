@@ -70,7 +70,7 @@ def request_headers(
         (names.token, str(token)),
         (names.event_type, conventions.event_type_as_sent(event_type, to_tenant=to_tenant)),
     ]
-    if events.type_of_test_event(event_type):
+    if events.type_test_event_is_sent_as(event_type):
         delivery_headers.append((names.test, "true"))
     if tenant is not None:
         delivery_headers.append((names.tenant, quote(tenant, safe=_TENANT_HEADER_SAFE_CHARS)))

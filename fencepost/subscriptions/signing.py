@@ -52,7 +52,9 @@ STANDARD_WEBHOOKS_SCHEMES: Final = frozenset({"standard", "ed25519"})
 HMAC_ALGORITHMS: Final = ("sha256", "sha1", "sha512")
 SIGNATURE_ENCODINGS: Final = ("hex", "base64")
 SIGNATURE_PREFIX_PATTERN: Final = r"^[!-~][ -~]{0,31}$"
-SIGNED_CONTENT_PATTERN: Final = r"^(body|(v[0-9]:)?timestamp(_ms)?(\\n|[ -/:-@_|~]{0,2})body)$"
+SIGNED_CONTENT_OPTION_PATTERN: Final = (
+    r"^(body|(v[0-9]:)?timestamp(_ms)?(\\n|[ -/:-@_|~]{0,2})body)$"
+)
 
 CUSTOM_SCHEME_FIELDS: Final = (
     "signature_algorithm", "signature_encoding", "signature_prefix", "signature_content",
@@ -74,14 +76,14 @@ MAX_SECRET_LENGTH: Final = 256
 _WHSEC_PREFIX: Final = "whsec_"
 _PRIVATE_KEY_PREFIX = "whsk_"
 _PUBLIC_KEY_PREFIX = "whpk_"
-_STANDARD_WEBHOOKS_HEADER: Final = "webhook-signature"
+_STANDARD_SIGNATURE_HEADER: Final = "webhook-signature"
 _STANDARD_KEY_SIZE_RANGE: Final = range(24, 65)
 _BASE64_KEY_SCHEMES: Final = frozenset({"standard", "svix"})
 
 
 @dataclass(frozen=True, slots=True)
 class SignatureFormat:
-    """How a subscription's requests are signed. ``signature_from_fields`` makes one."""
+    """How a subscription's requests are signed. ``signature_format_from_fields`` makes one."""
 
     scheme: str
     header: str
@@ -111,7 +113,7 @@ class SignatureFormat:
         if self.header:
             names.append(self.header)
         if self.with_standard:
-            names.append(_STANDARD_WEBHOOKS_HEADER)
+            names.append(_STANDARD_SIGNATURE_HEADER)
         return names
 
     def describe(self) -> str:
@@ -139,13 +141,13 @@ class SignatureFormat:
         if not secrets:
             raise ValueError("a request needs at least one secret to be signed with")
         if self.scheme in STANDARD_WEBHOOKS_SCHEMES:
-            return [(self.header, _standard_signatures(secrets, message_id, timestamp, body))]
+            return [(self.header, _standard_signature_header(secrets, message_id, timestamp, body))]
         headers = [("svix-id", message_id)] if self.scheme == "svix" else []
         time = str(timestamp * 1000) if "_ms" in self.content else str(timestamp)
         if self.timestamp_header:
             headers.append((self.timestamp_header, time))
         if self.scheme == "svix":
-            value = _standard_signatures(secrets, message_id, timestamp, body)
+            value = _standard_signature_header(secrets, message_id, timestamp, body)
         elif self.fits_one_signature_only:
             signed = self.signed_text_before_body(time).encode() + body
             mac = hmac.digest(secrets[-1].encode(), signed, self.algorithm)
@@ -161,8 +163,8 @@ class SignatureFormat:
         if self.with_standard:
             headers.append(
                 (
-                    _STANDARD_WEBHOOKS_HEADER,
-                    _standard_signatures(secrets, message_id, timestamp, body),
+                    _STANDARD_SIGNATURE_HEADER,
+                    _standard_signature_header(secrets, message_id, timestamp, body),
                 )
             )
         return headers
@@ -173,11 +175,11 @@ class SignatureFormat:
         return text.replace("timestamp", time)
 
 
-_SIGNATURES_BY_SCHEME: Final = {
+_SIGNATURE_FORMAT_BY_SCHEME: Final = {
     each.scheme: each
     for each in (
-        SignatureFormat("standard", _STANDARD_WEBHOOKS_HEADER),
-        SignatureFormat("ed25519", _STANDARD_WEBHOOKS_HEADER),
+        SignatureFormat("standard", _STANDARD_SIGNATURE_HEADER),
+        SignatureFormat("ed25519", _STANDARD_SIGNATURE_HEADER),
         SignatureFormat("svix", "svix-signature", timestamp_header="svix-timestamp"),
         SignatureFormat("stripe", "Fencepost-Signature", content="timestamp.body"),
         SignatureFormat("prefixed", "Fencepost-Signature", content="t=timestamp.body"),
@@ -197,7 +199,7 @@ def option_applies_to_scheme(name: str, scheme: str) -> bool:
     return scheme == "custom" or name not in CUSTOM_SCHEME_FIELDS
 
 
-def signature_from_fields(fields: Mapping[str, Any]) -> SignatureFormat:
+def signature_format_from_fields(fields: Mapping[str, Any]) -> SignatureFormat:
     """Return the signature that stored ``SIGNATURE_FIELDS`` describe."""
     scheme = fields.get("signature_scheme") or "standard"
     overrides: dict[str, Any] = {}
@@ -209,18 +211,18 @@ def signature_from_fields(fields: Mapping[str, Any]) -> SignatureFormat:
             overrides["with_standard"] = value
         else:
             overrides[name.removeprefix("signature_")] = value
-    signature = _SIGNATURES_BY_SCHEME[scheme]
+    signature = _SIGNATURE_FORMAT_BY_SCHEME[scheme]
     return replace(signature, **overrides) if overrides else signature
 
 
-def check_signature(
+def validate_signature_format(
     fields: Mapping[str, Any], *, taken: Sequence[str] = (), has_signing_template: bool = False
 ) -> SignatureFormat:
-    """Like ``signature_from_fields``, but raise InvalidInputError if the fields conflict.
+    """Like ``signature_format_from_fields``, but raise InvalidInputError if the fields conflict.
 
     ``taken`` are header names already in use. ``custom`` needs no header if a template signs.
     """
-    signature = signature_from_fields(fields)
+    signature = signature_format_from_fields(fields)
     scheme = signature.scheme
     header = signature.header
     timestamp_header = signature.timestamp_header
@@ -255,7 +257,7 @@ def generate_secret(scheme: str = "standard") -> str:
     return prefix + _encode_base64(token_bytes(32))
 
 
-def public_key(secret: str) -> str | None:
+def derive_public_key(secret: str) -> str | None:
     """Return the ``whpk_`` key of a private key, or None for a shared secret."""
     key = _parse_private_key(secret)
     if key is None:
@@ -265,7 +267,7 @@ def public_key(secret: str) -> str | None:
 
 def verification_key(secret: str, scheme: str) -> str:
     """Return what a receiver verifies with: the public key for ed25519, else the shared secret."""
-    key = public_key(secret) if scheme == "ed25519" else None
+    key = derive_public_key(secret) if scheme == "ed25519" else None
     return key or secret_in_scheme_format(secret, scheme)
 
 
@@ -325,16 +327,16 @@ def has_nonstandard_key_size(secret: str, scheme: str) -> bool:
     )
 
 
-def _standard_signatures(
+def _standard_signature_header(
     secrets: Sequence[str], message_id: str, timestamp: int, body: bytes
 ) -> str:
     signed = f"{message_id}.{timestamp}.".encode() + body
     return " ".join(
-        [_sign_with_version(_standard_signing_key(secret), signed) for secret in secrets]
+        [_sign_with_version_prefix(_standard_signing_key(secret), signed) for secret in secrets]
     )
 
 
-def _sign_with_version(key: bytes | Ed25519PrivateKey, signed: bytes) -> str:
+def _sign_with_version_prefix(key: bytes | Ed25519PrivateKey, signed: bytes) -> str:
     if isinstance(key, bytes):
         return f"v1,{_encode_base64(hmac_sha256(key, signed))}"
     return f"v1a,{_encode_base64(key.sign(signed))}"

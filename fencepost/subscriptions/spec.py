@@ -9,7 +9,7 @@ from typing import Any, Final, cast
 
 from fencepost.deliveries import retry
 from fencepost.errors import InvalidInputError
-from fencepost.events import EVERY_TENANT, check_tenant
+from fencepost.events import TENANT_WILDCARD, check_tenant
 from fencepost.expressions.sandbox import ExpressionKind
 from fencepost.expressions.saving import check_expression
 from fencepost.models import Subscription
@@ -35,7 +35,7 @@ from fencepost.subscriptions.options import (
     Number,
     SubscriptionOptions,
 )
-from fencepost.subscriptions.urls import Endpoint, check_new_url, check_url
+from fencepost.subscriptions.urls import Endpoint, check_url, check_url_rejecting_masked
 from fencepost.text import check_single_line_text, escape_keeping_lines
 
 WRITABLE_FIELDS: Final = (
@@ -49,7 +49,7 @@ WRITABLE_FIELDS: Final = (
 )
 """The writable fields, by their API names. A new subscription also accepts ``secret``."""
 
-MAX_CUSTOMER_DEADLINE_SECONDS: Final = 30
+MAX_CUSTOMER_ATTEMPT_SECONDS: Final = 30
 """The longest deadline that a tenant may set. A request holds a slot and delays worker restarts."""
 
 BACKOFF_FIELDS: Final = ("max_attempts", "backoff_base_seconds", "backoff_cap_seconds")
@@ -91,8 +91,8 @@ def parse_subscription_spec(
     """
     values = dict(_check_field_names(fields, (*WRITABLE_FIELDS, "secret")))
     name = _parse_name(values.get("name"))
-    tenant_rules = rules.for_tenant(parse_tenant(values.get("tenant")))
-    endpoint = check_new_url(values.get("url"), tenant_rules)
+    tenant_rules = rules.for_subscription_tenant(parse_tenant(values.get("tenant")))
+    endpoint = check_url_rejecting_masked(values.get("url"), tenant_rules)
     if "retry_preset" not in values and not any(map(values.get, (*BACKOFF_FIELDS, "ordered"))):
         values = {**values, "retry_preset": conventions.retry_preset}
     values = {**values, **_parse_signing_options(values, None, conventions)}
@@ -110,7 +110,7 @@ def parse_subscription_spec(
     oauth2 = parse_oauth2_client(values.get("oauth2"), tenant_rules)
     certificate = parse_client_certificate(values.get("client_certificate"))
     _check_credential_conflicts(
-        [*headers, *_generated_header_names(terms)],
+        [*headers, *_signature_and_template_headers(terms)],
         endpoint.origin,
         oauth2=oauth2,
         certificate=certificate,
@@ -141,16 +141,16 @@ def parse_subscription_change(
     tenant = _parse_tenant_change(values.get("tenant", current.tenant), current.tenant)
     endpoint = None
     if values.get("url", current.endpoint_masked) != current.endpoint_masked:
-        endpoint = check_new_url(values["url"], rules.for_tenant(tenant))
-    elif tenant not in (current.tenant, EVERY_TENANT):
-        check_url(current.endpoint_origin, rules.for_tenant(tenant))
+        endpoint = check_url_rejecting_masked(values["url"], rules.for_subscription_tenant(tenant))
+    elif tenant not in (current.tenant, TENANT_WILDCARD):
+        check_url(current.endpoint_origin, rules.for_subscription_tenant(tenant))
     values = {**values, **_parse_signing_options(values, current, conventions)}
     terms = _parse_options(values, replace(current.options, name=name), rules)
     headers = None
     masked_headers = dict.fromkeys(current.header_names, MASKED_VALUE)
     if values.get("headers", masked_headers) != masked_headers:
         headers = _parse_custom_headers(values["headers"], terms, stored=current.header_names)
-    elif clashing_names := {*map(str.lower, terms.signature.header_names)} & {
+    elif clashing_names := {*map(str.lower, terms.signature_format.header_names)} & {
         *map(str.lower, masked_headers)
     }:
         raise InvalidInputError(
@@ -163,15 +163,17 @@ def parse_subscription_change(
         )
     oauth2: OAuth2Client | EllipsisType | None = ...
     if values.get("oauth2", current.oauth2) != current.oauth2:
-        oauth2 = parse_oauth2_client(values["oauth2"], rules.for_tenant(tenant), current.oauth2)
+        oauth2 = parse_oauth2_client(
+            values["oauth2"], rules.for_subscription_tenant(tenant), current.oauth2
+        )
     certificate: ClientCertificate | EllipsisType | None = ...
-    if "client_certificate" in values and not _is_current_certificate(
+    if "client_certificate" in values and not _is_echoed_certificate_summary(
         values["client_certificate"], current
     ):
         certificate = parse_client_certificate(values["client_certificate"])
     custom_headers = masked_headers if headers is None else headers
     _check_credential_conflicts(
-        [*custom_headers, *_generated_header_names(terms)],
+        [*custom_headers, *_signature_and_template_headers(terms)],
         endpoint.origin if endpoint else current.endpoint_origin,
         oauth2=current.oauth2 if oauth2 is ... else oauth2,
         certificate=current.certificate_expires_at if certificate is ... else certificate,
@@ -185,7 +187,7 @@ def parse_subscription_change(
     )
 
 
-def _is_current_certificate(certificate: object, current: Subscription) -> bool:
+def _is_echoed_certificate_summary(certificate: object, current: Subscription) -> bool:
     """Return whether a value merely echoes the API's summary of the current certificate."""
     if current.certificate_expires_at is None:
         return certificate is None
@@ -206,7 +208,9 @@ def _check_credential_conflicts(
 def parse_tenant_limits(fields: object) -> dict[str, float | None]:
     """Validate a tenant's limits, which have the same ranges as a subscription's."""
     values = _check_field_names(fields, ("max_in_flight", "rate_limit_per_second"))
-    return {name: OPTIONS[name].validate_or_default(value) for name, value in values.items()}
+    return {
+        name: OPTIONS[name].validate_or_default_if_none(value) for name, value in values.items()
+    }
 
 
 def _check_field_names(fields: object, allowed_names: Iterable[str]) -> Mapping[str, Any]:
@@ -228,7 +232,7 @@ def _parse_options(
     """Validate each given option, then the rules that involve several options."""
     deadline = values.get("deadline_seconds")
     if rules.is_discreet and deadline not in (None, old.deadline_seconds):
-        Number(MIN_ATTEMPT_DEADLINE_SECONDS, MAX_CUSTOMER_DEADLINE_SECONDS).check(
+        Number(MIN_ATTEMPT_DEADLINE_SECONDS, MAX_CUSTOMER_ATTEMPT_SECONDS).check(
             "deadline_seconds", deadline
         )
     new = replace(
@@ -264,10 +268,10 @@ def _parse_options(
 def _parse_option(name: str, value: object) -> Any:  # noqa: ANN401 - the option's type
     if OPTIONS[name].kind.written_as == "expression":
         return parse_expression(cast("ExpressionKind", name), value)
-    return OPTIONS[name].validate_or_default(value)
+    return OPTIONS[name].validate_or_default_if_none(value)
 
 
-class _CheckedExpression(str):
+class _ValidatedExpression(str):
     """A filter or transformation that is already validated, so that later checks skip it."""
 
     __slots__ = ()
@@ -278,7 +282,7 @@ def check_expressions(fields: Mapping[str, Any]) -> dict[str, Any]:
     checked = dict(fields)
     for purpose in ("filter", "transform"):
         if text := parse_expression(purpose, fields.get(purpose)):
-            checked[purpose] = _CheckedExpression(text)
+            checked[purpose] = _ValidatedExpression(text)
     return checked
 
 
@@ -286,7 +290,7 @@ def parse_expression(purpose: ExpressionKind, value: object) -> str | None:
     """Validate a filter or transformation. Empty text means no expression."""
     if value is None:
         return None
-    if isinstance(value, _CheckedExpression):
+    if isinstance(value, _ValidatedExpression):
         return str(value)
     if not isinstance(value, str):
         raise InvalidInputError(purpose, f"{purpose} must be an expression, as text")
@@ -307,7 +311,7 @@ def parse_tenant(value: object) -> str | None:
     """Validate the tenant of a subscription, which may also be ``*`` or None."""
     if value is None:
         return None
-    return EVERY_TENANT if value == EVERY_TENANT else check_tenant(value)
+    return TENANT_WILDCARD if value == TENANT_WILDCARD else check_tenant(value)
 
 
 def _parse_tenant_change(value: object, old: str | None) -> str | None:
@@ -346,7 +350,7 @@ def _parse_signature_fields(
     that also apply to it.
     """
     requested_fields = {
-        name: OPTIONS[name].validate_or_default(values[name])
+        name: OPTIONS[name].validate_or_default_if_none(values[name])
         for name in signing.SIGNATURE_FIELDS
         if name in values
     }
@@ -372,9 +376,9 @@ def _parse_signature_fields(
     return conventions.fill_signature_defaults(inherited_fields | requested_fields)
 
 
-def _generated_header_names(terms: SubscriptionOptions) -> list[str]:
+def _signature_and_template_headers(terms: SubscriptionOptions) -> list[str]:
     """Return the names of the headers that the signature and the header templates set."""
-    return [*terms.signature.header_names, *templates.header_names(terms.header_templates)]
+    return [*terms.signature_format.header_names, *templates.header_names(terms.header_templates)]
 
 
 def _content_type_of_transform(values: Mapping[str, Any], new: SubscriptionOptions) -> str | None:
@@ -400,7 +404,7 @@ def _parse_custom_headers(
             message = f"{name} has no saved value to keep; give it one, or leave it out"
             raise InvalidInputError("headers", message)
     unmasked = {name: "" if text == MASKED_VALUE else text for name, text in value.items()}
-    check_headers(unmasked, reserved_names=_generated_header_names(terms))
+    check_headers(unmasked, reserved_names=_signature_and_template_headers(terms))
     return dict(value)
 
 

@@ -23,7 +23,7 @@ from fencepost.subscriptions.signing import HMAC_ALGORITHMS, SIGNATURE_ENCODINGS
 TEMPLATES_OPTION_NAME: Final = "header_templates"
 MAX_TEMPLATE_LENGTH: Final = 300
 
-PLACEHOLDERS: Final = {
+PLACEHOLDER_DESCRIPTIONS: Final = {
     "event.id": "the event's id, which is the same in every request for it",
     "event.type": "the event's type",
     "event.label": "the label of the event's type, or the type if it has none",
@@ -44,14 +44,14 @@ PLACEHOLDERS: Final = {
 
 _REF_PLACEHOLDER_PREFIX: Final = "event.refs."
 _TEMPLATE_TOKEN_PATTERN: Final = re.compile(r"\{\{|\}\}|\{([^{}]*)\}|[{}]|[^{}]+")
-_HMAC_INPUT_NAME_PATTERN: Final = re.compile(r"(body|timestamp_ms|timestamp|id)")
+_SIGNED_FIELD_NAME_PATTERN: Final = re.compile(r"(body|timestamp_ms|timestamp|id)")
 _HMAC_INPUT_SEPARATOR_PATTERN: Final = re.compile(r"(v[0-9])?[!-/:-@|~]{0,2}")
-_NOT_PERCENT_ENCODED: Final = " " + string.punctuation.replace("%", "")
+_UNESCAPED_HEADER_CHARACTERS: Final = " " + string.punctuation.replace("%", "")
 # Headers that start with "content-" are reserved, but Ghost's webhook format needs Content-Version.
 _ALLOWED_RESERVED_HEADERS: Final = frozenset({"content-version"})
 
 
-class ValuePlaceholder(NamedTuple):
+class NonSecretPlaceholder(NamedTuple):
     """A placeholder whose value does not depend on the secret."""
 
     name: str
@@ -70,7 +70,7 @@ class HmacPlaceholder(NamedTuple):
     of_each_secret: bool
 
 
-Placeholder = ValuePlaceholder | SecretPlaceholder | HmacPlaceholder
+Placeholder = NonSecretPlaceholder | SecretPlaceholder | HmacPlaceholder
 
 
 class Template(NamedTuple):
@@ -141,21 +141,22 @@ def header_names(lines: Iterable[str]) -> list[str]:
 def needs_secret(lines: Iterable[str]) -> bool:
     """Return whether any template contains a signature or the secret."""
     return any(
-        isinstance(piece, SecretPlaceholder | HmacPlaceholder) for piece in _parse_all_pieces(lines)
+        isinstance(piece, SecretPlaceholder | HmacPlaceholder)
+        for piece in _pieces_of_all_templates(lines)
     )
 
 
 def sends_plain_secret(lines: Iterable[str]) -> bool:
     """Return whether any template puts the signing secret itself into a header."""
-    return any(isinstance(piece, SecretPlaceholder) for piece in _parse_all_pieces(lines))
+    return any(isinstance(piece, SecretPlaceholder) for piece in _pieces_of_all_templates(lines))
 
 
-def uses_only_one_secret(lines: Iterable[str]) -> bool:
+def any_uses_only_one_secret(lines: Iterable[str]) -> bool:
     """Return whether any template uses only one secret, even while several secrets are valid."""
     return any(
         isinstance(piece, SecretPlaceholder)
         or (isinstance(piece, HmacPlaceholder) and not piece.of_each_secret)
-        for piece in _parse_all_pieces(lines)
+        for piece in _pieces_of_all_templates(lines)
     )
 
 
@@ -170,13 +171,15 @@ def needs_event_refs(lines: Iterable[str]) -> bool:
 
 
 def list_used_placeholders(lines: Iterable[str]) -> dict[str, str]:
-    """Return the entries of ``PLACEHOLDERS`` that templates use."""
+    """Return the entries of ``PLACEHOLDER_DESCRIPTIONS`` that templates use."""
     used = {
         _documented_placeholder_name(piece)
-        for piece in _parse_all_pieces(lines)
+        for piece in _pieces_of_all_templates(lines)
         if not isinstance(piece, str)
     }
-    return {name: description for name, description in PLACEHOLDERS.items() if name in used}
+    return {
+        name: description for name, description in PLACEHOLDER_DESCRIPTIONS.items() if name in used
+    }
 
 
 def placeholder_values(
@@ -220,12 +223,12 @@ def render_headers(
     def render_piece(piece: str | Placeholder) -> str:
         if isinstance(piece, str):
             return piece
-        if isinstance(piece, ValuePlaceholder):
-            return quote(all_values.get(piece.name, ""), safe=_NOT_PERCENT_ENCODED)
+        if isinstance(piece, NonSecretPlaceholder):
+            return quote(all_values.get(piece.name, ""), safe=_UNESCAPED_HEADER_CHARACTERS)
         if isinstance(signer, str):
             return signer
         if isinstance(piece, SecretPlaceholder):
-            return quote(signer.secrets[-1], safe=f"{_NOT_PERCENT_ENCODED}%")
+            return quote(signer.secrets[-1], safe=f"{_UNESCAPED_HEADER_CHARACTERS}%")
         return _render_signature(piece, all_values, signer)
 
     templates = map(parse, lines)
@@ -263,11 +266,11 @@ def _parse_piece(header: str, token: re.Match[str]) -> str | Placeholder:
     if name in {"signature", "signatures"}:
         return _parse_hmac_placeholder(header, arguments, of_each_secret=name == "signatures")
     is_ref = re.fullmatch(rf"{re.escape(_REF_PLACEHOLDER_PREFIX)}[\w.-]{{1,64}}", name)
-    if arguments or not (is_ref or name in PLACEHOLDERS):
+    if arguments or not (is_ref or name in PLACEHOLDER_DESCRIPTIONS):
         raise _invalid_template_error(
-            f"{header} has the unknown part {token[0]}; use {', '.join(PLACEHOLDERS)}"
+            f"{header} has the unknown part {token[0]}; use {', '.join(PLACEHOLDER_DESCRIPTIONS)}"
         )
-    return SecretPlaceholder() if name == "secret" else ValuePlaceholder(name)
+    return SecretPlaceholder() if name == "secret" else NonSecretPlaceholder(name)
 
 
 def _parse_hmac_placeholder(
@@ -278,7 +281,7 @@ def _parse_hmac_placeholder(
             algorithm in HMAC_ALGORITHMS and encoding in SIGNATURE_ENCODINGS and len(rest) <= 1
         ):
             signed_content = rest[0] if rest else "body"
-            content = _HMAC_INPUT_NAME_PATTERN.split(signed_content)
+            content = _SIGNED_FIELD_NAME_PATTERN.split(signed_content)
             if "body" in content and all(
                 map(_HMAC_INPUT_SEPARATOR_PATTERN.fullmatch, content[::2])
             ):
@@ -291,14 +294,18 @@ def _parse_hmac_placeholder(
     )
 
 
-def _parse_all_pieces(
+def _pieces_of_all_templates(
     lines: Iterable[str],
 ) -> Iterator[str | Placeholder]:
     return (piece for line in lines for piece in parse(line).pieces)
 
 
 def _value_placeholder_names(lines: Iterable[str]) -> set[str]:
-    return {piece.name for piece in _parse_all_pieces(lines) if isinstance(piece, ValuePlaceholder)}
+    return {
+        piece.name
+        for piece in _pieces_of_all_templates(lines)
+        if isinstance(piece, NonSecretPlaceholder)
+    }
 
 
 def _documented_placeholder_name(

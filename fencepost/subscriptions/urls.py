@@ -15,7 +15,7 @@ from fencepost.subscriptions.egress import (
     HOST_NOT_PUBLIC_MESSAGE,
     EndpointRules,
     parse_ip_address,
-    reason_blocked,
+    reason_ip_blocked,
 )
 from fencepost.text import mask_url_path
 
@@ -113,7 +113,7 @@ def _check_parsers_agree(host: str, split: SplitResult, parsed: Url) -> None:
         )
 
 
-def check_new_url(text: object, rules: EndpointRules) -> Endpoint:
+def check_url_rejecting_masked(text: object, rules: EndpointRules) -> Endpoint:
     """Like ``check_url``, but refuse a URL that was copied or edited from its masked form."""
     endpoint = check_url(text, rules)
     if _MASKED_URL_PART_PATTERN.search(endpoint.url):
@@ -121,7 +121,7 @@ def check_new_url(text: object, rules: EndpointRules) -> Endpoint:
     return endpoint
 
 
-def parse_unrestricted_url(text: str) -> Endpoint:
+def parse_url_allowing_any_host(text: str) -> Endpoint:
     """Parse an http or https URL that a developer gave for their own server. Any host will do."""
     parsed = parse_url(text)
     scheme = parsed.scheme or "http"
@@ -141,7 +141,7 @@ def _build_endpoint(parsed: Url, scheme: str, host: str, port: int) -> Endpoint:
     return Endpoint(parsed.url, scheme, host, port, origin, masked)
 
 
-def addresses_without_dns(host: str, rules: EndpointRules) -> tuple[str, ...]:
+def resolve_ip_or_loopback_name(host: str, rules: EndpointRules) -> tuple[str, ...]:
     """Return the addresses of a host that needs no lookup: an IP address or a loopback name.
 
     For a loopback name, return only the allowed addresses, or all of them if none is allowed.
@@ -152,7 +152,7 @@ def addresses_without_dns(host: str, rules: EndpointRules) -> tuple[str, ...]:
     name = host.removesuffix(".")
     loopback = _LOOPBACK_ADDRESSES if name.endswith(".localhost") else _LOOPBACK_NAMES.get(name, ())
     allowed = (
-        ip for ip in loopback if reason_blocked(ip, allow_networks=rules.allow_networks) is None
+        ip for ip in loopback if reason_ip_blocked(ip, allow_networks=rules.allow_networks) is None
     )
     return tuple(allowed) or loopback
 
@@ -206,11 +206,11 @@ def _parse_host_and_port(netloc: str) -> tuple[str, int | None]:
 
 
 def _check_host(host: str, port: int, rules: EndpointRules) -> None:
-    addresses = addresses_without_dns(host, rules)
+    addresses = resolve_ip_or_loopback_name(host, rules)
     for address in addresses:
-        reason = rules.reason_refused(address, port)
+        reason = rules.reason_ip_and_port_blocked(address, port)
         if reason is not None:
-            hint = _hint_on_settings_to_allow(rules.setting_to_allow_address(address))
+            hint = _export_settings_hint(rules.setting_to_allow_address(address))
             detailed_message = f"{host} is {reason}{hint}"
             if rules.is_discreet:
                 raise _invalid_url_error(HOST_NOT_PUBLIC_MESSAGE.format(host=host))
@@ -234,11 +234,13 @@ def _http_not_allowed_message(host: str, rules: EndpointRules) -> str:
     message = "use https (plain http is not accepted)"
     if rules.is_discreet:
         return message
-    host_settings = map(rules.setting_to_allow_address, addresses_without_dns(host, rules)[:1])
-    return message + _hint_on_settings_to_allow("FENCEPOST_ALLOW_HTTP=1", *host_settings)
+    host_settings = map(
+        rules.setting_to_allow_address, resolve_ip_or_loopback_name(host, rules)[:1]
+    )
+    return message + _export_settings_hint("FENCEPOST_ALLOW_HTTP=1", *host_settings)
 
 
-def _hint_on_settings_to_allow(*settings: str | None) -> str:
+def _export_settings_hint(*settings: str | None) -> str:
     needed = " ".join(filter(None, settings))
     if not needed:
         return ""

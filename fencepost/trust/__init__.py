@@ -10,7 +10,9 @@ from typing import Any, Final
 
 import certifi
 
-_EPHEMERAL_CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20:DHE+AESGCM:DHE+CHACHA20:ECDHE+AES:DHE+AES"
+_FORWARD_SECRECY_CIPHERS: Final = (
+    "ECDHE+AESGCM:ECDHE+CHACHA20:DHE+AESGCM:DHE+CHACHA20:ECDHE+AES:DHE+AES"
+)
 _RSA_KEY_EXCHANGE_CIPHERS: Final = "kRSA+AESGCM:kRSA+AES"
 _EXCLUDED_CIPHERS: Final = "!aNULL:!aDSS:!AESCCM8"
 
@@ -31,7 +33,7 @@ def tls_context_without_cas(*, has_underscore: bool, legacy_ciphers: bool = True
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    ciphers = _EPHEMERAL_CIPHERS
+    ciphers = _FORWARD_SECRECY_CIPHERS
     if legacy_ciphers:
         ciphers += f":{_RSA_KEY_EXCHANGE_CIPHERS}"
     context.set_ciphers(f"@SECLEVEL=2:{ciphers}:{_EXCLUDED_CIPHERS}")

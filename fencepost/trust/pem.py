@@ -15,13 +15,16 @@ PEM_BLOCK_PATTERN: Final = re.compile(r"-----BEGIN [A-Z0-9 ]+-----[^-]+-----END 
 
 def load_client_certificate(context: ssl.SSLContext, chain: str, key: str) -> None:
     """Make a TLS context present a client certificate to servers that request one."""
-    with pipe_path_for_text(chain) as chain_path, pipe_path_for_text(key) as key_path:
+    with (
+        text_as_readable_pipe_path(chain) as chain_path,
+        text_as_readable_pipe_path(key) as key_path,
+    ):
         # The empty password stops OpenSSL from prompting on the terminal for an encrypted key.
         context.load_cert_chain(chain_path, key_path, password="")
 
 
 @contextmanager
-def pipe_path_for_text(text: str) -> Iterator[str]:
+def text_as_readable_pipe_path(text: str) -> Iterator[str]:
     """Yield a path from which the text can be read once: ``ssl`` takes keys only from files."""
     reader, writer = os.pipe()
     with os.fdopen(reader, "rb"):

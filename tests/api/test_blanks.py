@@ -7,11 +7,11 @@ import pytest
 from click.testing import CliRunner
 
 from fencepost.cli.blank_options import OPTIONS_ALLOWING_BLANK
-from fencepost.cli.root import Command, cli
+from fencepost.cli.root import CommandWithExamples, cli
 from fencepost.client import Fencepost
 from fencepost.dashboard.api.openapi import describe_api
 from fencepost.errors import InvalidInputError, SettingsError
-from fencepost.operations.configuration.reading import FIELD_KINDS_BY_SECTION, ConfigFile
+from fencepost.operations.configuration.reading import FIELD_TYPES_BY_SECTION, ConfigFile
 from fencepost.subscriptions.spec import WRITABLE_FIELDS
 
 
@@ -21,9 +21,9 @@ def read(text, tmp_path):
     return file.sections
 
 
-@pytest.mark.parametrize("section", FIELD_KINDS_BY_SECTION)
+@pytest.mark.parametrize("section", FIELD_TYPES_BY_SECTION)
 def test_apply_names_the_line_of_a_blank_field(section, tmp_path):
-    for name in FIELD_KINDS_BY_SECTION[section].keys() - {"description", "group", "example"}:
+    for name in FIELD_TYPES_BY_SECTION[section].keys() - {"description", "group", "example"}:
         with pytest.raises(SettingsError, match=f"file:3: {name} is blank"):
             read(f"{section}:\n  -\n    {name}:  \n", tmp_path)
 
@@ -34,9 +34,9 @@ def test_apply_refuses_blank_text_that_would_select_a_default(field, tmp_path):
         read(f"subscriptions:\n  - {field}\n", tmp_path)
 
 
-@pytest.mark.parametrize("section", FIELD_KINDS_BY_SECTION)
+@pytest.mark.parametrize("section", FIELD_TYPES_BY_SECTION)
 def test_apply_treats_a_blank_from_a_variable_like_any_other(section, tmp_path):
-    for name, kind in FIELD_KINDS_BY_SECTION[section].items():
+    for name, kind in FIELD_TYPES_BY_SECTION[section].items():
         text = f"{section}:\n  - {name}: ${{NOT_SET_HERE:-}}\n"
         if name in {"description", "group"}:
             assert read(text, tmp_path)[section][0].fields == {name: ""}
@@ -61,10 +61,10 @@ def commands(command=cli):
 def test_every_command_refuses_a_blank_option():
     tried = set()
     for command in commands():
-        assert isinstance(command, Command), command.name
+        assert isinstance(command, CommandWithExamples), command.name
         for option in command.params:
             if isinstance(option, click.Option) and option.type is click.STRING:
-                alone = Command("alone", params=[option], callback=lambda **_: None)
+                alone = CommandWithExamples("alone", params=[option], callback=lambda **_: None)
                 status = CliRunner().invoke(alone, [option.opts[0], ""]).exit_code
                 assert status == (0 if option.name in OPTIONS_ALLOWING_BLANK else 2), option.opts
                 tried.add(option.opts[0])

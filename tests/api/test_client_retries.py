@@ -59,7 +59,7 @@ def test_a_creating_call_takes_effect_once_whichever_release_answers(
         return response
 
     monkeypatch.setattr(HTTPAdapter, "send", balance)
-    monkeypatch.setattr(RetryPolicy, "delay", lambda *_: timedelta())
+    monkeypatch.setattr(RetryPolicy, "delay_with_jitter", lambda *_: timedelta())
     with Fencepost(site, role_tokens["admin"], retries=2) as client:
         if is_answered:
             assert client.subscriptions.create(name, "http://127.0.0.1:9009/")["secret"]

@@ -11,7 +11,7 @@ import pytest
 from psycopg import Connection
 
 from fencepost.dashboard.api.requests import declared_query_parameters
-from fencepost.deliveries.filters import PARAMETER_NAMES
+from fencepost.deliveries.filters import DELIVERY_FILTER_PARAM_NAMES
 from support.dashboard import Api
 from support.factories import make_deliveries, make_subscription, trail
 
@@ -226,7 +226,7 @@ def test_the_oldest_come_first_where_that_is_asked_for(
 def test_every_filter_is_declared(api: Api) -> None:
     view: Any = api.client.application.view_functions["api.list_deliveries"]
     assert set(declared_query_parameters(view)) == {
-        *PARAMETER_NAMES,
+        *DELIVERY_FILTER_PARAM_NAMES,
         "sort",
         "limit",
         "after",

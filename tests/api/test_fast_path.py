@@ -111,7 +111,10 @@ def test_both_paths_store_and_answer_the_same(caller, owner, api_settings, parts
             "  FROM webhook_events e JOIN webhook_outboxes o ON o.event_id = e.id WHERE e.id = %s",
             (id_,),
         )
-        sealed = events.read_payload(owner, keyring, id_), events.read_refs(owner, keyring, id_)
+        sealed = (
+            events.read_decrypted_payload(owner, keyring, id_),
+            events.read_decrypted_refs(owner, keyring, id_),
+        )
         return status, headers, document, row, sealed
 
     short = eventually(lambda: caller.post_by_fast_path(**parts))

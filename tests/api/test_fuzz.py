@@ -12,7 +12,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from psycopg import Connection
 
-from fencepost.deliveries.filters import PARAMETER_NAMES
+from fencepost.deliveries.filters import DELIVERY_FILTER_PARAM_NAMES
 from fencepost.subscriptions.spec import WRITABLE_FIELDS
 from support.dashboard import Api
 from support.factories import make_deliveries, make_subscription
@@ -49,7 +49,7 @@ VALUES = st.recursive(
     lambda inner: st.one_of(
         st.lists(inner, max_size=3),
         st.dictionaries(
-            st.one_of(WORDS, TEXT, st.sampled_from(PARAMETER_NAMES)), inner, max_size=3
+            st.one_of(WORDS, TEXT, st.sampled_from(DELIVERY_FILTER_PARAM_NAMES)), inner, max_size=3
         ),
     ),
     max_leaves=6,
@@ -196,7 +196,9 @@ def test_no_request_is_a_500(
 @unhurried
 @given(
     data=st.data(),
-    names=st.lists(st.sampled_from([*PARAMETER_NAMES, "sort", "limit"]), min_size=1, max_size=4),
+    names=st.lists(
+        st.sampled_from([*DELIVERY_FILTER_PARAM_NAMES, "sort", "limit"]), min_size=1, max_size=4
+    ),
 )
 def test_no_parameter_of_the_list_is_a_500(api: Api, data: st.DataObject, names: list[str]) -> None:
     pairs = []
@@ -228,7 +230,7 @@ def test_no_field_of_a_subscription_is_a_500(api: Api, fields: dict[str, Any]) -
 
 
 @unhurried
-@given(scope=objects(st.sampled_from(PARAMETER_NAMES), 3), reason=value_of("reason"))
+@given(scope=objects(st.sampled_from(DELIVERY_FILTER_PARAM_NAMES), 3), reason=value_of("reason"))
 def test_no_filter_of_a_replay_is_a_500(api: Api, scope: dict[str, Any], reason: Any) -> None:
     body = json.dumps({"filter": scope, "reason": reason})
     response = api.call("POST", "/replays", data=body, content_type="application/json")

@@ -12,8 +12,8 @@ import pytest
 from fencepost.client import Fencepost
 from fencepost.dashboard import idempotency
 from fencepost.dashboard.api.openapi import describe_api
-from fencepost.worker.loop import StepConnection
-from fencepost.worker.upkeep import DeleteStaleRecordsStep
+from fencepost.worker.loop import ReconnectingDbConnection
+from fencepost.worker.upkeep import DeleteExpiredRecordsStep
 from support.dashboard import Api
 from support.receiver import Answer, Receiver, in_turn
 
@@ -153,8 +153,8 @@ def test_answers_are_encrypted_and_expire(api, owner, database):
         assert first["secret"].encode() not in answer
     owner.execute("UPDATE webhook_answers SET created_at = created_at - interval '24 hours'")
     assert send(api, key, status=201).json["id"] != first["id"]
-    with closing(StepConnection(database, schema="public", name="upkeep")) as db:
-        DeleteStaleRecordsStep(db, keep=timedelta(days=30))()
+    with closing(ReconnectingDbConnection(database, schema="public", name="upkeep")) as db:
+        DeleteExpiredRecordsStep(db, keep=timedelta(days=30))()
     assert count(owner, "answers") == 1
 
 

@@ -12,7 +12,7 @@ import pytest
 from psycopg import Connection
 
 from fencepost.settings import Settings
-from fencepost.store.history.events import read_payload
+from fencepost.store.history.events import read_decrypted_payload
 from support.dashboard import Api
 from support.samples import INVALID, VALID
 
@@ -35,7 +35,7 @@ def stored(owner: Connection[Any], settings: Settings, event_id: str) -> tuple[b
         " FROM webhook_events WHERE id = %s",
         (event_id,),
     ).fetchone()
-    return read_payload(owner, settings.keyring(), UUID(event_id)), row
+    return read_decrypted_payload(owner, settings.keyring(), UUID(event_id)), row
 
 
 @pytest.mark.bad_input(19)

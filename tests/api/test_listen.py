@@ -152,7 +152,7 @@ def test_listening_is_audited_at_the_start_and_then_hourly(api, bound, owner, te
     publish(owner, tenant)
     assert listener.poll()
     assert entries() == 1
-    monkeypatch.setattr(polls, "AUDIT_LOG_INTERVAL_SECONDS", 0)
+    monkeypatch.setattr(polls, "MIN_SECONDS_BETWEEN_AUDITS", 0)
     assert (listener.poll(), entries()) == ([], 1)
     publish(owner, tenant)
     assert (len(listener.poll()), entries()) == (1, 2)
@@ -163,7 +163,7 @@ def test_listening_is_audited_at_the_start_and_then_hourly(api, bound, owner, te
 def test_a_cursor_that_could_miss_events_is_refused(bound, monkeypatch):
     cursor = Listener(bound).terms["cursor"]
     assert bound.post("/listen/poll", json={"cursor": cursor[:-9]}, status=422)["field"] == "cursor"
-    monkeypatch.setattr(listen, "MAX_POLL_GAP_SECONDS", 0)
+    monkeypatch.setattr(listen, "MAX_POSITION_AGE_SECONDS", 0)
     assert bound.post("/listen/poll", json={"cursor": cursor}, status=422)["field"] == "cursor"
 
 

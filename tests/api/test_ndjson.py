@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from fencepost.ndjson import (
     MAX_LINES_PER_BATCH,
-    DuplicateKeyError,
+    DuplicateJsonKeyError,
     InvalidLineError,
     TooManyLinesError,
     parse_event_lines,
@@ -101,7 +101,7 @@ def test_the_scanner_accepts_what_json_accepts_and_nothing_else(text: str) -> No
         found = parse_object_members(text)
     except json.JSONDecodeError:
         assert not is_object
-    except DuplicateKeyError:
+    except DuplicateJsonKeyError:
         assert len(set(keys)) < len(keys)
     else:
         assert list(found) == keys

@@ -109,7 +109,7 @@ def run_to_the_end(conn: Connection[Any], replay_id: UUID) -> None:
             replay = bulk.get_action(conn, Replay, replay_id)
             if replay.state != "RUNNING":
                 return
-            bulk.requeue_batch(conn, replay, 100)
+            bulk.run_replay_batch(conn, replay, 100)
     pytest.fail("the replay does not end")
 
 

@@ -16,10 +16,10 @@ from fencepost.dashboard.api import requests
 from fencepost.dashboard.api.errors import install_error_handlers
 from fencepost.dashboard.api.requests import (
     accepts_json_body,
+    accepts_query_parameters,
     check_request_query_string,
     parse_json_object,
     read_pagination,
-    takes_query,
 )
 from fencepost.shapes import Window
 
@@ -62,7 +62,7 @@ def _client() -> Iterator[FlaskClient]:
         return jsonify([number, body])
 
     @blueprint.get("/list")
-    @takes_query(Query)
+    @accepts_query_parameters(Query)
     def _list() -> Any:
         window = read_pagination()
         return jsonify([window.limit, window.after, window.before])

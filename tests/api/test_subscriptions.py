@@ -10,7 +10,7 @@ import pytest
 from psycopg import Connection
 
 from fencepost.settings import Settings
-from fencepost.store.history.events import read_payload
+from fencepost.store.history.events import read_decrypted_payload
 from support.dashboard import Api
 
 FIELDS = {
@@ -119,7 +119,7 @@ def test_a_test_is_an_event_for_this_subscription_alone(
     event = api.get(f"/events/{answer['id']}")
     assert event["event_type"] == "fencepost.test"
     assert [row["subscription_id"] for row in event["deliveries"]] == [made["id"]]
-    assert b"test" in read_payload(owner, api_settings.keyring(), UUID(answer["id"]))
+    assert b"test" in read_decrypted_payload(owner, api_settings.keyring(), UUID(answer["id"]))
     assert actions_on(owner, made["id"])[-1] == ("subscription.test", "done")
 
 

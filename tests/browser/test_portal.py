@@ -38,7 +38,7 @@ def sender(make_site, origin):
     with site.records.conn.transaction():
         own = {"FENCEPOST_TOKEN": shop.create_shop_api_token(site.records.conn, actor="test")}
     own |= {"FENCEPOST_URL": site.url, "SHOP_DATABASE_URL": site.environ["FENCEPOST_DATABASE_URL"]}
-    example = shop.build_shop_program(site.environ | own, int(origin.rpartition(":")[2]), None)
+    example = shop.shop_process_spec(site.environ | own, int(origin.rpartition(":")[2]), None)
     with (
         Program(site.environ, site.log.with_name("worker"), name="w"),
         site.log.with_name("shop").open("w") as log,

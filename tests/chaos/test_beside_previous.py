@@ -12,7 +12,7 @@ from functools import partial
 import psycopg
 import requests
 
-from fencepost.health.alerts import AlertKind, Measurement
+from fencepost.health.alerts import AlertKind, ThresholdBreach
 from fencepost.store.health import alerts
 from fencepost.store.schema import migrate
 from support.commands import Commands
@@ -124,7 +124,7 @@ def store_what_is_new(site, new, admin, receiver):
 
     # These would be gone within a moment, or take minutes to come.
     site.db.execute("INSERT INTO webhook_unchecked_events VALUES (%s)", (site.publish("checked"),))
-    readings = [Measurement(kind, None, 1, "a note") for kind in AlertKind]
+    readings = [ThresholdBreach(kind, None, 1, "a note") for kind in AlertKind]
     with site.db.transaction():
         alerts.open_and_close_alerts(site.db, readings)
         site.db.execute("UPDATE webhook_alerts SET since = since - %s", (timedelta(hours=1),))

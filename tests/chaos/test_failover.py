@@ -12,7 +12,7 @@ import psycopg
 from psycopg import Connection
 from sqlalchemy import create_engine, text
 
-from fencepost.cli.doctor import check_replication
+from fencepost.cli.doctor import check_primary_and_standbys
 from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db
 from fencepost.encryption.keyring import Keyring
@@ -166,13 +166,13 @@ def test_the_doctor_knows_a_standby_and_misses_one_that_commits_wait_for(
     durable: EmbeddedServer, standby: Standby
 ) -> None:
     with standby.superuser() as conn:
-        (found,) = check_replication(conn)
+        (found,) = check_primary_and_standbys(conn)
         assert "this is a standby" in found.message
     wait_for_commits(durable)
     with psycopg.connect(durable.superuser_url(), autocommit=True) as conn:
-        assert list(check_replication(conn)) == []
+        assert list(check_primary_and_standbys(conn)) == []
         standby.stop()
-        (found,) = eventually(lambda: list(check_replication(conn)))
+        (found,) = eventually(lambda: list(check_primary_and_standbys(conn)))
         assert f"every commit waits for a standby ({NAME})" in found.message
 
 

@@ -74,7 +74,7 @@ def test_exports_and_figures_come_from_it_while_it_has_everything(
 
     client = visit()
     with pytest.MonkeyPatch.context() as patched:  # a standby lags on a busy disk
-        patched.setattr("fencepost.dashboard.db.database._MAX_REPLICA_WAIT_SECONDS", 10)
+        patched.setattr("fencepost.dashboard.db.database._CATCH_UP_TIMEOUT_SECONDS", 10)
         assert [see_one_more(client) for _ in range(5)] == [(n, n) for n in range(1, 6)]
     with standby.superuser() as conn:
         assert conn.execute(END_SESSIONS).rowcount == 1

@@ -20,7 +20,7 @@ from fencepost.models import Replay
 from fencepost.store.history import changes
 from fencepost.store.sending import bulk
 from fencepost.store.statistics.figures import read_all_time_counters
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from support import moves
 from support.commands import Commands, Environ
 from support.factories import publish, subscribe
@@ -114,7 +114,7 @@ def test_a_dump_restored_in_another_cluster_is_finished_there(
             dead = [str(id_) for (id_,) in db.execute("SELECT id FROM webhook_deliveries")]
             started = moves.start(db, moves.draft(db, id=dead[:3]), rate=1.0)
             drafted = moves.draft(db, id=dead[3:6])
-            link = StepConnection(db_url, name="before the move")
+            link = ReconnectingDbConnection(db_url, name="before the move")
             moves.make_step(link)()
             link.close()
             assert bulk.get_action(db, Replay, started.id).requeued == 1
@@ -132,8 +132,8 @@ def test_a_dump_restored_in_another_cluster_is_finished_there(
                 assert discarded["discarded"] == 2
                 eventually(lambda: _count(db, "DELIVERED") == 8)
                 eventually(lambda: _read_totals(db) == {"dead": 10, "replayed": 8, "discarded": 2})
-            first = changes.read_changes(db, None)
-            assert not changes.read_changes(db, first).has_changes, (
+            first = changes.poll_trail(db, None)
+            assert not changes.poll_trail(db, first).has_changes, (
                 "a page is told of nothing for ever"
             )
     there.run("verify")

@@ -16,7 +16,7 @@ import pytest
 from fencepost import operations
 from fencepost.encryption.keyring import Keyring
 from fencepost.store.connections import connect
-from fencepost.store.sending.bulk import lock_due_replay, requeue_batch
+from fencepost.store.sending.bulk import lock_due_replay, run_replay_batch
 from fencepost.worker.worker import Worker
 from support import factories
 from support.commands import Commands
@@ -38,7 +38,7 @@ def worker(records: Records, db_url: str) -> Iterator[None]:
                 with conn.transaction():
                     replay = lock_due_replay(conn)
                     if replay is not None:
-                        requeue_batch(conn, replay, 2)
+                        run_replay_batch(conn, replay, 2)
 
     thread = threading.Thread(target=work)
     thread.start()
@@ -265,7 +265,7 @@ def test_what_comes_in_after_the_count_is_left_alone(fencepost: Commands, record
                 replay = lock_due_replay(conn)
                 if replay is None:
                     break
-                requeue_batch(conn, replay, 10)
+                run_replay_batch(conn, replay, 10)
     running.join()
     assert counts(records) == {"RETRIED": 2, "DLQ": 1}
 

@@ -463,7 +463,9 @@ def test_a_row_may_name_its_own_scheme(from_csv, fencepost, records):
     assert "Left out line 4 (tenant c): signature_scheme" in said
     fencepost.run("apply", "-f", "imported.yaml", **own)
     subs = snapshot.all_subscriptions(records.conn)
-    assert {one.tenant: (one.signature.header, one.signature.algorithm) for one in subs} == {
+    assert {
+        one.tenant: (one.signature_format.header, one.signature_format.algorithm) for one in subs
+    } == {
         "a": ("X-Sig", "sha1"),
         "b": ("X-Hub-Signature-256", "sha256"),
     }

@@ -10,7 +10,7 @@ import pytest
 from fencepost.dashboard.api.errors import problem_from_error
 from fencepost.errors import SettingsError
 from fencepost.files import TooLargeError, read_at_most
-from fencepost.ndjson import LongLineError, parse_event_lines
+from fencepost.ndjson import LineTooLongError, parse_event_lines
 from fencepost.settings import Settings
 
 ADD = ("subscription", "add", "shop", "https://127.0.0.1:9009/")
@@ -55,7 +55,7 @@ def test_the_limit_is_exact():
 
 def test_a_long_line_of_a_batch_is_refused_unparsed():
     line = b'{"event_type": "a.b", "payload": [' + b"[]," * 100_000  # parsing would be a 400
-    with pytest.raises(LongLineError) as refusal:
+    with pytest.raises(LineTooLongError) as refusal:
         parse_event_lines(b"\n" + line, 1000)
     problem = problem_from_error(refusal.value)
     assert (problem.status, problem.line) == (413, 2)

@@ -14,7 +14,13 @@ import psutil
 import pytest
 
 from fencepost.local import tether
-from fencepost.local.processes import Program, StopSignal, Supervisor, describe_exit, module_argv
+from fencepost.local.processes import (
+    ProcessSpec,
+    StopSignalListener,
+    Supervisor,
+    describe_exit,
+    module_argv,
+)
 from support.programs import is_alive
 from support.waiting import eventually
 
@@ -27,12 +33,12 @@ class Bench:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.said: list[str] = []
-        self.programs: list[Program] = []
+        self.programs: list[ProcessSpec] = []
 
     def add(self, name: str, code: str) -> None:
         argv = [sys.executable, "-c", code]
         log = self.folder / f"{name}.log"
-        self.programs.append(Program(name, argv, dict(os.environ), log))
+        self.programs.append(ProcessSpec(name, argv, dict(os.environ), log))
 
     def start(self) -> Supervisor:
         supervisor = Supervisor(self.programs, say=self.said.append)
@@ -129,7 +135,7 @@ def test_programs_end_when_their_supervisor_is_killed(tmp_path: Path) -> None:
     log = tmp_path / "child.log"
     code = (
         "import os, signal, sys; from pathlib import Path\n"
-        "from fencepost.local.processes import Program, Supervisor\n"
+        "from fencepost.local.processes import ProcessSpec, Supervisor\n"
         f"argv = [sys.executable, '-c', {SAYS_ITS_ID + 'signal.pause()'!r}]\n"
         f"program = Program('child', argv, dict(os.environ), Path({str(log)!r}))\n"
         "Supervisor([program], say=print).start()\nsignal.pause()"
@@ -143,7 +149,7 @@ def test_programs_end_when_their_supervisor_is_killed(tmp_path: Path) -> None:
 
 def test_a_signal_is_something_to_wait_for_and_the_second_is_urgent() -> None:
     before = signal.getsignal(signal.SIGTERM)
-    with StopSignal() as stop:
+    with StopSignalListener() as stop:
         assert not stop.wait(0)
         threading.Timer(0.01, os.kill, (os.getpid(), signal.SIGTERM)).start()
         assert stop.wait(20)

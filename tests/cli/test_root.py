@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from fencepost import __version__
-from fencepost.cli.root import COMMANDS, cli
+from fencepost.cli.root import MODULE_AND_HELP_BY_COMMAND, cli
 from support.commands import Commands, Environ
 
 NAMED = (
@@ -24,7 +24,7 @@ NAMED = (
 
 def commands() -> Iterator[tuple[str, click.Command]]:
     context = click.Context(cli, **cli.context_settings)
-    for name in COMMANDS:
+    for name in MODULE_AND_HELP_BY_COMMAND:
         found = cli.get_command(context, name)
         assert found is not None
         yield name, found
@@ -33,7 +33,7 @@ def commands() -> Iterator[tuple[str, click.Command]]:
 
 
 def test_the_commands_are_those_that_are_promised() -> None:
-    assert sorted(COMMANDS) == sorted(NAMED.split())
+    assert sorted(MODULE_AND_HELP_BY_COMMAND) == sorted(NAMED.split())
 
 
 @pytest.mark.parametrize("name", [name for name, _ in commands()])

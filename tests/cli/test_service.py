@@ -125,8 +125,8 @@ def test_a_stream_that_is_not_the_journal_gets_no_priorities(manager, tmp_path):
 _SLOW_DASHBOARD = """
 import sys
 from fencepost.dashboard import __main__ as server
-load = server.Server.load
-server.Server.load = lambda self: open(sys.argv[1]).read() and load(self)
+load = server.GunicornApplication.load
+server.GunicornApplication.load = lambda self: open(sys.argv[1]).read() and load(self)
 sys.exit(server.main())
 """
 

@@ -157,7 +157,9 @@ def test_the_same_name_and_url_are_added_once(fencepost):
 
 
 def test_concurrent_scripts_add_a_subscription_once(fencepost, db_url, settings, endpoint_keyring):
-    spec = parse_subscription_spec({"name": "shop", "url": URL}, settings(db_url).endpoint_rules)
+    spec = parse_subscription_spec(
+        {"name": "shop", "url": URL}, settings(db_url).endpoint_url_rules
+    )
     with ThreadPoolExecutor() as pool, connect(db_url, role="dashboard") as conn:
         with conn.transaction():
             assert find_duplicate(conn, endpoint_keyring, spec) is None

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from flask import Flask
 
-from fencepost.dashboard.ui.layout import Assets
+from fencepost.dashboard.ui.layout import HashedStaticFiles
 from fencepost.resources import resource_path
 
 STATIC = resource_path("static")
@@ -94,9 +94,9 @@ def test_nothing_else_is_served(app: Flask, path: str) -> None:
 
 def test_a_changed_file_has_another_name(tmp_path: Path) -> None:
     (tmp_path / "a.js").write_text("1")
-    before = Assets(tmp_path)
+    before = HashedStaticFiles(tmp_path)
     (tmp_path / "a.js").write_text("2")
-    after = Assets(tmp_path)
+    after = HashedStaticFiles(tmp_path)
     assert before.names["a.js"] != after.names["a.js"]
     assert before.build != after.build
     assert after.content_by_hashed_name(before.names["a.js"]) is None

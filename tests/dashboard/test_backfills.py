@@ -40,7 +40,7 @@ def start(records, sub, since="-7d"):
 
 def batch(conn, replay, limit=None):
     with conn.transaction(), moves.acting_as(conn, "worker"):
-        return bulk.requeue_batch(conn, bulk.lock_action(conn, Replay, replay.id), limit)
+        return bulk.run_replay_batch(conn, bulk.lock_action(conn, Replay, replay.id), limit)
 
 
 def backfilled(records):
@@ -148,7 +148,7 @@ def test_erasure_retention_and_removal_hold_during_a_backfill(records, superuser
         factories.pass_time(conn, 2 * 86_400)
         with conn.transaction():
             assert batch(conn, every).skipped == 2
-            assert not retention.expire_events(other, keep=timedelta(days=1)).events
+            assert not retention.delete_expired_events(other, keep=timedelta(days=1)).events
     assert backfilled(records) == [kept]
 
 

@@ -12,7 +12,7 @@ from sqlalchemy import select
 
 from fencepost.dashboard.db import database
 from fencepost.dashboard.db.models import Subscription, db
-from fencepost.dashboard.live import OpenStream, combine_stream_queries, signals_for_stream
+from fencepost.dashboard.live import SseSubscriber, poll_targets_of_streams, signals_for_stream
 from fencepost.dashboard.ui import lists
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import ConflictError
@@ -88,11 +88,11 @@ def test_removal_ends_tokens_sessions_and_their_streams(make_app, records):
 
 def test_signals_are_about_the_tenants_own_rows(app, records, source, subs, monkeypatch):
     viewers = [
-        OpenStream(frozenset({"overview", "dlq"}), is_new=False, tenant=name) for name in subs
+        SseSubscriber(frozenset({"overview", "dlq"}), is_new=False, tenant=name) for name in subs
     ]
-    source.poll_changes(combine_stream_queries(viewers))
+    source.poll_changes(poll_targets_of_streams(viewers))
     foreign, _ = records.dead(subs["globex"], 2)
-    poll = source.poll_changes(combine_stream_queries(viewers))
+    poll = source.poll_changes(poll_targets_of_streams(viewers))
     assert [signals_for_stream(poll, one) for one in viewers] == [
         {},
         {"overview": {}, "dlq": {"delta": 2}},

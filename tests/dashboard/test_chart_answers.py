@@ -10,7 +10,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from fencepost.dashboard.charts import lines_and_bars
-from fencepost.stats.figures import CELLS_PER_MEASURE, DAY, HOUR, MINUTE, WEEK, DurationKind
+from fencepost.stats.figures import BUCKETS_PER_DURATION_KIND, DAY, HOUR, MINUTE, WEEK, DurationKind
 from fencepost.stats.histograms import bucket_of_duration
 from fencepost.store.statistics import rollups
 from support.dashboard import matches, rows_of
@@ -75,7 +75,7 @@ def test_charts_and_tiles_compare_with_the_chosen_period(viewer, records, sub, n
 def test_last_week_is_kept_by_the_hour_and_compared_by_its_rate(viewer, records, sub, now):
     records.deliveries(sub)
     assert "last week (no data)" in viewer.get("/overview?vs=week").text
-    cells = {DurationKind.TOTAL * CELLS_PER_MEASURE + bucket_of_duration(10): 600}
+    cells = {DurationKind.TOTAL * BUCKETS_PER_DURATION_KIND + bucket_of_duration(10): 600}
     add_minute(records, sub, now - WEEK + 20 * MINUTE, received=600, delivered=600, cells=cells)
     add_minute(records, sub, now - MINUTE, received=150, delivered=150, cells=cells)
     rollups.compact_minutes_to_hours(
@@ -120,7 +120,7 @@ def test_ticks_and_titles_stay_on_the_local_clock_when_it_changes():
         (10, "00:00"), (30, "01:00"), (50, "03:00"), (70, "04:00"), (90, "05:00"),
     ]  # fmt: skip
     assert (
-        lines_and_bars.format_time_step(begins + 2 * HOUR, HOUR, berlin)
+        lines_and_bars.format_step_time_range(begins + 2 * HOUR, HOUR, berlin)
         == "29 Mar 01:30\N{EN DASH}03:30"
     )
 

@@ -13,7 +13,7 @@ from flask.testing import FlaskClient
 
 from fencepost.dashboard.ui.exchange import (
     MAX_DECOMPRESSED_BYTES,
-    BodyEncoding,
+    BodyDecodingHints,
     body_excerpt,
     prepare_body_for_display,
 )
@@ -41,7 +41,7 @@ PACKERS: dict[str, tuple[str, Callable[[bytes], bytes]]] = {
     ],
 )
 def test_text_of_every_script_is_shown_as_text(data: bytes, content_type: str) -> None:
-    assert prepare_body_for_display(data, BodyEncoding(content_type)).text == WORLDLY
+    assert prepare_body_for_display(data, BodyDecodingHints(content_type)).text == WORLDLY
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,9 @@ def test_text_of_every_script_is_shown_as_text(data: bytes, content_type: str) -
 def test_text_is_read_in_the_encoding_that_its_headers_name(
     text: str, charset: str, content_type: str
 ) -> None:
-    assert prepare_body_for_display(text.encode(charset), BodyEncoding(content_type)).text == text
+    assert (
+        prepare_body_for_display(text.encode(charset), BodyDecodingHints(content_type)).text == text
+    )
 
 
 @pytest.mark.parametrize("name", PACKERS)
@@ -67,34 +69,37 @@ def test_a_compressed_answer_is_shown_as_far_as_it_came(name: str) -> None:
     coding, pack = PACKERS[name]
     text = " ".join(f"Käse {number}" for number in range(2_000))
     packed = pack(text.encode())
-    assert prepare_body_for_display(packed, BodyEncoding("text/plain", coding)).text == text
+    assert prepare_body_for_display(packed, BodyDecodingHints("text/plain", coding)).text == text
     cut = prepare_body_for_display(
-        packed[:1_000], BodyEncoding("text/plain", coding.upper(), is_cut=True)
+        packed[:1_000], BodyDecodingHints("text/plain", coding.upper(), is_cut=True)
     )
     assert len(cut.text or "") > 1_000
     assert text.startswith(cut.text or "-")
     assert prepare_body_for_display(
-        b"plain after all", BodyEncoding("text/plain", coding)
+        b"plain after all", BodyDecodingHints("text/plain", coding)
     ).text == ("plain after all")
-    assert body_excerpt(packed, BodyEncoding("text/plain", coding, is_cut=True)) == f"{text[:160]}…"
+    assert (
+        body_excerpt(packed, BodyDecodingHints("text/plain", coding, is_cut=True))
+        == f"{text[:160]}…"
+    )
 
 
 def test_a_compressed_answer_cannot_fill_the_memory() -> None:
     found = prepare_body_for_display(
-        gzip.compress(b"a" * 50_000_000), BodyEncoding("text/plain", "gzip")
+        gzip.compress(b"a" * 50_000_000), BodyDecodingHints("text/plain", "gzip")
     )
     assert (len(found.text or ""), found.is_cut) == (MAX_DECOMPRESSED_BYTES, True)
 
 
 def test_an_answer_that_is_cut_inside_a_character_is_text() -> None:
     data = "日本".encode()[:-1]
-    assert prepare_body_for_display(data, BodyEncoding(is_cut=True)).text == "日"
-    assert prepare_body_for_display(data, BodyEncoding("image/png")).text is None
+    assert prepare_body_for_display(data, BodyDecodingHints(is_cut=True)).text == "日"
+    assert prepare_body_for_display(data, BodyDecodingHints("image/png")).text is None
 
 
 @pytest.mark.parametrize("data", [b"\x00\xff" * 3_000, b"\x08\x01\x12\x02ok", b"\x89PNG\r\n\x1a\n"])
 def test_binary_data_is_shown_in_hex(data: bytes) -> None:
-    found = prepare_body_for_display(data, BodyEncoding("application/octet-stream"))
+    found = prepare_body_for_display(data, BodyDecodingHints("application/octet-stream"))
     assert found.text is None
     assert (found.hex or "").startswith(f"00000000  {data[0]:02x} {data[1]:02x}")
     assert found.is_cut == (len(data) > 4096)

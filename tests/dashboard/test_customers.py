@@ -10,9 +10,9 @@ import requests
 
 from fencepost import shapes
 from fencepost.dashboard.access import customers
-from fencepost.dashboard.auth import PUBLIC_ROLE, declared_role, is_view_in_portal
-from fencepost.dashboard.runtime import PORTAL_ENVIRON_KEY
-from fencepost.dashboard.ui.subscription_form import list_input_names
+from fencepost.dashboard.auth import NO_LOGIN_REQUIRED, declared_role, is_view_in_portal
+from fencepost.dashboard.runtime import PORTAL_ROOT_ENVIRON_KEY
+from fencepost.dashboard.ui.subscription_form import inputs_with_inline_errors
 from fencepost.operations.subscriptions import CUSTOMER_EDITABLE_FIELDS
 from fencepost.resources import resource_path
 from support import factories
@@ -34,7 +34,7 @@ def test_the_api_has_the_portals_actions(app):
     assert set(customers.PORTAL_ROUTE_BY_API_ROUTE.values()) <= portal
     assert customers.PORTAL_ROUTE_BY_API_ROUTE.keys() <= app.view_functions.keys()
     for rule in app.url_map.iter_rules():
-        is_public = declared_role(app.view_functions[rule.endpoint]) == PUBLIC_ROLE
+        is_public = declared_role(app.view_functions[rule.endpoint]) == NO_LOGIN_REQUIRED
         if rule.endpoint in portal and "POST" in rule.methods and not is_public:
             is_about_tokens = rule.endpoint.startswith("own_tokens.")  # no token makes another
             assert is_about_tokens or rule.endpoint in customers.PORTAL_ROUTE_BY_API_ROUTE.values()
@@ -90,8 +90,8 @@ def test_every_other_route_is_closed(app, records, token):
 
 
 def test_the_fields_are_those_of_the_portals_form(app, records, customer):
-    with app.test_request_context(environ_base={PORTAL_ENVIRON_KEY: "/portal"}):
-        offered = {*list_input_names(), "oauth2", "client_certificate", "tenant", "secret"}
+    with app.test_request_context(environ_base={PORTAL_ROOT_ENVIRON_KEY: "/portal"}):
+        offered = {*inputs_with_inline_errors(), "oauth2", "client_certificate", "tenant", "secret"}
     fields = shapes.NewSubscription.__annotations__.keys()
     assert fields & offered == CUSTOMER_EDITABLE_FIELDS
     new = {"name": "n", "url": URL}

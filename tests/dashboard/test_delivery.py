@@ -13,7 +13,7 @@ from flask.testing import FlaskClient
 
 from fencepost.dashboard.ui.exchange import body_excerpt
 from fencepost.dashboard.views import delivery as curl
-from fencepost.subscriptions.signing import signature_from_fields
+from fencepost.subscriptions.signing import signature_format_from_fields
 from support.records import Records
 from support.trails import taken_in, write
 
@@ -142,7 +142,9 @@ def test_a_long_trail_comes_in_parts(viewer: FlaskClient, records: Records) -> N
 @pytest.mark.parametrize("scheme", ["standard", "stripe", "prefixed"])
 @pytest.mark.parametrize("body", ["plain", 'it\'s "$(id)" `id`\n\\ ünï', ""])
 def test_a_command_is_data_to_the_shell(scheme: str, body: str) -> None:
-    signature = signature_from_fields({"signature_scheme": scheme, "signature_header": "X-Sig"})
+    signature = signature_format_from_fields(
+        {"signature_scheme": scheme, "signature_header": "X-Sig"}
+    )
     command = curl.manual_send_commands(
         url="https://e.test/'$(id)", signature=signature, message_id="m'1",
         headers=[("X-Quote", "it's $(id)")], body=body, file_name="f.json",
@@ -159,7 +161,7 @@ def test_a_command_is_data_to_the_shell(scheme: str, body: str) -> None:
 
 def test_a_large_body_comes_from_a_file() -> None:
     command = curl.manual_send_commands(
-        url="https://e.test/***", signature=signature_from_fields({}), message_id="m",
+        url="https://e.test/***", signature=signature_format_from_fields({}), message_id="m",
         headers=[], body="x" * 9_000, file_name="event-1.json",
     )  # fmt: skip
     assert "BODY='event-1.json'" in command

@@ -121,7 +121,7 @@ def test_a_refresh_never_moves_a_group(viewer: FlaskClient, records: Records) ->
 def test_many_say_as_of_when_they_were_counted(
     operator: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backlog, "MAX_UNCACHED_DLQ_COUNT", 1)
+    monkeypatch.setattr(backlog, "DLQ_SIZE_CACHE_THRESHOLD", 1)
     records.dead(records.subscription("shop").id, 120)
     assert "Only the latest 1 are counted." in operator.get("/dlq").text
     with records.conn.transaction():

@@ -13,7 +13,7 @@ import pytest
 
 from fencepost.dashboard.views.docs import list_payload_fields
 from fencepost.store.configuration.typos import unknown_type_warnings
-from fencepost.subscriptions.signing import generate_secret, public_key
+from fencepost.subscriptions.signing import derive_public_key, generate_secret
 from fencepost.worker.worker import Worker
 from support.dashboard import assert_nothing_internal, portal_client
 from support.factories import describe, publish, subscribe
@@ -230,7 +230,7 @@ def test_the_code_for_a_public_key_accepts_only_its_signature(language, viewer, 
 
     def case(*secrets, at=now, body="Zoë", value=None):
         _, real = sign("ed25519", secrets=secrets, message_id="m", timestamp=at, body=body.encode())
-        return f"{public_key(key)}|m|{at}|{value or real}|body"
+        return f"{derive_public_key(key)}|m|{at}|{value or real}|body"
 
     good = [case(key), case(other, key), case(generate_secret(), key)]
     bad = [case(other), case(key, at=now - 400), case(key, body="x"), case(key, value="v1a,x")]
@@ -314,7 +314,9 @@ def test_the_code_for_a_custom_signature_follows_its_parts(language, how, guest,
 
     def case(key="k", body="Zoë", age=0):
         at = int(time.time()) - age
-        sent = dict(sub.signature.sign(["k"], message_id="m", timestamp=at, body=body.encode()))
+        sent = dict(
+            sub.signature_format.sign(["k"], message_id="m", timestamp=at, body=body.encode())
+        )
         return f"{key}|m|{sent.get('X-Time', '')}|{sent[how.header]}|body"
 
     is_old_accepted = str(how.content == "body").lower()

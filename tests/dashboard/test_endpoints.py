@@ -224,7 +224,7 @@ def test_an_addition_counts_one_that_was_not_yet_committed(make_app, records):
     customer = portal_client(make_app(tenant_max_endpoints=1), records)
     is_waiting = "SELECT bool_or(pg_backend_pid() = ANY (pg_blocking_pids(pid))) FROM pg_locks"
     with ThreadPoolExecutor() as pool, records.conn.transaction():
-        subscriptions.lock_tenant_quota(records.conn, "acme")
+        subscriptions.serialize_tenant_limit_checks(records.conn, "acme")
         records.subscription(tenant="acme")
         second = pool.submit(customer.post, HOME, data={"url": URL})
         eventually(lambda: records.value(f"{is_waiting} WHERE NOT granted"))

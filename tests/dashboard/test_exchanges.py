@@ -15,7 +15,7 @@ from werkzeug.test import TestResponse
 
 from fencepost.deliveries.states import Cause, State
 from fencepost.events import child_traceparent
-from fencepost.models import CLOSED_EARLY_REASON
+from fencepost.models import RECEIVER_CLOSED_EARLY_REASON
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from support.dashboard import portal_client
 from support.records import Records
@@ -117,7 +117,7 @@ def test_a_receiver_that_hung_up_early_is_named_to_operator_and_customer(app, re
     (delivery,) = records.deliveries(records.subscription(tenant="acme").id)
     lease = records.claim(delivery, "worker-a")
     records.attempt(lease)
-    detail = {"reason": CLOSED_EARLY_REASON}
+    detail = {"reason": RECEIVER_CLOSED_EARLY_REASON}
     success = LeaseOutcome(lease, State.ATTEMPTED, Cause.SUCCEED, status=200, detail=detail)
     record_lease_outcomes(records.conn, [success], worker_id="worker-a")
     page = viewer.get(f"/deliveries/{delivery}").text

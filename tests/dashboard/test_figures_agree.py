@@ -15,7 +15,7 @@ import pytest
 from fencepost.dashboard.charts.panels import MIN_PERCENTILE_SAMPLES
 from fencepost.dashboard.ui import presentation
 from fencepost.stats.figures import TimeWindow
-from fencepost.stats.histograms import MAX_PERCENTILE_ERROR, ZERO_THRESHOLD_MS
+from fencepost.stats.histograms import FIRST_BUCKET_MAX_MS, MAX_RELATIVE_ERROR
 from fencepost.store.configuration.subscriptions import pause_subscription, resume_subscription
 from fencepost.store.history.deliveries import read_trail
 from support.commands import Commands
@@ -165,9 +165,9 @@ def check_stats(stats, told):
     assert percent(stats["retry_rate"] or 0, stats["retry_rate"] is not None) == retry_rate(counts)
     for kind, shown in stats["segments"].items():
         assert shown["count"] == len(told.durations[kind]), kind
-        exact = max(ZERO_THRESHOLD_MS, told.nearest_rank(kind, 0.95))
+        exact = max(FIRST_BUCKET_MAX_MS, told.nearest_rank(kind, 0.95))
         assert shown["p95_ms"] == pytest.approx(
-            exact, rel=MAX_PERCENTILE_ERROR * 1.1, abs=ZERO_THRESHOLD_MS
+            exact, rel=MAX_RELATIVE_ERROR * 1.1, abs=FIRST_BUCKET_MAX_MS
         )
 
 
@@ -194,7 +194,7 @@ def check_links(api, page, whole, each):
         longest = {id_: max(told.durations[kind], default=-2) for id_, told in each.items()}
         exact = whole.nearest_rank(kind, share)
         assert {id_ for id_, ms in longest.items() if ms >= exact} <= slow, kind
-        assert all(longest[id_] >= exact * (1 - 2 * MAX_PERCENTILE_ERROR) - 1 for id_ in slow), kind
+        assert all(longest[id_] >= exact * (1 - 2 * MAX_RELATIVE_ERROR) - 1 for id_ in slow), kind
 
 
 def check_bars(api, history, page, sub, tenant):

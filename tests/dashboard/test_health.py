@@ -9,10 +9,10 @@ import pytest
 
 from fencepost.deliveries.states import Cause
 from fencepost.encryption.keyring import Keyring
-from fencepost.health.alerts import AlertKind, Measurement
+from fencepost.health.alerts import AlertKind, ThresholdBreach
 from fencepost.health.diagnosis import Diagnosis, diagnose_tenants
 from fencepost.health.incidents import Health
-from fencepost.models import ErrorClass, FailureCode, Tenant
+from fencepost.models import ErrorClass, FailureSubcategory, Tenant
 from fencepost.publish import Producer
 from fencepost.shapes.convert import alert_json
 from fencepost.store.health import alerts, diagnoses
@@ -149,7 +149,7 @@ def test_an_alert_names_the_endpoints_tenant(records):
     sub = records.subscription("hooks", tenant="acme").id
     with records.conn.transaction():
         (alert,) = alerts.open_and_close_alerts(
-            records.conn, [Measurement(AlertKind.SUBSCRIPTION_PAUSED, sub, 0, "x")]
+            records.conn, [ThresholdBreach(AlertKind.SUBSCRIPTION_PAUSED, sub, 0, "x")]
         )
     shown = alert_json(alert)
     assert (shown["tenant"], shown["summary"]) == ("acme", "acme/hooks is paused: x")
@@ -166,7 +166,7 @@ def test_a_customer_reads_the_token_servers_answer(app, records):
         Cause.RETRY,
         error=ErrorClass.TOKEN_UNAVAILABLE,
         message=said,
-        detail={"code": FailureCode.TOKEN_REFUSED},
+        detail={"code": FailureSubcategory.TOKEN_REFUSED},
     )
     customer, page = portal_client(app, records), f"/portal/subscriptions/{sub}"
     event = records.value("SELECT event_id FROM webhook_deliveries")

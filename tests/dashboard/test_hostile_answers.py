@@ -13,12 +13,12 @@ from flask.testing import FlaskClient
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from fencepost.deliveries.retry import classify_reply
+from fencepost.deliveries.retry import classify_attempt_result
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.models import AttemptResult, Lease, OutgoingRequest
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
-from fencepost.worker.transport.call import Call
+from fencepost.worker.transport.call import HttpExchange
 from support.records import Records
 
 HOSTILE = b"<script>alert(1)</script>"
@@ -27,7 +27,7 @@ LINE = st.binary(max_size=60).map(lambda line: line.replace(b"\n", b"").replace(
 
 def read_as_a_worker_does(raw: bytes) -> AttemptResult:
     """Give what a transport makes of the bytes of an answer."""
-    call = Call(OutgoingRequest(Lease(uuid4(), "w", 1), "https://a.test/", (), b""), print)
+    call = HttpExchange(OutgoingRequest(Lease(uuid4(), "w", 1), "https://a.test/", (), b""), print)
     while call.status is None:
         line, _, raw = raw.partition(b"\n")
         call.add_response_head_lines([line + b"\n"])
@@ -40,7 +40,7 @@ def keep(records: Records, keyring: Keyring, reply: AttemptResult) -> str:
     (delivery_id,) = records.deliveries(records.subscription().id)
     lease = records.claim(delivery_id)
     records.attempt(lease)
-    outcome = classify_reply(reply, retry_statuses=(), no_retry_statuses=())
+    outcome = classify_attempt_result(reply, retry_statuses=(), no_retry_statuses=())
     kept = {
         "status": reply.status,
         "headers": reply.headers,

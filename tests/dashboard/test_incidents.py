@@ -14,7 +14,7 @@ from fencepost.store.configuration import tenants
 from fencepost.store.configuration.subscriptions import pause_subscription, rotate_secret
 from fencepost.store.history import events
 from fencepost.worker.health import SendNoticesStep
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from support.commands import Commands
 from support.dashboard import Api, assert_nothing_internal, matches, portal_client
 from support.factories import pass_time
@@ -137,7 +137,7 @@ def test_the_timeline_has_edits_and_who_was_told(
     records.subscription("other", tenant="acme")
     incident = make_failing(records, sub)
     pass_time(db, 700)
-    with closing(StepConnection(db_url, name="test")) as link:
+    with closing(ReconnectingDbConnection(db_url, name="test")) as link:
         SendNoticesStep(link, Producer(keyring), incidents=tracker(link), operators=())()
     db.execute("UPDATE webhook_mail SET attempts = 1, last_error = 'hidden-relay said no'")
     with db.transaction():
@@ -161,7 +161,7 @@ def test_the_timeline_has_edits_and_who_was_told(
 
 
 def test_it_says_when_nobody_was_told(viewer, incident, db_url, keyring):
-    with closing(StepConnection(db_url, name="test")) as link:
+    with closing(ReconnectingDbConnection(db_url, name="test")) as link:
         SendNoticesStep(link, Producer(keyring), incidents=tracker(link))()
     assert "Nobody at acme was told" in viewer.get(f"/incidents/{incident}").text
 

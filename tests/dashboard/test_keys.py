@@ -15,9 +15,9 @@ from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.store.sending.settlements import (
     LeaseOutcome,
-    read_missing_keys,
+    read_missing_encryption_keys,
     record_lease_outcomes,
-    record_missing_keys,
+    record_missing_encryption_keys,
 )
 from support.records import Records
 
@@ -35,7 +35,7 @@ def give_back(records: Records) -> Callable[[UUID], None]:
             reason="key_unavailable",
         )  # fmt: skip
         record_lease_outcomes(records.conn, [released], worker_id=lease.worker_id)
-        record_missing_keys(records.conn, {delivery: WHY})
+        record_missing_encryption_keys(records.conn, {delivery: WHY})
 
     return act
 
@@ -48,10 +48,10 @@ def test_the_overview_says_what_waits_for_a_key_and_since_when(
     first, second = records.deliveries(records.subscription().id, 2)
     assert "keyless" not in viewer.get("/overview").text
     give_back(first)
-    (noted,) = read_missing_keys(records.conn)
+    (noted,) = read_missing_encryption_keys(records.conn)
     give_back(second)
     give_back(first)
-    (waiting,) = read_missing_keys(records.conn)
+    (waiting,) = read_missing_encryption_keys(records.conn)
     assert (waiting.why, waiting.count, waiting.since) == (WHY, 2, noted.since)
     page = viewer.get("/overview").text
     assert "2 deliveries are waiting for a key" in page
@@ -63,7 +63,7 @@ def test_the_overview_says_what_waits_for_a_key_and_since_when(
 
     records.send(first, 200)
     records.discard(second)
-    assert read_missing_keys(records.conn) == []
+    assert read_missing_encryption_keys(records.conn) == []
     assert "keyless" not in viewer.get("/overview").text
 
 

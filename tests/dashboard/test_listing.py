@@ -143,7 +143,7 @@ def test_a_list_that_is_looked_through_says_how_far_and_goes_on(
     old = records.deliveries(sub.id, 2, event_type="rare.thing")
     pass_time(records.conn, 1)
     records.deliveries(sub.id, 8)
-    monkeypatch.setattr(deliveries, "PAGE_SCAN_LIMIT", 6)
+    monkeypatch.setattr(deliveries, "DEFAULT_PAGE_SCAN_LIMIT", 6)
     first = viewer.get("/deliveries?type=rare.*").text
     assert first.count("None found yet.") == 2
     assert "Searched back to" in first

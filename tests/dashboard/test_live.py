@@ -12,7 +12,7 @@ import pytest
 from flask import Flask
 from flask.testing import FlaskClient
 
-from fencepost.dashboard.live import DatabasePoller, OpenStream, StreamHub
+from fencepost.dashboard.live import DatabasePoller, SseSubscriber, StreamHub
 from fencepost.store.access import logins
 from support.records import Records
 from support.waiting import eventually
@@ -25,18 +25,18 @@ def hub(source: DatabasePoller) -> Iterator[StreamHub]:
     found.close()
 
 
-def told(hub: StreamHub, viewer: OpenStream) -> Mapping[str, Mapping[str, Any]]:
+def told(hub: StreamHub, viewer: SseSubscriber) -> Mapping[str, Mapping[str, Any]]:
     return eventually(lambda: hub.wait_for_signals(viewer, seconds=1).signals)
 
 
-def join(hub: StreamHub, *topics: str) -> OpenStream:
+def join(hub: StreamHub, *topics: str) -> SseSubscriber:
     viewer = hub.open_stream(frozenset(topics))
     assert viewer is not None
     assert list(told(hub, viewer)) == ["resync"]
     return viewer
 
 
-def is_silent(hub: StreamHub, viewer: OpenStream) -> bool:
+def is_silent(hub: StreamHub, viewer: SseSubscriber) -> bool:
     """Tell whether ten more looks have nothing for it."""
     return not hub.wait_for_signals(viewer, seconds=0.2).signals
 

@@ -6,7 +6,7 @@ import psycopg
 from flask import Flask
 
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.live import DatabasePoller, PollQuery, TrailChanges
+from fencepost.dashboard.live import DatabasePoller, PollTargets, TrailChangeSummary
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.store.history import changes
 from fencepost.store.sending import bulk
@@ -16,20 +16,20 @@ from support.records import Records
 def test_a_look_finds_what_is_new_once(source: DatabasePoller, records: Records) -> None:
     sub = records.subscription()
     records.deliveries(sub.id)
-    first = source.poll_changes(PollQuery())
-    assert first.trail == TrailChanges(), "what was there before the first look is no news"
+    first = source.poll_changes(PollTargets())
+    assert first.trail == TrailChangeSummary(), "what was there before the first look is no news"
     records.dead(sub.id, 2)
-    assert source.poll_changes(PollQuery()).trail == TrailChanges(
+    assert source.poll_changes(PollTargets()).trail == TrailChangeSummary(
         moved=True, died=2, queue_changed=True
     )
-    assert source.poll_changes(PollQuery()).trail == TrailChanges()
+    assert source.poll_changes(PollTargets()).trail == TrailChangeSummary()
 
 
 def test_who_gives_a_dead_letter_up_kills_nobody(source: DatabasePoller, records: Records) -> None:
     (dead,) = records.dead(records.subscription().id, 1)
-    source.poll_changes(PollQuery())
+    source.poll_changes(PollTargets())
     records.discard(dead)
-    assert source.poll_changes(PollQuery()).trail == TrailChanges(
+    assert source.poll_changes(PollTargets()).trail == TrailChangeSummary(
         moved=True, died=0, queue_changed=True
     )
 
@@ -45,41 +45,41 @@ def test_a_commit_is_found_however_late_it_comes(
             " VALUES (%s, 3, 'LEASED', fencepost_now() - interval '1 h')",
             (one,),
         )
-        source.poll_changes(PollQuery())
+        source.poll_changes(PollTargets())
         for _ in range(3):
             records.deliveries(records.subscription(f"other {_}").id)
-            assert source.poll_changes(PollQuery()).trail.moved
-            assert not source.poll_changes(PollQuery()).trail.moved
+            assert source.poll_changes(PollTargets()).trail.moved
+            assert not source.poll_changes(PollTargets()).trail.moved
         slow.commit()
-    assert source.poll_changes(PollQuery()).trail.moved
-    assert not source.poll_changes(PollQuery()).trail.moved
+    assert source.poll_changes(PollTargets()).trail.moved
+    assert not source.poll_changes(PollTargets()).trail.moved
 
 
 def test_more_than_is_counted_is_a_change_of_everything(
     source: DatabasePoller, records: Records
 ) -> None:
     sub = records.subscription()
-    before = source.poll_changes(PollQuery())
+    before = source.poll_changes(PollTargets())
     records.deliveries(sub.id, changes.MAX_ROWS_PER_POLL // 2 + 1)
-    found = source.poll_changes(PollQuery(since=before.mark))
+    found = source.poll_changes(PollTargets(since=before.mark))
     assert (found.trail.moved, found.trail.queue_changed) == (True, True)
     assert found.resumed is None, "too far behind to be told"
-    assert source.poll_changes(PollQuery()).trail == TrailChanges()
+    assert source.poll_changes(PollTargets()).trail == TrailChangeSummary()
 
 
 def test_another_process_goes_on_from_a_mark(
     source: DatabasePoller, app: Flask, records: Records
 ) -> None:
     sub = records.subscription()
-    mark = source.poll_changes(PollQuery()).mark
+    mark = source.poll_changes(PollTargets()).mark
     with app.app_context():
         other = DatabasePoller(db.engine)
-    assert other.poll_changes(PollQuery(since=mark)).resumed == TrailChanges()
+    assert other.poll_changes(PollTargets(since=mark)).resumed == TrailChangeSummary()
     records.dead(sub.id, 1)
-    newer = other.poll_changes(PollQuery(since=mark))
-    assert newer.resumed == TrailChanges(moved=True, died=1, queue_changed=True)
-    assert source.poll_changes(PollQuery(since=newer.mark)).resumed == TrailChanges()
-    assert source.poll_changes(PollQuery(since=10**17)).resumed is None, (
+    newer = other.poll_changes(PollTargets(since=mark))
+    assert newer.resumed == TrailChangeSummary(moved=True, died=1, queue_changed=True)
+    assert source.poll_changes(PollTargets(since=newer.mark)).resumed == TrailChangeSummary()
+    assert source.poll_changes(PollTargets(since=10**17)).resumed is None, (
         "a number of another cluster"
     )
 
@@ -93,7 +93,7 @@ def test_what_became_of_a_replays_deliveries_is_news_when_it_is_counted(
         bulk.start_replay(records.conn, replay.id, actor="test")
     records.requeue()
     records.send(dead, 200)
-    wanted = PollQuery(replays=frozenset({replay.id}))
+    wanted = PollTargets(replays=frozenset({replay.id}))
     source.poll_changes(wanted)
     assert not source.poll_changes(wanted).changed
     records.count_outcomes()

@@ -122,7 +122,7 @@ def test_it_ends_its_incident_raises_no_alert_and_tells_its_customer(
         one.kind for one in alerts.read_threshold_breaches(records.conn) if one.subscription_id
     ] == []
     with records.conn.transaction():
-        assert [(one.kind, one.reason) for one in notices.claim_notices(records.conn)] == [
+        assert [(one.kind, one.reason) for one in notices.claim_due_notices(records.conn)] == [
             ("paused", "off")
         ]
     assert "off" in fencepost.run("subscription", "list").stdout.split()
@@ -136,7 +136,7 @@ def test_an_import_brings_it_in_without_a_word_to_the_customer(fencepost, record
         fencepost.run("apply", "-f", "-", stdin=file)
         fencepost.run("apply", "-f", "-", "--exit-code", stdin=file)
         with records.conn.transaction():
-            reasons = {one.reason for one in notices.claim_notices(records.conn)}
+            reasons = {one.reason for one in notices.claim_due_notices(records.conn)}
         assert reasons <= {"withdrawn"}  # which only takes back mail that has not left
         return fencepost.json("subscription", "list")["data"][0]["state"]
 

@@ -103,7 +103,7 @@ def test_a_new_form_is_short_and_sets_every_option(user, records, sub, stored):
     added, added_secrets = stored(subscriptions.find_subscription(records.conn, "typed"))
     assert replace(added, id=sub.id, name=sub.name, created_at=sub.created_at) == wanted
     assert replace(added_secrets, secret=secrets.secret) == secrets
-    assert signing.public_key(added_secrets.secret) in page
+    assert signing.derive_public_key(added_secrets.secret) in page
     assert f"http://localhost/api/v1/subscriptions/{added.id}/public-keys" in page
     assert "like a password" not in page
     assert "whsk_" not in page

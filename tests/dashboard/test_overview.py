@@ -13,9 +13,9 @@ from uuid import UUID
 import pytest
 from flask.testing import FlaskClient
 
-from fencepost.dashboard.ui.presentation import format_milliseconds
-from fencepost.stats.figures import CELLS_PER_MEASURE, DurationKind
-from fencepost.stats.histograms import bucket_duration_ms, bucket_of_duration
+from fencepost.dashboard.ui.presentation import format_precise_duration_ms
+from fencepost.stats.figures import BUCKETS_PER_DURATION_KIND, DurationKind
+from fencepost.stats.histograms import bucket_of_duration, representative_ms_of_bucket
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 from support.dashboard import matches, rows_of, tiles
 from support.factories import pass_time, stop_time
@@ -153,7 +153,7 @@ def test_a_chart_draws_what_its_table_says_and_both_what_was_counted(
     sub = records.subscription().id
     records.deliveries(sub)
     took = {
-        DurationKind.TOTAL * CELLS_PER_MEASURE + bucket_of_duration(ms): n
+        DurationKind.TOTAL * BUCKETS_PER_DURATION_KIND + bucket_of_duration(ms): n
         for ms, n in ((10, 30), (1000, 10))
     }
     add_minute(records, sub, now - 5 * MINUTE, ended=40, delivered=35, failed=5, dead=2,
@@ -164,7 +164,7 @@ def test_a_chart_draws_what_its_table_says_and_both_what_was_counted(
         now - 3 * MINUTE,
         ended=3,
         delivered=3,
-        cells={DurationKind.TOTAL * CELLS_PER_MEASURE + bucket_of_duration(50): 3},
+        cells={DurationKind.TOTAL * BUCKETS_PER_DURATION_KIND + bucket_of_duration(50): 3},
     )
     page = viewer.get("/overview?from=-15m").text
     *steps, together = rows_of(page, "outcomes-table")
@@ -178,11 +178,11 @@ def test_a_chart_draws_what_its_table_says_and_both_what_was_counted(
     assert drawn == tabled
     exact = rows_of(page, "durations-table")
     full = next(row for row in exact if row[0] == minute)
-    second = format_milliseconds(bucket_duration_ms(bucket_of_duration(1000)))
+    second = format_precise_duration_ms(representative_ms_of_bucket(bucket_of_duration(1000)))
     assert full == [minute, "10 ms", second, second, "40"]
     few = next(row for row in exact if row[-1] == "3")
     assert few[1:] == [
-        format_milliseconds(bucket_duration_ms(bucket_of_duration(50))),
+        format_precise_duration_ms(representative_ms_of_bucket(bucket_of_duration(50))),
         "\N{EN DASH}",
         "\N{EN DASH}",
         "3",
@@ -194,7 +194,7 @@ def test_percentiles_of_few_durations_are_not_told(viewer: FlaskClient, records:
     now = records.value("SELECT fencepost_now()")
     sub = records.subscription().id
     records.deliveries(sub)
-    cell = DurationKind.IN_FLIGHT * CELLS_PER_MEASURE + bucket_of_duration(100)
+    cell = DurationKind.IN_FLIGHT * BUCKETS_PER_DURATION_KIND + bucket_of_duration(100)
     add_minute(records, sub, now - 2 * MINUTE, ended=7, cells={cell: 7})
     page = viewer.get("/overview?seg=in_flight").text
     row = page.split('data-seg="in_flight"')[1].split("</tr>")[0]

@@ -159,7 +159,7 @@ def test_a_change_of_scheme_follows_the_box_for_the_standard_signature(app, reco
     sub = records.subscription(tenant="acme")
     form = {"name": "a", "signature_scheme": "custom"}
     portal_client(app, records).post(f"/portal/subscriptions/{sub.id}/update", data=form)
-    signature = get_subscription(records.conn, sub.id).signature
+    signature = get_subscription(records.conn, sub.id).signature_format
     assert (signature.header, signature.with_standard) == ("X-Acme-Signature", False)
 
 

@@ -360,7 +360,7 @@ def test_many_dead_letters_are_counted_by_a_worker_for_metrics(
         assert found is not None
         return float(found[1])
 
-    monkeypatch.setattr(backlog, "MAX_UNCACHED_DLQ_COUNT", 2)
+    monkeypatch.setattr(backlog, "DLQ_SIZE_CACHE_THRESHOLD", 2)
     sub = records.subscription()
     records.dead(sub.id, 4)
     assert told() == 4

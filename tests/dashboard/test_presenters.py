@@ -38,7 +38,7 @@ def test_a_moment_as_seen_from_now(ago: float, text: str) -> None:
 
 def test_a_moment_is_exact_to_the_millisecond_and_names_its_zone() -> None:
     elsewhere = START.astimezone() + timedelta(microseconds=123_999)
-    assert presentation.format_exact_time(elsewhere) == "2026-11-30 16:53:20.123Z"
+    assert presentation.format_time_to_millisecond(elsewhere) == "2026-11-30 16:53:20.123Z"
     assert presentation.format_rfc3339(elsewhere) == "2026-11-30T16:53:20.123Z"
 
 

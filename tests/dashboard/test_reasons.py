@@ -17,21 +17,26 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from fencepost.cli import doctor
-from fencepost.deliveries.reasons import REASONS, DeliveryEffect, ReasonOrigin, ResponsibleParty
+from fencepost.deliveries.reasons import (
+    REASON_BY_CODE,
+    EffectOnDelivery,
+    ResponsibleParty,
+    WhereDetected,
+)
 from fencepost.deliveries.states import Cause, State
 from fencepost.health.alerts import AlertKind
 from fencepost.models import ErrorClass
 from fencepost.publish import Producer
 from fencepost.store.configuration import subscriptions, tenants
 from fencepost.store.health import alerts
-from fencepost.store.health.notices import claim_notices
+from fencepost.store.health.notices import claim_due_notices
 from fencepost.store.sending import refused_rows
 from fencepost.store.sending.leases import FreeCapacity, claim_due_deliveries
 from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.worker import prepare
 from fencepost.worker.health import UpdateAlertsStep
-from fencepost.worker.in_flight import InFlight, Throughput
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.in_flight import HeldLeaseRegistry, RequestRateTracker
+from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.settle import OutcomeWriter
 from support.commands import Commands
 from support.dashboard import assert_nothing_internal, portal_client
@@ -64,15 +69,15 @@ def reasons_in_the_worker():
 def test_the_list_has_every_reason_of_the_worker():
     released = set(reasons_in_the_worker())
     assert {"key_unavailable", "locked", "local_error", "stalled"} <= released
-    assert {*released, *prepare.RELEASE_DELAYS, *ErrorClass} <= REASONS.keys()
-    assert {each.alert for each in REASONS.values()} <= set(AlertKind)
+    assert {*released, *prepare.RETRY_DELAY_BY_RELEASE_REASON, *ErrorClass} <= REASON_BY_CODE.keys()
+    assert {each.alert for each in REASON_BY_CODE.values()} <= set(AlertKind)
 
 
 def test_what_is_ours_never_uses_up_a_schedule_unless_it_crashes_workers():
     spending = {
         code
-        for code, each in REASONS.items()
-        if each.whose is ResponsibleParty.SENDER and each.end is DeliveryEffect.SCHEDULE
+        for code, each in REASON_BY_CODE.items()
+        if each.whose is ResponsibleParty.SENDER and each.end is EffectOnDelivery.SCHEDULE
     }
     assert spending == {"crash_suspect"}
 
@@ -143,14 +148,14 @@ WAITS = {
 TERMS = {"order": {"ordered": True}, "limited": {"max_in_flight": 1}}
 OF_ALL_WORKERS = {"kms_away": "trouble = 'AWS KMS is away'", "no_worker": "state = 'stopped'"}
 NO_TROUBLE = {"subscription_removed", "off"}  # one leaves no health; test_off.py has the other
-CODES = [code for code in REASONS if code not in NO_TROUBLE]
+CODES = [code for code in REASON_BY_CODE if code not in NO_TROUBLE]
 
 
 def ending(reason, lease):
-    if reason.source is ReasonOrigin.RELEASE:
+    if reason.source is WhereDetected.RELEASE:
         return LeaseOutcome(lease, State.LEASED, Cause.RELEASE, 1.1 * MINUTE, reason=reason.code)
     error = None if reason.code == "failed" else ErrorClass(reason.code)  # which leaves no trace
-    if reason.end is DeliveryEffect.DLQ:
+    if reason.end is EffectOnDelivery.DLQ:
         return LeaseOutcome(lease, State.LEASED, Cause.REFUSE, error=error, reason=error)
     status = 503 if error is ErrorClass.HTTP_5XX else None
     return LeaseOutcome(lease, State.ATTEMPTED, Cause.RETRY, timedelta(days=1), status, error=error)
@@ -160,7 +165,7 @@ def fail_once(records, settle, in_flight, subs):
     """Let new deliveries of each subscription end for its reason, through a worker's step."""
     many = {"failed": 10, "payload_erased": 20}
     reasons = {
-        id_: REASONS[code]
+        id_: REASON_BY_CODE[code]
         for code, sub in subs.items()
         for id_ in records.deliveries(sub.id, many.get(code, 1))
     }
@@ -172,7 +177,7 @@ def fail_once(records, settle, in_flight, subs):
         claims = claim_due_deliveries(
             records.conn, worker_id=WORKER, lease=LEASE, room=room, visits=200
         )
-    taken = in_flight.register_claim_and_limits(claims, until=math.inf)
+    taken = in_flight.register_claim_and_limit_hits(claims, until=math.inf)
     assert len(taken) == len(reasons)
     endings = [ending(reasons[one.lease.delivery_id], one.lease) for one in taken]
     sent = [one for one, end in zip(taken, endings, strict=True) if end.state is State.ATTEMPTED]
@@ -219,7 +224,7 @@ def look(app, records, fencepost, subs):
             row=table.split(f'<tr id="row-{sub.id}"')[1].split("</td>")[0],
             line=next(line for line in commanded.splitlines() if str(sub.id) in line),
             affected=sum(one.value for one in samples if one.labels.get("reason") == code),
-            findings=[one for one in findings if REASONS[code].detail in one.message],
+            findings=[one for one in findings if REASON_BY_CODE[code].detail in one.message],
         )
         for code, sub in subs.items()
     }
@@ -234,16 +239,19 @@ def watch(app, records, db_url, environ, keyring):
     }
     records.beat()
     for code in (
-        code for code in subs if REASONS[code].source in {ReasonOrigin.QUEUE, ReasonOrigin.PAUSE}
+        code
+        for code in subs
+        if REASON_BY_CODE[code].source in {WhereDetected.QUEUE, WhereDetected.PAUSE}
     ):
         with records.conn.transaction():
             WAITS[code](records, subs[code])
     failing = {code: sub for code, sub in subs.items() if code not in WAITS}
     clock = iter(range(0, 10**6, 100)).__next__
-    in_flight = InFlight(concurrency=1000, share=1000, backlog=1000, clock=time.monotonic)
-    with closing(StepConnection(db_url, name="test reasons")) as link:
+    in_flight = HeldLeaseRegistry(concurrency=1000, share=1000, backlog=1000, clock=time.monotonic)
+    with closing(ReconnectingDbConnection(db_url, name="test reasons")) as link:
         settle = OutcomeWriter(
-            link, worker_id=WORKER, in_flight=in_flight, throughput=Throughput(time.monotonic),
+            link, worker_id=WORKER, in_flight=in_flight,
+            throughput=RequestRateTracker(time.monotonic),
             on_taken=int, on_settled=int, clock=clock,
         )  # fmt: skip
         evaluate = UpdateAlertsStep(
@@ -255,7 +263,7 @@ def watch(app, records, db_url, environ, keyring):
             fail_once(records, settle, in_flight, failing)
             roll(records.conn)
             evaluate()
-    opened, notices = alerts.read_open_alerts(records.conn), claim_notices(records.conn)
+    opened, notices = alerts.read_open_alerts(records.conn), claim_due_notices(records.conn)
     fencepost = Commands(environ, db_url)
     seen = look(app, records, fencepost, subs)
     for code, change in OF_ALL_WORKERS.items():
@@ -277,7 +285,7 @@ def case(request):
         _SEEN["tried"] = True  # so that a failure is not repeated for every case
         needs = ("app", "records", "db_url", "environ", "keyring")
         _SEEN.update(watch(*map(request.getfixturevalue, needs)))
-    return REASONS[request.param], _SEEN[request.param]
+    return REASON_BY_CODE[request.param], _SEEN[request.param]
 
 
 def codes(thing):
@@ -287,7 +295,7 @@ def codes(thing):
 def test_it_shows_in_the_health_of_the_subscription_and_its_tenant(case):
     reason, seen = case
     word = "failing" if reason.stops else "degraded"
-    word = "paused" if reason.source is ReasonOrigin.PAUSE else word
+    word = "paused" if reason.source is WhereDetected.PAUSE else word
     for thing in (seen.api, seen.tenant):
         assert (thing["health"], codes(thing)[0]) == (word, reason.code)
     assert seen.bound["health"] == word
@@ -322,7 +330,7 @@ def test_it_opens_an_alert_when_it_lasts(case):
 
 def test_the_customer_is_told_what_is_theirs_and_nothing_of_ours(case):
     reason, seen = case
-    is_theirs = reason.whose is ResponsibleParty.RECEIVER and reason.source is ReasonOrigin.FAILURE
+    is_theirs = reason.whose is ResponsibleParty.RECEIVER and reason.source is WhereDetected.FAILURE
     assert len(seen.notices) == (is_theirs or reason.code == "paused")
     assert codes(seen.bound)[0] == (
         "sender" if reason.whose is ResponsibleParty.SENDER else reason.code

@@ -77,13 +77,13 @@ def test_a_reference_finds_its_event_from_publishing_until_erasure(superuser, ke
         assert found(conn, keyring, ORDER) == {by_sql, sealed}
         assert found(conn, keyring, f"order:{ORDER}", tenant="acme") == {sealed}
         assert not found(conn, keyring, f"invoice:{ORDER}") | found(conn, keyring, ORDER[:-1])
-        assert events.read_refs(conn, keyring, by_sql) == {"order": ORDER}
+        assert events.read_decrypted_refs(conn, keyring, by_sql) == {"order": ORDER}
         index(conn, keyring, by_sql, sealed)
     assert conn.execute("SELECT count(clear) FROM webhook_references").fetchone() == (0,)
     with acting_as(conn, "dashboard"):
         events.erase_event(conn, sealed, actor="test")
     assert found(conn, keyring, ORDER) == {by_sql}
-    assert events.read_refs(conn, keyring, sealed) == {}
+    assert events.read_decrypted_refs(conn, keyring, sealed) == {}
 
 
 def test_a_missing_key_or_damage_stops_no_fan_out(superuser, keyring):
@@ -102,7 +102,7 @@ def test_a_missing_key_or_damage_stops_no_fan_out(superuser, keyring):
 
 
 def test_fingerprints_are_counted_when_tenants_share_a_key(superuser, keyring, monkeypatch):
-    monkeypatch.setattr(keys, "_ROW_COUNT_BATCH_SIZE", 1)
+    monkeypatch.setattr(keys, "_KEY_USAGE_SCAN_BATCH_SIZE", 1)
     for tenant in (None, "!", "acme"):
         send(superuser, keyring, tenant)
     assert keys.count_rows_by_key(superuser, keys.IDEMPOTENCY_MAC_DATA_KIND, keyring).total() == 3
@@ -160,7 +160,7 @@ def test_a_bulk_action_keeps_to_its_scope(app, records, kind, bound, scope, touc
     conn, id_ = records.conn, start(client_of(app, records, bound), kind, scope)
     with conn.transaction(), acting_as(conn, "worker"):
         while replay := bulk.lock_due_replay(conn):
-            bulk.requeue_batch(conn, replay, 1)
+            bulk.run_replay_batch(conn, replay, 1)
         while discard := bulk.lock_running_discard(conn):
             bulk.run_discard_batch(conn, discard, 1)
     assert bulk.get_action(conn, kind, id_).state == "DONE"

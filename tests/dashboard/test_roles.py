@@ -13,7 +13,7 @@ from flask import Flask
 from flask.testing import FlaskClient
 
 import fencepost.store
-from fencepost.dashboard.auth import PUBLIC_ROLE, Role, audit_action_name, requires_role
+from fencepost.dashboard.auth import NO_LOGIN_REQUIRED, Role, audit_action_name, requires_role
 from support.access import Route, as_markdown, routes
 from support.records import Records
 
@@ -36,7 +36,7 @@ def address(route: Route) -> str:
 def test_every_route_says_who_may_use_it(app: Flask) -> None:
     found = routes(app)
     assert [route for route in found if route.needs is None] == []
-    assert {route.path for route in found if route.needs == PUBLIC_ROLE} == PUBLIC_ROUTES
+    assert {route.path for route in found if route.needs == NO_LOGIN_REQUIRED} == PUBLIC_ROUTES
     changes = [each for each in found if each.path.startswith(API) and each.method != "GET"]
     assert {each.needs for each in changes} == {"operator", "admin"}
 
@@ -118,7 +118,7 @@ def test_what_is_denied_has_the_name_of_what_is_done(app: Flask) -> None:
     changes = [
         route
         for route in routes(app)
-        if route.method != "GET" and route.needs not in {PUBLIC_ROLE, None}
+        if route.method != "GET" and route.needs not in {NO_LOGIN_REQUIRED, None}
     ]
     named = {
         audit_action_name(route.method, route.path, {})

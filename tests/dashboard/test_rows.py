@@ -8,7 +8,7 @@ from uuid import uuid4
 import psycopg
 import pytest
 
-from fencepost.dashboard.charts.rows import TICK_LABELS_BY_SCALE, RowTimeScale
+from fencepost.dashboard.charts.rows import TICK_LABELS_BY_AXIS_SECONDS, RowTimeScale
 from fencepost.dashboard.ui.presentation import ERROR_CLASS_LABELS
 from fencepost.models import ErrorClass
 from fencepost.store.history.events import index_refs
@@ -117,7 +117,7 @@ def test_the_scale_fits_a_schedule_of_three_days(viewer, records):
     assert viewer.get("/_f/deliveries/rows?end=7").status_code == 422
 
 
-@pytest.mark.parametrize("end", TICK_LABELS_BY_SCALE)
+@pytest.mark.parametrize("end", TICK_LABELS_BY_AXIS_SECONDS)
 def test_nothing_is_drawn_outside_the_scale(end):
     scale = RowTimeScale(end)
     assert [scale.x_percent(seconds) for seconds in (-5, 0, end, 9 * end)] == [0, 0, 100, 100]

@@ -110,7 +110,7 @@ def test_a_partial_search_says_so_and_continues(
     viewer: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deliveries, "MAX_EVENTS_SEARCHED", 2)
-    monkeypatch.setattr(deliveries, "MAX_NAMES_SEARCHED", 1)
+    monkeypatch.setattr(deliveries, "NAME_SEARCH_SCAN_LIMIT", 1)
     records.subscription("one")
     records.subscription("two")
     oldest, _, newest = sorted(publish(records, f"shop-4711-{number}") for number in range(3))

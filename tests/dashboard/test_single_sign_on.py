@@ -128,7 +128,7 @@ def test_without_a_match_only_a_default_role_lets_in(
     ],
 )
 def test_a_claim_is_found_by_its_name(name, claims, values):
-    assert oidc.claim_values(claims, name) == values
+    assert oidc.read_claim_as_strings(claims, name) == values
 
 
 def test_claims_that_the_id_token_lacks_come_from_userinfo(log_in, provider, records):
@@ -349,7 +349,7 @@ def test_the_doctor_checks_the_provider_and_the_fallback(
         chosen = settings(**registered | changes)
         found = [
             *doctor.check_openid_provider(chosen),
-            *doctor.check_admin_password_login(records.conn, chosen),
+            *doctor.check_an_admin_has_password(records.conn, chosen),
         ]
         return [finding.level for finding in found]
 

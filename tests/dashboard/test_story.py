@@ -6,10 +6,10 @@ from itertools import pairwise
 
 import pytest
 
-from fencepost.dashboard.charts.axis import Axis, subtract_intervals
+from fencepost.dashboard.charts.axis import WaterfallTimeAxis, subtract_intervals
 from fencepost.dashboard.charts.waterfall import (
-    Bar,
     CollapsedStages,
+    SegmentBar,
     StageRow,
     Waterfall,
     lay_out_waterfall,
@@ -28,7 +28,7 @@ def told(timeline: Timeline) -> list[tuple[str, str, int]]:
     ]
 
 
-def bars(drawn: Waterfall) -> list[Bar]:
+def bars(drawn: Waterfall) -> list[SegmentBar]:
     return [bar for row in drawn.rows if isinstance(row, StageRow) for bar in row.bars]
 
 
@@ -169,15 +169,15 @@ def test_the_middle_of_a_very_long_story_is_one_line() -> None:
 
 
 def test_an_axis_without_time_still_has_places() -> None:
-    axis = Axis(5, 5)
+    axis = WaterfallTimeAxis(5, 5)
     assert (axis.x_percent(5), axis.x_percent(9), axis.x_percent(0)) == (0, 100, 0)
-    all_cut = Axis(0, 100, [(0, 100)])
+    all_cut = WaterfallTimeAxis(0, 100, [(0, 100)])
     assert (all_cut.x_percent(0), all_cut.x_percent(100)) == (0, 100)
     assert all_cut.percent_per_second(50) == 0
 
 
 def test_an_axis_is_continuous_and_rises() -> None:
-    axis = Axis(0, 10_000, [(1_000, 4_000), (6_000, 9_000)])
+    axis = WaterfallTimeAxis(0, 10_000, [(1_000, 4_000), (6_000, 9_000)])
     places = [axis.x_percent(time) for time in range(0, 10_001, 100)]
     assert places == sorted(places)
     assert (places[0], places[-1]) == (0, 100)

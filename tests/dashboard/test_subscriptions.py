@@ -12,7 +12,7 @@ import pytest
 from flask.testing import FlaskClient
 
 from fencepost.dashboard.views.subscriptions import compute_retry_schedule
-from fencepost.stats.figures import CELLS_PER_MEASURE, DurationKind
+from fencepost.stats.figures import BUCKETS_PER_DURATION_KIND, DurationKind
 from fencepost.stats.histograms import bucket_of_duration
 from support.dashboard import matches, rows_of, tiles
 from support.factories import stop_time
@@ -52,7 +52,9 @@ def three(records: Records) -> Any:
     }
     subs = {name: records.subscription(name).id for name in took}
     for name, sub in subs.items():
-        cells = {DurationKind.TOTAL * CELLS_PER_MEASURE + bucket_of_duration(took[name]): 30}
+        cells = {
+            DurationKind.TOTAL * BUCKETS_PER_DURATION_KIND + bucket_of_duration(took[name]): 30
+        }
         add_minute(records, sub, now - 4 * MINUTE, cells=cells, **counts[name])
     make_failing(records, subs["torn"])
     records.dead(subs["torn"], 2)

@@ -60,7 +60,7 @@ def test_tiles_lead_to_what_they_count_and_name_who_is_affected(viewer, monkeypa
         shown = tiles(viewer.get(path).text)
         for name, count in (("waiting", "5"), ("dlq", "2")):
             assert shown[name][0] == matches(viewer, shown[name][1]) == count
-    monkeypatch.setattr(subscriptions, "_MAX_SORTED_SUBSCRIPTIONS", 1)
+    monkeypatch.setattr(subscriptions, "_MAX_METRIC_SORT_CANDIDATES", 1)
     page = viewer.get("/overview").text
     assert links(part(page, "affected")) == ["/tenants/globex", "/tenants/acme"]
     assert page.count('data-testid="row-') == 3  # failing ones are listed whatever their name

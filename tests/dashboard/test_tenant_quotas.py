@@ -13,7 +13,7 @@ from flask import request
 
 from fencepost.dashboard.db.database import POOL_SIZE
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.db.pools import IS_PAGE_ENVIRON_KEY
+from fencepost.dashboard.db.pools import IS_PAGE_REQUEST_ENVIRON_KEY
 from fencepost.dashboard.server import admission
 from fencepost.dashboard.server.tenant_quotas import (
     QuotaExceededError,
@@ -59,7 +59,11 @@ def test_every_route_counts_against_the_tenants_share(app, records, token, state
             if publishes(route):
                 assert caller.ask(route, ids)[:3] == "429", route
         other.publish("a.b", b"{}")
-    assert state.pages.count_requests("acme") == state.publishing.count_requests("acme") == 0
+    assert (
+        state.pages.count_running_and_waiting("acme")
+        == state.publishing.count_running_and_waiting("acme")
+        == 0
+    )
 
 
 def test_a_known_credential_is_refused_without_a_query(app, records, state, monkeypatch):
@@ -74,9 +78,9 @@ def test_an_export_keeps_its_turn_until_it_is_read_or_dropped(app, records, stat
     headers = {"Authorization": f"Bearer {records.token(tenant='acme')}"}
     for end in ("get_data", "close"):
         export = app.test_client().get("/dlq/export.csv", headers=headers)
-        assert state.pages.count_requests("acme") == 1
+        assert state.pages.count_running_and_waiting("acme") == 1
         getattr(export, end)()
-        assert state.pages.count_requests("acme") == 0
+        assert state.pages.count_running_and_waiting("acme") == 0
 
 
 def test_publishing_and_probes_go_on_while_pages_have_all_they_may(app, records):
@@ -86,12 +90,12 @@ def test_publishing_and_probes_go_on_while_pages_have_all_they_may(app, records)
     engine.pool._timeout = 0.01  # noqa: SLF001
     with ExitStack() as held:
         with app.test_request_context():
-            request.environ[IS_PAGE_ENVIRON_KEY] = True
+            request.environ[IS_PAGE_REQUEST_ENVIRON_KEY] = True
             for _ in range(POOL_SIZE * 3 // 4):
                 held.enter_context(engine.connect()).invalidate()  # which must free its place
                 held.enter_context(engine.connect())
         assert api.get("/subscriptions", status=503)["code"] == "database_unavailable"
-        for _ in range(admission.MAX_PAGE_THREADS):
+        for _ in range(admission.MAX_CONCURRENT_PAGE_REQUESTS):
             held.enter_context(threads)
         assert api.get("/subscriptions", status=503)["code"] == "overloaded"
         api.publish("a.b", b"{}")
@@ -147,7 +151,10 @@ def test_a_flood_of_slow_pages_is_its_tenants_problem(records, environ, db_url, 
             flood = [threads.submit(ask, "acme", "/api/v1/replays") for _ in range(40)]
             answers = (each.result() for each in as_completed(flood))
             assert next(one for one in answers if one.status_code == 429).headers["Retry-After"]
-            assert records.value(waiting, "webhook_replays") <= admission.TENANT_PAGE_LIMITS.running
+            assert (
+                records.value(waiting, "webhook_replays")
+                <= admission.TENANT_PAGE_REQUEST_LIMITS.running
+            )
             assert ask(None, "/readyz").status_code == 200
             assert ask("globex", "/api/v1/subscriptions").status_code == 200
             for tenant in tokens:
@@ -167,14 +174,14 @@ def test_requests_wait_in_order_and_then_are_refused():
     with ThreadPoolExecutor() as threads, shares.hold_slot("acme"):
         for n in (2, 3):
             threads.submit(ask, n)
-            eventually(lambda n=n: shares.count_requests("acme") == n)
+            eventually(lambda n=n: shares.count_running_and_waiting("acme") == n)
         with pytest.raises(QuotaExceededError):
             ask("one too many")
     assert order == [2, 3]
     shares.limits = replace(shares.limits, wait_seconds=0.01)
     with shares.hold_slot("acme"), pytest.raises(QuotaExceededError):
         ask("too late")
-    assert shares.count_requests("acme") == 0
+    assert shares.count_running_and_waiting("acme") == 0
 
 
 def test_only_requests_that_overlap_are_paced():

@@ -15,8 +15,8 @@ import requests
 
 from fencepost.bench.results import pid_and_child_pids
 from fencepost.dashboard.server.admission import (
-    AdmissionState,
-    TenantRequestClass,
+    ProcessAdmissionState,
+    TenantQuotaKey,
     credential_cache_key,
 )
 from fencepost.dashboard.server.waiting_room import WaitingRoom
@@ -24,8 +24,8 @@ from support.dashboard import start, stop
 from support.ports import free_port
 
 ACME, GLOBEX = (
-    TenantRequestClass("acme", is_publishing=False),
-    TenantRequestClass("globex", is_publishing=False),
+    TenantQuotaKey("acme", is_publishing=False),
+    TenantQuotaKey("globex", is_publishing=False),
 )
 WITH_FEW_FILES = (
     "import resource, runpy; resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024));"
@@ -97,7 +97,7 @@ class Room:
 def test_each_party_waits_in_its_own_line():
     at = Room(places=10)
     at.enter(ACME, "a1", "a2", "a3")
-    at.enter(TenantRequestClass("acme", is_publishing=True), "p1", "p2", "p3")
+    at.enter(TenantQuotaKey("acme", is_publishing=True), "p1", "p2", "p3")
     at.enter(GLOBEX, "g1")
     at.enter(None, "n1", "n2")
     assert at.served == ["a1", "p1", "p2", "g1", "n1", "n2"]
@@ -140,4 +140,6 @@ def test_a_party_is_read_from_the_head_of_a_request(head, party):
         credential_cache_key("Bearer viewer", in_portal=False): ("acme", False),
         credential_cache_key("g", in_portal=True): ("globex", False),
     }
-    assert AdmissionState(known=known).classify_raw_request(f"{head}\r\n\r\n".encode()) == party
+    assert (
+        ProcessAdmissionState(known=known).classify_raw_request(f"{head}\r\n\r\n".encode()) == party
+    )

@@ -9,13 +9,13 @@ from uuid import uuid4
 import pytest
 
 from fencepost.deliveries.causes import causes_from_tallies
-from fencepost.deliveries.dead_letters import DeadGroups, FailureTally
+from fencepost.deliveries.dead_letters import DeadGroups, DeadLetterTally
 from fencepost.deliveries.explanation import describe_trail_row
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import Cause, State
 from fencepost.health.incidents import FAILURES_TO_OPEN_INCIDENT
 from fencepost.models import ErrorClass
-from fencepost.store.configuration.tenants import get_tenant, read_activity
+from fencepost.store.configuration.tenants import get_tenant, read_health_and_erasure
 from fencepost.store.connections import confine_to_tenant
 from fencepost.store.history.timelines import read_detailed_delivery
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
@@ -154,7 +154,7 @@ def test_whose_fault_it_looks_like(error, status, hosts, minutes_apart, verdict)
     origins = {uuid4(): f"https://{host}.test:{8000 + n}" for n, host in enumerate(hosts)}
     start, step = datetime(2026, 1, 1, tzinfo=UTC), timedelta(minutes=minutes_apart)
     tallies = [
-        FailureTally(id_, error, status, 1, start + n * step, start + n * step)
+        DeadLetterTally(id_, error, status, 1, start + n * step, start + n * step)
         for n, id_ in enumerate(origins)
     ]
     (cause,) = causes_from_tallies(tallies, [], origins)
@@ -166,7 +166,10 @@ def test_a_test_event_is_not_the_last_success(records):
     records.send(*records.deliveries(sub, event_type="fencepost.test"), 200)
     roll(records.conn)
     assert backlog.read_failure_streaks(records.conn, [sub])[sub].last_success_at is None
-    assert read_activity(records.conn, get_tenant(records.conn, "acme")).last_success_at is None
+    assert (
+        read_health_and_erasure(records.conn, get_tenant(records.conn, "acme")).last_success_at
+        is None
+    )
 
 
 def test_a_last_success_is_found_behind_many_newer_deliveries(viewer, records):
@@ -178,7 +181,7 @@ def test_a_last_success_is_found_behind_many_newer_deliveries(viewer, records):
     assert (streaks[sub].last_success_at, streaks[idle].last_success_at) == (exact, None)
     for _ in range(FAILURES_TO_OPEN_INCIDENT):
         fail(records, sub, ErrorClass.TLS)
-    records.deliveries(sub, backlog.HEALTH_SCAN_DELIVERIES)
+    records.deliveries(sub, backlog.LAST_RESULT_SCAN_LIMIT)
     roll(records.conn)
     found = backlog.read_failure_streaks(records.conn, [sub])[sub].last_success_at
     assert timedelta() <= exact - found < timedelta(minutes=2)

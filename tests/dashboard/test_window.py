@@ -201,7 +201,7 @@ def test_the_outage_is_found_even_after_the_receiver_has_recovered(
 def test_a_long_backlog_at_the_last_success_is_included(
     viewer: FlaskClient, records: Records, success: datetime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(outages, "DELIVERY_SAMPLE_SIZE", 3)
+    monkeypatch.setattr(outages, "FAILED_DELIVERY_SAMPLE_SIZE", 3)
     sub = records.subscription().id
     add_minute(records, sub, success, delivered=1)
     failed(records, sub, success, success + 60 * MINUTE, count=61)
@@ -258,7 +258,7 @@ def test_yesterday_is_the_readers_day_even_if_the_clocks_changed(berlin, monkeyp
     assert all(bounds(berlin.get("/dlq?from=yesterday")))
     now = datetime(2026, 10, 25, 23, 30, tzinfo=UTC)  # already the 26th in Berlin
     monkeypatch.setattr(
-        window, "_to_absolute_time", lambda at: now - at if isinstance(at, timedelta) else at
+        window, "_time_bound_to_datetime", lambda at: now - at if isinstance(at, timedelta) else at
     )
     chosen = submit(berlin, "/deliveries", **{"from": "yesterday"})
     assert bounds(chosen) == ("2026-10-24T22:00:00Z", "2026-10-25T23:00:00Z")

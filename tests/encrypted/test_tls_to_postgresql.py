@@ -19,8 +19,8 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import (
     OWNER_ROLE_NAME,
     EmbeddedServer,
+    choose_server_os_user,
     make_parents_traversable,
-    server_user,
 )
 from support.commands import Commands
 from support.factories import subscribe
@@ -46,7 +46,7 @@ def secure(authority: trustme.CA) -> Iterator[EmbeddedServer]:
     if not (PROGRAMS / "postgres").exists():
         pytest.fail(f"There is no PostgreSQL in {PROGRAMS}: apt-get install postgresql-15")
     folder = Path(tempfile.mkdtemp(prefix="fencepost-tls-"))
-    user = server_user(folder / "data")
+    user = choose_server_os_user(folder / "data")
     certificate, key = folder / "certificate", folder / "key"
     issued = authority.issue_cert(HOST)
     issued.cert_chain_pems[0].write_to_path(certificate)

@@ -15,7 +15,7 @@ from fencepost.store.fleet import nodes
 from fencepost.store.health import alerts
 from fencepost.store.health import notices as notice_store
 from fencepost.worker.health import SendNoticesStep, UpdateAlertsStep
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from support.commands import WORKER
 from support.factories import make_subscription
 from support.moves import tracker
@@ -31,7 +31,7 @@ def look(keyring):
         node.rows("UPDATE webhook_alerts SET since = since - %s", timedelta(minutes=6))
         node.rows("UPDATE webhook_alerts SET seen_at = since")
         node.rows("UPDATE webhook_alerts_evaluated SET at = NULL")
-        with closing(StepConnection(node.url, name="test")) as db:
+        with closing(ReconnectingDbConnection(node.url, name="test")) as db:
             UpdateAlertsStep(
                 db,
                 producer=Producer(keyring),

@@ -198,7 +198,7 @@ def test_nodes_portion_a_subscriptions_rate(fleet, api, sub):
         conn = node.records.conn
         with conn.transaction(), moves.acting_as(conn, "worker"):
             for _ in range(batches):
-                bulk.requeue_batch(conn, bulk.lock_due_replay(conn))
+                bulk.run_replay_batch(conn, bulk.lock_due_replay(conn))
         assert node.value(wait, sub).total_seconds() == 1
     assert [part["requeued"] for part in api.get(url)["subscriptions"]] == [4, 4]
 
@@ -207,7 +207,7 @@ def test_what_a_cancel_left_is_redrafted_on_every_node(fleet, api, operator, sub
     url = start(api, sub, rate_per_second=4)
     for node in fleet:
         with node.records.conn.transaction():
-            bulk.requeue_batch(node.records.conn, bulk.lock_due_replay(node.records.conn))
+            bulk.run_replay_batch(node.records.conn, bulk.lock_due_replay(node.records.conn))
     for verb, state in (("pause", "PAUSED"), ("resume", "RUNNING"), ("cancel", "CANCELLED")):
         api.post(f"{url}/redraft", status=409)
         assert api.post(f"{url}/{verb}")["state"] == state
@@ -311,7 +311,7 @@ def test_other_nodes_replay_while_the_owner_is_away(fleet, api):
 def test_a_group_counts_the_nodes_where_it_is_too_small_to_be_listed(fleet, app, sub):
     scope = DeliveryFilter(sub=(UUID(sub), UUID(subscription(fleet, a=3))))
     with app.test_request_context():
-        groups = dead_letters.read_groups(ctx, scope, maximum=1)
+        groups = dead_letters.group_by_subscription(ctx, scope, maximum=1)
     assert ([row.count for row in groups.rows], groups.is_cut) == ([8], True)
 
 

@@ -17,7 +17,7 @@ from fencepost.dashboard.app import create_app
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet as nodes
 from fencepost.dashboard.db import pools
-from fencepost.dashboard.db.database import POOL_SIZE, bind_request_to_tenant, connection
+from fencepost.dashboard.db.database import POOL_SIZE, bind_request_to_tenant, request_connection
 from fencepost.dashboard.db.models import db
 from fencepost.errors import DatabaseUnavailableError, NodeUnreachableError
 from fencepost.store.fleet import membership
@@ -35,7 +35,7 @@ def answers(app):
         return (
             nodes.run_with_failover(name),
             nodes.run_on_each_node(name),
-            nodes.list_missing_nodes(),
+            nodes.sorted_omitted_node_names(),
         )
 
 
@@ -64,13 +64,13 @@ def test_a_request_reaches_every_node_that_answers(fleet, new_app):
     with app.test_request_context():
         bind_request_to_tenant("acme")
         role = "SELECT current_user, current_setting('fencepost.tenant')"
-        assert nodes.run_on_each_node(lambda: connection().execute(role).fetchone()) == [
+        assert nodes.run_on_each_node(lambda: request_connection().execute(role).fetchone()) == [
             ("fencepost_tenant", "acme")
         ]
     with app.test_request_context():
         name()
         fleet.a.crash()
-        assert (nodes.run_on_each_node(name), nodes.list_missing_nodes(), name()) == (
+        assert (nodes.run_on_each_node(name), nodes.sorted_omitted_node_names(), name()) == (
             ["b"],
             ["a"],
             "b",
@@ -134,7 +134,7 @@ def test_the_node_in_the_settings_is_reached_their_way(fleet, new_app):
     host = conninfo_to_dict(fleet.b.url)["host"]
     fleet.b.url = fleet.b.url.replace("host=", "host=/.")  # another way there, as by a pooler
     with new_app(fleet.b).test_request_context():
-        assert nodes.run_on_each_node(lambda: connection().info.host)[1] == f"/.{host}"
+        assert nodes.run_on_each_node(lambda: request_connection().info.host)[1] == f"/.{host}"
 
 
 def test_a_dashboard_follows_the_beginning_and_the_end_of_a_fleet(servers, new_app):

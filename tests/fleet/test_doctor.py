@@ -17,7 +17,7 @@ from support.waiting import LIMIT, eventually
 @pytest.fixture
 def faults(fleet, environ, monkeypatch):
     """Runs the doctor on node b of a healthy fleet, and returns what it finds wrong."""
-    monkeypatch.setattr(doctor, "REPLICATION_WAIT_SECONDS", LIMIT)
+    monkeypatch.setattr(doctor, "REPLICATION_TIMEOUT_SECONDS", LIMIT)
     for node in fleet:
         make_healthy(node.records.conn)
         node.rows("UPDATE webhook_workers SET beat_at = beat_at + interval '1 hour'")
@@ -74,7 +74,7 @@ def test_the_doctor_compares_the_nodes(fleet, faults, endpoint_keyring, monkeypa
 def test_the_doctor_follows_replication_from_a_stall_to_an_owner_that_is_away(
     fleet, faults, monkeypatch
 ):
-    monkeypatch.setattr(doctor, "REPLICATION_WAIT_SECONDS", 0.05)
+    monkeypatch.setattr(doctor, "REPLICATION_TIMEOUT_SECONDS", 0.05)
     slot = fleet.b.value("SELECT subname FROM pg_subscription")
     fleet.b.rows(f"ALTER SUBSCRIPTION {slot} DISABLE")
     eventually(lambda: not fleet.a.value("SELECT active FROM pg_replication_slots"))

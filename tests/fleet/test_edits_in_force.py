@@ -297,7 +297,7 @@ def sent(receiver):
 def test_what_is_published_after_an_edit_obeys_it(
     trouble, shared, new_app, environ, settings, endpoint_keyring, monkeypatch
 ):
-    monkeypatch.setattr(context, "REPLICATION_WAIT_SECONDS", 0)
+    monkeypatch.setattr(context, "REPLICATION_TIMEOUT_SECONDS", 0)
     shared.a.rows("INSERT INTO webhook_event_types VALUES ('a.b'), ('c.d') ON CONFLICT DO NOTHING")
     doors = Doors(new_app(shared.a), shared.a, environ)
     ways = list(ways_to_edit(doors.app))

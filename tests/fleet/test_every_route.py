@@ -5,7 +5,7 @@ from uuid import uuid4
 
 import pytest
 
-from fencepost.client.connection import IncompleteWarning, _warn_if_nodes_missed
+from fencepost.client.connection import IncompleteWarning, _warn_if_nodes_unreachable
 from fencepost.dashboard.auth import is_view_in_portal
 from fencepost.shapes import NODES_AWAY
 from support import factories
@@ -135,4 +135,4 @@ def test_a_customer_hears_of_a_node_that_is_away_under_the_companys_name(fleet, 
     assert answer.headers["X-Acme-Not-In-Force"] == "*"
     assert "fencepost" not in str(answer.headers).lower()
     with pytest.warns(IncompleteWarning, match="not in force"):
-        _warn_if_nodes_missed("POST", "/subscriptions", answer)
+        _warn_if_nodes_unreachable("POST", "/subscriptions", answer)

@@ -15,7 +15,7 @@ from fencepost.dashboard.context import ctx
 from fencepost.dashboard.views.probes import NODE_GAUGE_HELP_TEXTS
 from fencepost.deliveries.states import State
 from fencepost.operations.tenants import read as read_tenant
-from fencepost.stats.figures import CELLS_PER_MEASURE, DurationKind, TimeWindow
+from fencepost.stats.figures import BUCKETS_PER_DURATION_KIND, DurationKind, TimeWindow
 from fencepost.stats.histograms import bucket_of_duration
 from fencepost.store.configuration import event_types
 from fencepost.store.each_node import sequential_node_reader
@@ -72,7 +72,7 @@ def play(owner, places, catch_up):
 
 def add_traffic(node, sub, at, count, ms):
     cells = {
-        each * CELLS_PER_MEASURE + bucket_of_duration(ms): count
+        each * BUCKETS_PER_DURATION_KIND + bucket_of_duration(ms): count
         for each in (DurationKind.IN_FLIGHT, DurationKind.TOTAL)
     }
     counts = ("received", "attempts", "ended", "delivered", "first_delivered")
@@ -323,7 +323,7 @@ def test_history_counts_once_when_its_rollups_are_on_another_node(fleet):
     stats = figures.sum_stats_across_nodes(
         both, TimeWindow(now - timedelta(hours=12), now), None, None
     )
-    assert (stats.received, stats.states[State.DELIVERED]) == (3, 2)
+    assert (stats.deliveries_created, stats.states[State.DELIVERED]) == (3, 2)
     assert outages.find_outage_start(fleet.b.records.conn, sub, both) == hour
 
 

@@ -6,7 +6,7 @@ from support.dashboard import Api
 
 
 def test_a_node_that_lacks_an_edit_is_the_reason(fleet, new_app, monkeypatch):
-    monkeypatch.setattr(context, "REPLICATION_WAIT_SECONDS", 0)
+    monkeypatch.setattr(context, "REPLICATION_TIMEOUT_SECONDS", 0)
     client = new_app(fleet.a).test_client()
     fleet.tenant("acme", "b")
     tokens = {

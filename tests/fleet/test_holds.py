@@ -12,13 +12,13 @@ from fencepost.publish import Producer, publish_internal_events
 from fencepost.shapes import NOT_IN_FORCE
 from fencepost.store import fleet as store_fleet
 from fencepost.store.configuration import subscriptions
-from fencepost.store.connections import connect, prefer_indexes
+from fencepost.store.connections import connect, force_index_scans
 from fencepost.store.fleet import missed, nodes
 from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
 from fencepost.store.sending.leases import FreeCapacity, claim_due_deliveries
 from fencepost.worker.fleet import ReportToOwnerStep
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
 from support import dashboard
 from support.commands import Commands
@@ -35,7 +35,7 @@ LEASE = timedelta(seconds=30)
 
 @pytest.fixture
 def api(shared, new_app, monkeypatch):
-    monkeypatch.setattr(context, "REPLICATION_WAIT_SECONDS", 0)
+    monkeypatch.setattr(context, "REPLICATION_TIMEOUT_SECONDS", 0)
     yield Api(new_app(shared.a).test_client(), {"admin": shared.a.records.token("admin")})
     shared.a.rows("UPDATE webhook_subscriptions SET removed_at = now() WHERE removed_at IS NULL")
     shared.b.rows("DELETE FROM webhook_outbox; DELETE FROM webhook_tenant_outbox")
@@ -91,11 +91,11 @@ def test_fan_out_does_not_read_a_held_backlog(shared, api, tenant):
         shared.b.rows(burst, tenant)
         shared.b.publish(tenant=other)
         shared.b.rows("ANALYZE webhook_tenant_outbox")
-        prefer_indexes(conn)
+        force_index_scans(conn)
         with conn.transaction():
             assert fanout.poll_outbox(conn).is_waiting
             fanout.try_lock_fan_out(conn)
-            rows, _ = fanout.add_other_tenants_rows(conn, fanout.read_outbox(conn, 200), after="")
+            rows, _ = fanout.add_rows_of_next_tenants(conn, fanout.read_outbox(conn, 200), after="")
             assert [row.tenant for row in rows] == [other]
             assert rows_read(conn, "webhook_tenant_outbox") < 100
 
@@ -113,7 +113,7 @@ def test_fan_out_does_not_read_held_events_without_a_tenant(shared, api, tenant,
             " FROM generate_series(1, 1000)"
         )
         shared.b.rows("VACUUM ANALYZE webhook_outbox, webhook_tenant_outbox")  # of earlier tests
-        prefer_indexes(conn)
+        force_index_scans(conn)
         with conn.transaction():
             publish_internal_events(conn, [("fencepost.alert", {})], producer=Producer(keyring))
         shared.b.publish(tenant=tenant)
@@ -121,7 +121,7 @@ def test_fan_out_does_not_read_held_events_without_a_tenant(shared, api, tenant,
             before = conn.execute(read).fetchone()[0]
             assert fanout.poll_outbox(conn).is_waiting
             fanout.try_lock_fan_out(conn)
-            rows, _ = fanout.add_other_tenants_rows(conn, fanout.read_outbox(conn, 200), after="")
+            rows, _ = fanout.add_rows_of_next_tenants(conn, fanout.read_outbox(conn, 200), after="")
             assert [row.event_type for row in rows] == ["fencepost.alert", "a.b"]
             assert conn.execute(read).fetchone()[0] - before < 100
 
@@ -139,7 +139,7 @@ def test_no_tenant_overtakes_a_held_one_at_an_ordered_subscription_for_all(share
 
 
 def test_a_backlog_waits_too_and_the_hold_shows(shared, api, tenant, environ, monkeypatch):
-    monkeypatch.setattr(nodes, "HELD_WORK_STALE_SECONDS", 1e-6)
+    monkeypatch.setattr(nodes, "HELD_WORK_WARN_SECONDS", 1e-6)
     shared.tenant(tenant, "b")
     subs = [
         api.subscribe(name=f"{name}-{whose}", tenant=whose)["id"]
@@ -176,7 +176,7 @@ def test_held_events_keep_the_types_of_their_time_through_a_repair(shared, api, 
     conn, sealed = shared.b.records.conn, fanout.NewlySealedPayload("k", b"sealed", None)
     with conn.transaction():
         fanout.fan_out(conn, [(row, sealed) for row in fanout.read_outbox(conn, 10)], worker_id="w")
-    while missed.create_missed_deliveries(conn):
+    while missed.backfill_late_subscription(conn):
         pass
     made = shared.b.rows("SELECT event_id FROM webhook_deliveries WHERE tenant = %s", tenant)
     assert {id_ for (id_,) in made} == wanted
@@ -220,7 +220,7 @@ def test_a_worker_learns_of_edits_that_nobody_waited_for(shared, api, tenant, mo
                 (id_,),
             )
         assert id_ in claimable(shared.b)
-        db = StepConnection(shared.b.url, name="test")
+        db = ReconnectingDbConnection(shared.b.url, name="test")
         ReportToOwnerStep(db, url=shared.b.url, schema="public")()
         db.close()
         assert id_ not in claimable(shared.b)

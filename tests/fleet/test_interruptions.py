@@ -16,7 +16,7 @@ from fencepost.store.fleet import membership, moves, read_fleet
 from fencepost.store.fleet.nodes import NodeConnections
 from fencepost.store.health import alerts
 from fencepost.worker import fleet as steps
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
 from support.commands import Commands
 from support.programs import Running
@@ -96,7 +96,7 @@ def test_a_killed_move_is_an_alert_until_a_worker_has_finished_it(
     def problems():
         return Commands(environ, shared.b.url).json("node", "list")[0]["problems"]
 
-    monkeypatch.setattr(steps, "TENANT_MOVE_CHECK_SECONDS", 0.1)
+    monkeypatch.setattr(steps, "UNFINISHED_MOVE_POLL_SECONDS", 0.1)
     with Receiver() as receiver:
         shared.a.records.subscription(tenant, tenant=tenant, url=receiver.url)
         with switching(shared, f"other-{tenant}", environ):
@@ -130,7 +130,7 @@ def test_a_worker_undoes_a_move_that_had_hardly_begun_or_says_which_right_it_lac
     shared.tenant(tenant, None)
     with moving(shared, tenant, "b") as transfers:
         assert any(states(shared, tenant) == ["here", "arriving"] for _ in transfers)
-    with closing(StepConnection(shared.a.url, name="test")) as db:
+    with closing(ReconnectingDbConnection(shared.a.url, name="test")) as db:
         shared.a.rows("REVOKE fencepost_owner FROM fencepost CASCADE")
         step = steps.RecoverTenantMovesStep(db, url=shared.a.url, schema="public", worker_id="w")
         try:
@@ -152,7 +152,7 @@ def test_a_command_that_lost_its_lock_never_opens_a_second_node(shared, tenant, 
         )
         with closing(moves.TenantMover(shared.a.url, in_schema="public", actor="test")) as other:
             if ending == "undone":
-                moves.TenantTransfer(other, tenant, "a", "b").undo()
+                moves.SingleTenantMove(other, tenant, "a", "b").undo()
             else:
                 list(other.resolve_interrupted_move(tenant))
         with pytest.raises(ConflictError, match="somebody else"):

@@ -155,7 +155,7 @@ def test_the_api_lists_the_same_pages_in_both_directions(simulation, many, one):
 def test_the_node_that_stops_scanning_first_ends_the_page(many, one, monkeypatch):
     path = "/deliveries?limit=50&min_attempts=1"
     everything = rows_of(walk(one.api, path))
-    monkeypatch.setattr(deliveries, "PAGE_SCAN_LIMIT", 4)
+    monkeypatch.setattr(deliveries, "DEFAULT_PAGE_SCAN_LIMIT", 4)
     pages = walk(many.api, path)
     assert len(pages) > 4
     assert rows_of(pages) == everything

@@ -10,11 +10,11 @@ from fencepost.publish import Producer
 from fencepost.store.access import accounts
 from fencepost.store.configuration import subscriptions, tenants
 from fencepost.store.connections import connect
-from fencepost.store.fleet import report_changes_to_owner
+from fencepost.store.fleet import report_row_changes_to_owner
 from fencepost.store.fleet.membership import REPLICATED_TABLES
 from fencepost.store.sending import bulk
 from fencepost.worker.fleet import ReportToOwnerStep
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
 from support.commands import Commands
 from support.programs import PREVIOUS, Program, of_release
@@ -30,7 +30,7 @@ def admin(servers, environ):
 
 
 def report(node):
-    db = StepConnection(node.url, name="test")
+    db = ReconnectingDbConnection(node.url, name="test")
     try:
         ReportToOwnerStep(db, url=node.url, schema="public")()
     finally:
@@ -162,7 +162,7 @@ def test_what_is_learned_during_a_report_is_reported_next(fleet, monkeypatch):
     fleet.b.rows(use)
     with connect(fleet.b.url, role="worker") as conn, connect(fleet.a.url, role="worker") as owner:
         monkeypatch.setattr(owner, "execute", lambda *_: fleet.b.rows(use))
-        report_changes_to_owner(conn, owner)
+        report_row_changes_to_owner(conn, owner)
     assert len(fleet.b.rows("SELECT FROM webhook_reports")) == 1
 
 

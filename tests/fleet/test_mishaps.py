@@ -48,13 +48,13 @@ def test_pages_that_hold_one_node_and_need_the_other_do_not_block_each_other(
     app, _, sub = dashboard(fleet, new_app)
     cookie, (delivery,) = fleet.a.records.user("dana", "admin"), fleet.b.records.deliveries(sub)
     count, together, on_b = (
-        dead_letters.count_matching,
+        dead_letters.count_matching_deliveries,
         threading.Barrier(4),
         threading.Semaphore(0),
     )
 
     def count_together(ctx, scope):  # for the navigation, with a connection in hand
-        database.connection()
+        database.request_connection()
         on_b.release()
         with suppress(threading.BrokenBarrierError):
             together.wait(2)
@@ -64,7 +64,7 @@ def test_pages_that_hold_one_node_and_need_the_other_do_not_block_each_other(
         return log_in(app, cookie).get(path).status_code
 
     assert get("/settings") == get(f"/deliveries/{delivery}") == 200
-    monkeypatch.setattr(dead_letters, "count_matching", count_together)
+    monkeypatch.setattr(dead_letters, "count_matching_deliveries", count_together)
     with ThreadPoolExecutor(4) as threads:
         pages = [threads.submit(get, f"/deliveries/{delivery}") for _ in range(2)]
         on_b.acquire()

@@ -43,9 +43,9 @@ def test_an_edit_returns_once_the_nodes_have_it_or_names_them(fleet, on, monkeyp
 
     with fleet.b.records.conn.transaction(), monkeypatch.context() as patch:
         fleet.b.rows("LOCK webhook_subscriptions IN SHARE MODE")
-        patch.setattr(context, "REPLICATION_WAIT_SECONDS", 0.05)
+        patch.setattr(context, "REPLICATION_TIMEOUT_SECONDS", 0.05)
         assert "Node b does not have this change yet" in add("late")
-    monkeypatch.setattr(context, "REPLICATION_WAIT_SECONDS", LIMIT)
+    monkeypatch.setattr(context, "REPLICATION_TIMEOUT_SECONDS", LIMIT)
     assert "Node b" not in add("shop")
     assert fleet.b.value("SELECT count(*) FROM webhook_subscriptions") == 2
 

@@ -96,7 +96,7 @@ def test_a_node_that_has_not_heard_of_its_tenant_is_not_taken_for_a_move(
 ):
     token = shared.a.records.token("admin")
     api = Api(new_app(shared.a).test_client(), {"admin": token})
-    monkeypatch.setattr(publishing, "TENANT_MOVE_WAIT_SECONDS", 0.1)
+    monkeypatch.setattr(publishing, "TENANT_MOVE_TIMEOUT_SECONDS", 0.1)
     with shared.stalled():
         shared.a.rows("INSERT INTO webhook_tenants (id, node) VALUES ('unheard', 'b')")
         answer = api.call("POST", "/events/a.b?tenant=unheard", json={}, status=503).json
@@ -113,15 +113,17 @@ def test_a_publisher_waits_for_a_moving_tenant_but_not_forever(shared, api, monk
         "UPDATE webhook_residents SET state = 'leaving', peer = 'a' WHERE tenant = 'nomad'"
     )
     shared.a.rows("INSERT INTO webhook_residents VALUES ('nomad', 'arriving', 'b')")
-    monkeypatch.setattr(publishing, "TENANT_MOVE_WAIT_SECONDS", 0.1)
+    monkeypatch.setattr(publishing, "TENANT_MOVE_TIMEOUT_SECONDS", 0.1)
     late = api.call("POST", "/events/moved", json={}, headers=theirs, status=503)
     assert (late.json["code"], late.headers["Retry-After"]) == ("tenant_moving", "5")
     assert "node" not in late.json["detail"]
 
-    monkeypatch.setattr(publishing, "TENANT_MOVE_WAIT_SECONDS", 60)
-    refused, find = threading.Event(), publishing._find_node  # noqa: SLF001
+    monkeypatch.setattr(publishing, "TENANT_MOVE_TIMEOUT_SECONDS", 60)
+    refused, find = threading.Event(), publishing._find_node_by_name  # noqa: SLF001
     monkeypatch.setattr(
-        publishing, "_find_node", lambda ctx, n: (n == "a" and refused.set()) or find(ctx, n)
+        publishing,
+        "_find_node_by_name",
+        lambda ctx, n: (n == "a" and refused.set()) or find(ctx, n),
     )
     with ThreadPoolExecutor() as caller:
         waiting = caller.submit(batch, api, "moved", {"tenant": "nomad"}, {"tenant": "globex"})

@@ -45,7 +45,7 @@ def test_an_earlier_removal_does_not_erase_what_moves_to_a_node(shared, tenant, 
 def test_removals_that_arrive_at_once_erase_only_what_came_before(
     shared, tenant, environ, monkeypatch
 ):
-    monkeypatch.setattr(context, "REPLICATION_WAIT_SECONDS", 0)
+    monkeypatch.setattr(context, "REPLICATION_TIMEOUT_SECONDS", 0)
     run, b = Commands(environ, shared.a.url).run, shared.b
     shared.tenant(tenant, "b")
     run("tenant", "remove", tenant, "--yes")

@@ -74,7 +74,7 @@ def test_copies_equal_the_owners_rows_but_for_what_a_node_learns(fleet, broken, 
         ("b", "webhook_login_links", "missing"),
     ]
 
-    monkeypatch.setattr(verify_fleet, "REPLICATION_WAIT_SECONDS", 0.05)
+    monkeypatch.setattr(verify_fleet, "REPLICATION_TIMEOUT_SECONDS", 0.05)
     with fleet.b.records.conn.transaction():
         fleet.b.rows("LOCK webhook_nodes IN SHARE MODE")
         assert broken() == {"copies": [{"node": "b", "copy": "gets no changes"}]}

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from fencepost.local.postgres import packaged_bin_dir, server_user
+from fencepost.local.postgres import choose_server_os_user, packaged_bin_dir
 from fencepost.local.postgres_watch import run_as_user
 from fencepost.settings.secrets import POSTGRES_DATA_FOLDER
 from support.host import Application, as_login, run
@@ -24,14 +24,14 @@ PG15_BIN = Path(os.environ.get("TEST_PG15_BIN", "/usr/lib/postgresql/15/bin"))
 
 def servers_folder(path):
     """Make a folder that belongs to PostgreSQL's user."""
-    user = server_user(path)
+    user = choose_server_os_user(path)
     path.mkdir(mode=0o700, parents=True)
     os.chown(path, user.uid, user.gid)
     return path
 
 
 def as_server(folder, name, *arguments):
-    user = server_user(folder)
+    user = choose_server_os_user(folder)
     command = shlex.join(map(str, [packaged_bin_dir() / name, *arguments]))
     done = run_as_user(["sh", "-c", f"cd {folder} && {command}"], user.uid, user.gid)
     assert done.returncode == 0, done.stdout

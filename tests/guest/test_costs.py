@@ -36,10 +36,10 @@ def wait_until_quiet(thread):
 @pytest.fixture
 def _without_safety_nets(monkeypatch):
     monkeypatch.setattr(idle, "IDLE_AFTER_SECONDS", 1)
-    monkeypatch.setattr(idle, "POLL_WHILE_IDLE_SECONDS", 1)
-    monkeypatch.setattr(worker, "POLL_WHILE_IDLE_SECONDS", NEVER)
+    monkeypatch.setattr(idle, "IDLE_WORK_POLL_SECONDS", 1)
+    monkeypatch.setattr(worker, "IDLE_WORK_POLL_SECONDS", NEVER)
     monkeypatch.setattr(fan_out_step, "LONG_IDLE_POLL_SECONDS", NEVER)
-    monkeypatch.setattr(fan_out_step, "FALLBACK_POLL_SECONDS", NEVER)
+    monkeypatch.setattr(fan_out_step, "POLL_WHILE_LISTENING_SECONDS", NEVER)
     monkeypatch.setattr(fan_out_step, "NOTIFY_REQUEST_TTL_SECONDS", NEVER)
     monkeypatch.setattr(fan_out_step, "NOTIFY_TEST_INTERVAL_SECONDS", NEVER)
 
@@ -48,7 +48,7 @@ def test_producers_wait_for_a_standby_together(guest, servers):
     """A standby that never answers is the slowest flush there is."""
     node = servers.start("a")
     guest.move_in(node.url)
-    fanout.request_notifications(node.records.conn, seconds=NEVER)
+    fanout.ask_producers_to_notify(node.records.conn, seconds=NEVER)
 
     def wait_for_standby(name):
         node.rows(f"ALTER SYSTEM SET synchronous_standby_names = '{name}'")

@@ -103,13 +103,13 @@ def test_a_schema_change_gets_past_a_slow_autovacuum(guest, start_server):
     is_locked = "SELECT 1 FROM pg_locks WHERE relation = 'webhook_outbox'::regclass"
     eventually(lambda: run(url, is_locked))
     with psycopg.connect(url, autocommit=True) as conn:
-        ddl.run_with_lock_retries(
+        ddl.run_transaction_with_retries(
             conn, partial(conn.execute, "LOCK webhook_outbox"), timedelta(seconds=20)
         )
 
 
 def test_a_job_that_keeps_failing_shows_in_doctor_and_alerts(guest, url, monkeypatch):
-    monkeypatch.setattr(loop, "SKIP_FAILED_STEP_SECONDS", 0.1)
+    monkeypatch.setattr(loop, "FAILED_STEP_RETRY_SECONDS", 0.1)
     monkeypatch.setattr(alerts, "EVALUATION_INTERVAL", timedelta(seconds=0.5))
     run(url, "REVOKE EXECUTE ON FUNCTION webhook_expire_events FROM fencepost_worker")
     noted = "SELECT note FROM webhook_alerts WHERE kind = 'job.failing'"

@@ -41,7 +41,9 @@ class Site:
         """Rotate the key and add a subscription as another process would. Return its path."""
         ring = self.settings.endpoint_keyring(DatabaseKeyStore(self.settings, "owner"))
         ring.wrapped.rotate_sealing_key()
-        spec = parse_subscription_spec(NEW | {"tenant": self.tenant}, self.settings.endpoint_rules)
+        spec = parse_subscription_spec(
+            NEW | {"tenant": self.tenant}, self.settings.endpoint_url_rules
+        )
         with self.records.conn.transaction():
             added, _ = add_subscription(self.records.conn, ring, spec, actor="test")
         self.held.clear()
@@ -75,17 +77,17 @@ def test_after_a_failure_nothing_waits_long_and_the_key_is_fetched_again(site, k
     kms.mend()
     site.answering.clear()
     with monkeypatch.context() as patch:
-        patch.setattr(wrapping, "_PREFETCH_RETRY_WAIT_SECONDS", 0)
+        patch.setattr(wrapping, "_PREFETCH_RETRY_TIMEOUT_SECONDS", 0)
         site.api.get("/deliveries")
         site.api.post(f"{path}/reveal-secret", status=409)
     site.answering.set()
-    monkeypatch.setattr(wrapping, "_PREFETCH_RETRY_WAIT_SECONDS", 30)
+    monkeypatch.setattr(wrapping, "_PREFETCH_RETRY_TIMEOUT_SECONDS", 30)
     assert site.api.post(f"{path}/reveal-secret")["secret"]
 
 
 def test_a_refused_key_is_asked_for_again_only_if_something_needs_it(site, kms, monkeypatch):
     monkeypatch.setattr(wrapping, "_FAILURE_BACKOFF_SECONDS", 0)
-    monkeypatch.setattr(wrapping, "_PREFETCH_RETRY_WAIT_SECONDS", 30)
+    monkeypatch.setattr(wrapping, "_PREFETCH_RETRY_TIMEOUT_SECONDS", 30)
     site.api.get("/deliveries")
     path = site.add_under_new_key()
     kms.fault = "DisabledException"

@@ -17,7 +17,7 @@ from fencepost.store.configuration.keys import (
     rewrap_in_batches,
 )
 from fencepost.store.history.deliveries import search_exact_or_prefix
-from fencepost.store.history.events import index_refs, read_refs
+from fencepost.store.history.events import index_refs, read_decrypted_refs
 from support.commands import Commands
 from support.factories import subscribe
 from support.kms import AwsKms
@@ -152,7 +152,7 @@ def test_references_are_found_after_the_old_key_is_retired(fencepost, db, start,
     done = json.loads(fencepost.run("keys", "rotate", "--json", **both).stdout)["wrapped_anew"]
     assert (done["references"], done["reference hash keys"]) == (1, 1)
     ring, _ = start(new)
-    assert read_refs(db, ring, event) == {"order": "4711"}
+    assert read_decrypted_refs(db, ring, event) == {"order": "4711"}
     assert [hit.id for hit in search_exact_or_prefix(db, "order:4711", keyring=ring).hits] == [
         str(event)
     ]

@@ -12,7 +12,7 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from fencepost.encryption.kms import Kms, WrappedKeys
+from fencepost.encryption.kms import Kms, KmsKeyCache
 from fencepost.errors import KeyUnavailableError
 from fencepost.publish import Producer, apublish, publish
 from fencepost.store.configuration.keys import DatabaseKeyStore
@@ -36,23 +36,23 @@ def clock() -> Clock:
 
 
 @pytest.fixture
-def program(db_url: str, settings: Any, clock: Clock) -> Callable[..., WrappedKeys]:
+def program(db_url: str, settings: Any, clock: Clock) -> Callable[..., KmsKeyCache]:
     """Return the keys of a newly started process: ``program("alias/one")``."""
 
-    def start(*kms_keys: str, purpose: Any = "payloads", role: Any = "worker") -> WrappedKeys:
+    def start(*kms_keys: str, purpose: Any = "payloads", role: Any = "worker") -> KmsKeyCache:
         key_store = DatabaseKeyStore(settings(db_url), role)
-        return WrappedKeys(kms_keys, purpose, kms=Kms(), key_store=key_store, clock=clock)
+        return KmsKeyCache(kms_keys, purpose, kms=Kms(), key_store=key_store, clock=clock)
 
     return start
 
 
 def test_programs_that_start_together_come_to_one_key(
-    program: Callable[..., WrappedKeys], kms: AwsKms, db: Connection[Any]
+    program: Callable[..., KmsKeyCache], kms: AwsKms, db: Connection[Any]
 ) -> None:
     roles = ["worker", "dashboard", "worker", "dashboard"]
     programs = [program("alias/one", role=role) for role in roles]
     with ThreadPoolExecutor(len(programs)) as pool:
-        ids = set(pool.map(WrappedKeys.sealing_key_id, programs))
+        ids = set(pool.map(KmsKeyCache.sealing_key_id, programs))
     assert len(ids) == 1
     (id_,) = ids
     assert len({one.get_key(id_) for one in programs}) == 1
@@ -67,7 +67,7 @@ def test_programs_that_start_together_come_to_one_key(
 
 
 def test_a_key_opens_for_its_own_purpose_alone(
-    program: Callable[..., WrappedKeys], db: Connection[Any]
+    program: Callable[..., KmsKeyCache], db: Connection[Any]
 ) -> None:
     id_ = program("alias/one").sealing_key_id()
     db.execute("UPDATE webhook_wrapped_keys SET purpose = 'endpoints'")
@@ -76,7 +76,7 @@ def test_a_key_opens_for_its_own_purpose_alone(
 
 
 def test_what_is_here_serves_while_kms_is_away(
-    program: Callable[..., WrappedKeys], kms: AwsKms, clock: Clock
+    program: Callable[..., KmsKeyCache], kms: AwsKms, clock: Clock
 ) -> None:
     early = program("alias/one")
     id_ = early.sealing_key_id()
@@ -97,7 +97,7 @@ def test_what_is_here_serves_while_kms_is_away(
 
 
 def test_a_key_that_the_database_has_lost_is_put_back(
-    program: Callable[..., WrappedKeys], clock: Clock, db: Connection[Any]
+    program: Callable[..., KmsKeyCache], clock: Clock, db: Connection[Any]
 ) -> None:
     """A standby that took over may lack the last moments, and this key sealed since."""
     sealing = program("alias/one")
@@ -110,7 +110,7 @@ def test_a_key_that_the_database_has_lost_is_put_back(
 
 
 def test_a_new_key_is_found_by_those_who_open_and_those_who_seal(
-    program: Callable[..., WrappedKeys], clock: Clock
+    program: Callable[..., KmsKeyCache], clock: Clock
 ) -> None:
     rotates, opens, seals = (program("alias/one") for _ in range(3))
     old = rotates.sealing_key_id()
@@ -126,7 +126,7 @@ def test_a_new_key_is_found_by_those_who_open_and_those_who_seal(
 
 
 def test_another_kms_key_makes_keys_of_its_own_and_both_open(
-    program: Callable[..., WrappedKeys],
+    program: Callable[..., KmsKeyCache],
 ) -> None:
     before = program("alias/one")
     old = before.sealing_key_id()
@@ -143,7 +143,7 @@ def test_another_kms_key_makes_keys_of_its_own_and_both_open(
 
 
 def test_a_key_that_kms_refuses_to_open_is_not_replaced(
-    program: Callable[..., WrappedKeys], db: Connection[Any]
+    program: Callable[..., KmsKeyCache], db: Connection[Any]
 ) -> None:
     """A second one would seal, and hide that the first is lost."""
     program("alias/one").sealing_key_id()
@@ -154,7 +154,7 @@ def test_a_key_that_kms_refuses_to_open_is_not_replaced(
 
 
 def test_a_producer_reads_its_keys_on_the_callers_connection(
-    program: Callable[..., WrappedKeys], kms: AwsKms, db_url: str, settings: Any
+    program: Callable[..., KmsKeyCache], kms: AwsKms, db_url: str, settings: Any
 ) -> None:
     chosen = settings(db_url, keys="aws-kms:alias/one")
     producer = Producer.of(chosen)
@@ -184,7 +184,7 @@ def test_a_producer_reads_its_keys_on_the_callers_connection(
 
 
 def test_an_asynchronous_producer_does_likewise(
-    program: Callable[..., WrappedKeys], db_url: str, settings: Any
+    program: Callable[..., KmsKeyCache], db_url: str, settings: Any
 ) -> None:
     program("alias/one").sealing_key_id()
 
@@ -197,7 +197,7 @@ def test_an_asynchronous_producer_does_likewise(
 
 
 def test_a_producer_is_given_no_key_of_endpoints(
-    program: Callable[..., WrappedKeys], db_url: str
+    program: Callable[..., KmsKeyCache], db_url: str
 ) -> None:
     program("alias/one", purpose="endpoints").sealing_key_id()
     with psycopg.connect(db_url) as conn:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from fencepost.store.access.accounts import create_token
-from fencepost.store.history.events import read_payload
+from fencepost.store.history.events import read_decrypted_payload
 from support.dashboard import start, stop
 from support.ports import free_port
 
@@ -72,6 +72,6 @@ def test_a_client_creates_changes_publishes_pages_and_replays(
     event = records.value(
         "SELECT id FROM webhook_events WHERE idempotency_key = 'paid-7' AND tenant = 'acme'"
     )
-    assert read_payload(records.conn, keyring, event) == b'{"invoice":7}'
+    assert read_decrypted_payload(records.conn, keyring, event) == b'{"invoice":7}'
     assert records.value("SELECT count(*) FROM webhook_deliveries WHERE dead_at IS NULL") == 1
     assert records.value("SELECT state FROM webhook_replays") == "RUNNING"

@@ -86,7 +86,7 @@ def check_relayed(url, db_url, keyring, endpoint_keyring):
             ids = ours.event_ids()
             assert [json.loads(ours.payload(id_)) for id_ in ids] == [{"invoice": n} for n in "78"]
             assert ours.event(ids[0]).tenant == "acme"
-            assert events.read_refs(ours.conn, keyring, ids[0]) == {"invoice": "7"}
+            assert events.read_decrypted_refs(ours.conn, keyring, ids[0]) == {"invoice": "7"}
 
     return check
 

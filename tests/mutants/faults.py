@@ -150,28 +150,28 @@ FAULTS: Final = [
     Fault(
         "the transport tries again by itself",
         "worker/transport/base.py",
-        "            _report(call, reply)\n",
+        "            _call_result_callback(call, reply)\n",
         "            if reply.status == 503 and not hasattr(call, 'again'):\n"
         "                second = Call(call.outgoing, call.done)\n"
         "                second.again = True\n"
         "                self._queued.append(second)\n"
         "            else:\n"
-        "                _report(call, reply)\n",
+        "                _call_result_callback(call, reply)\n",
         ("tests/transport/test_answers.py", _CASES, _WORKER),
     ),
     Fault(
         "a redirect is followed",
         "worker/transport/base.py",
-        "            _report(call, reply)\n",
-        "            if call.header('location') and not hasattr(call, 'again'):\n"
-        "                first, url = call.outgoing, call.header('location')\n"
+        "            _call_result_callback(call, reply)\n",
+        "            if call.response_header('location') and not hasattr(call, 'again'):\n"
+        "                first, url = call.outgoing, call.response_header('location')\n"
         "                url = call.endpoint.origin + url if url[0] == '/' else url\n"
         "                moved = OutgoingRequest(first.lease, url, first.headers, first.body)\n"
         "                second = Call(moved, lambda _, last: call.done(first, last))\n"
         "                second.again = True\n"
         "                self._queued.append(second)\n"
         "            else:\n"
-        "                _report(call, reply)\n",
+        "                _call_result_callback(call, reply)\n",
         ("tests/transport/test_answers.py",),
     ),
     Fault(
@@ -276,8 +276,8 @@ FAULTS: Final = [
     Fault(
         "a frozen worker is taken for one that crashed",
         "fencepost/deliveries/crashes.py",
-        "if _is_schedule_exhausted(policy, crashes - CRASHES_WITHOUT_BACKOFF):",
-        "if _is_schedule_exhausted(policy, expiries - CRASHES_WITHOUT_BACKOFF):",
+        "if _is_retry_schedule_used_up(policy, crashes - MAX_CRASHES_BEFORE_BACKOFF):",
+        "if _is_retry_schedule_used_up(policy, expiries - MAX_CRASHES_BEFORE_BACKOFF):",
         (_CRASH_COSTS,),
     ),
     Fault(

@@ -10,7 +10,7 @@ from psycopg import Connection
 
 from fencepost.store.connections import connect
 from fencepost.worker.bulk import BulkReplayStep
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from support.moves import acting_as, make_step
 
 
@@ -38,6 +38,6 @@ def people(db_url: str) -> Iterator[Connection[Any]]:
 @pytest.fixture
 def replay_step(db_url: str) -> Iterator[BulkReplayStep]:
     """What a worker does for bulk replays: each call makes a batch."""
-    link = StepConnection(db_url, name="test replay")
+    link = ReconnectingDbConnection(db_url, name="test replay")
     yield make_step(link)
     link.close()

@@ -10,7 +10,7 @@ from typing import Final, Literal
 from flask import Flask
 
 from fencepost.dashboard.auth import (
-    PUBLIC_ROLE,
+    NO_LOGIN_REQUIRED,
     Role,
     declared_role,
     is_portal_only_view,
@@ -33,7 +33,7 @@ class Route:
 
     def is_open_to(self, role: Role | None) -> bool:
         """Return whether ``role`` may use this route. None means an anonymous user."""
-        if self.needs == PUBLIC_ROLE:
+        if self.needs == NO_LOGIN_REQUIRED:
             return True
         return role is not None and isinstance(self.needs, Role) and role.is_at_least(self.needs)
 

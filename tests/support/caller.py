@@ -10,8 +10,12 @@ from flask import Request
 from werkzeug.datastructures import ImmutableMultiDict
 
 from fencepost.dashboard.api.requests import declared_query_parameters
-from fencepost.dashboard.auth import PUBLIC_ROLE
-from fencepost.deliveries.filters import AUDIT_FILTER_NAMES, PARAMETER_NAMES, DeliveryFilter
+from fencepost.dashboard.auth import NO_LOGIN_REQUIRED
+from fencepost.deliveries.filters import (
+    AUDIT_FILTER_NAMES,
+    DELIVERY_FILTER_PARAM_NAMES,
+    DeliveryFilter,
+)
 from fencepost.publish import publish
 from fencepost.store.access import accounts
 from fencepost.store.connections import confine_to_tenant
@@ -70,7 +74,7 @@ class Caller:
         self.routes = [
             route
             for route in routes(app)
-            if route.needs != PUBLIC_ROLE
+            if route.needs != NO_LOGIN_REQUIRED
             and (not route.only_in_portal if by == "token" else route.in_portal)
         ]
 
@@ -84,16 +88,16 @@ class Caller:
             fields = getattr(getattr(view, "body_shape", None), "__annotations__", {})
             return {
                 *declared_query_parameters(view),
-                *(PARAMETER_NAMES if "filter" in fields else fields.keys() & KINDS),
+                *(DELIVERY_FILTER_PARAM_NAMES if "filter" in fields else fields.keys() & KINDS),
             }
         if route.method != "GET":
             if route.path in {"/replays", "/discards"}:
-                return {*PARAMETER_NAMES, "pick"}
+                return {*DELIVERY_FILTER_PARAM_NAMES, "pick"}
             takes_none = "<" in route.path or route.path in {"/settings", "/tokens"}
             return set() if takes_none else {"tenant"}
         self.read.clear()
         self.ask(route, ids)
-        whole = AUDIT_FILTER_NAMES if route.path == "/audit" else PARAMETER_NAMES
+        whole = AUDIT_FILTER_NAMES if route.path == "/audit" else DELIVERY_FILTER_PARAM_NAMES
         return self.read - {...} | set(whole if ... in self.read else ())
 
     def ask(self, route, ids, /, **given):

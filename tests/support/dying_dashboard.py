@@ -8,11 +8,11 @@ from pathlib import Path
 
 from flask import Flask, Response, request
 
-from fencepost.dashboard.__main__ import Server, StartupSettings
+from fencepost.dashboard.__main__ import GunicornApplication, StartupSettings
 from fencepost.settings import Settings
 
 
-class DyingServer(Server):
+class DyingServer(GunicornApplication):
     """Creates the file ``grave`` when a process dies, so that its replacement survives."""
 
     def __init__(self, settings: Settings, grave: Path) -> None:

@@ -226,7 +226,7 @@ def log_in(
     password: str = PASSWORD,
     *,
     address: str | None = HERE,
-    device: logins.KnownBrowser | None = None,
+    device: logins.RememberedDevice | None = None,
 ) -> logins.LoginResult:
     """Log in, inside the test's own transaction."""
 

@@ -12,7 +12,7 @@ def fan_out_and_lease(conn, room=ROOM, environment=None):
         conn, fanout.read_outbox(conn, 200), max_deliveries=20_000
     )
     fanout.list_filters_by_event(conn, rows)
-    leasing = fanout.LeaseAllowance(room, LEASE, environment)
+    leasing = fanout.FanOutLeaseLimits(room, LEASE, environment)
     made = fanout.fan_out(conn, [(row, None) for row in rows], worker_id="w", leasing=leasing)
     assert made.outcome == "done"
     return made

@@ -37,7 +37,7 @@ from fencepost.store.statistics.rollups import (
 from fencepost.worker.bulk import BulkReplayStep
 from fencepost.worker.claim import ReplayThrottle
 from fencepost.worker.health import TrackIncidentsStep
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import pass_time
 from support.waiting import eventually
 
@@ -149,7 +149,7 @@ def fenced(db: Connection[Any]) -> list[tuple[str, int, str]]:
 DANA, EVE = "user dana", "user eve"
 
 
-def make_step(link: StepConnection) -> BulkReplayStep:
+def make_step(link: ReconnectingDbConnection) -> BulkReplayStep:
     """Build a step whose clock advances a minute per reading, so it always counts outcomes."""
     minutes = itertools.count()
     return BulkReplayStep(
@@ -236,7 +236,7 @@ def track(conn: Connection[Any]) -> None:
             pass
 
 
-def tracker(link: StepConnection) -> TrackIncidentsStep:
+def tracker(link: ReconnectingDbConnection) -> TrackIncidentsStep:
     """Return the step that alerts and notices begin with."""
     return TrackIncidentsStep(link, worker_id=WORKER)
 

@@ -25,11 +25,11 @@ from psycopg import Connection
 
 from fencepost.local.postgres import (
     OWNER_ROLE_NAME,
-    Cluster,
     EmbeddedServer,
+    PostgresInstance,
     SocketFolder,
+    choose_server_os_user,
     make_parents_traversable,
-    server_user,
 )
 from fencepost.local.postgres_watch import run_as_user
 from support.waiting import eventually
@@ -96,7 +96,7 @@ NAME: Final = "second"
 class Standby:
     """A standby that follows its primary until it is promoted."""
 
-    def __init__(self, cluster: Cluster, primary: EmbeddedServer) -> None:
+    def __init__(self, cluster: PostgresInstance, primary: EmbeddedServer) -> None:
         self._cluster = cluster
         self._primary = primary
 
@@ -153,14 +153,14 @@ def following(primary: EmbeddedServer, folder: Path) -> Iterator[Standby]:
     pid = (data / "postmaster.pid").read_text().split()[0]
     programs = Path(psutil.Process(int(pid)).exe()).parent
     folder.mkdir(mode=0o711)
-    copy, user = folder / "data", server_user(data)
+    copy, user = folder / "data", choose_server_os_user(data)
     os.chown(folder, user.uid, user.gid)
     make_parents_traversable(copy, user)
     command = [str(programs / "pg_basebackup"), "-D", str(copy), "-h", host, "-U", "postgres"]
     done = run_as_user([*command, "--checkpoint=fast"], user.uid, user.gid)
     assert done.returncode == 0, done.stdout
     (copy / "standby.signal").touch()
-    cluster = Cluster(
+    cluster = PostgresInstance(
         data=copy,
         socket=SocketFolder(folder / "run", user),
         bin_dir=programs,
@@ -195,7 +195,7 @@ def restore_dump(url: str, server: EmbeddedServer) -> None:
     ])  # fmt: skip
     roles = shlex.join([str(programs / "pg_dumpall"), *of, "--roles-only"])
     dump = shlex.join([str(programs / "pg_dump"), *of, str(source["dbname"])])
-    user = server_user(data)
+    user = choose_server_os_user(data)
     # Creating the two roles that every embedded server already has will fail.
     command = f"set -o pipefail; {roles} | {into}; {dump} | {into} -v ON_ERROR_STOP=1"
     done = run_as_user(["bash", "-c", command], user.uid, user.gid)

@@ -31,7 +31,7 @@ from fencepost.worker import hooks
 from fencepost.worker.__main__ import main
 def fault(what):
     {action}
-hooks.listen({moment!r}, fault)
+hooks.register_hook({moment!r}, fault)
 sys.exit(main({arguments!r}))
 """
 

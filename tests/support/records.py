@@ -19,7 +19,11 @@ from fencepost.access.accounts import hash_password
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.models import ErrorClass, Lease, Subscription
-from fencepost.stats.figures import CELL_BY_DLQ_REASON, CELLS_PER_MEASURE, DurationKind
+from fencepost.stats.figures import (
+    BUCKETS_PER_DURATION_KIND,
+    COUNTER_ID_BY_DLQ_REASON,
+    DurationKind,
+)
 from fencepost.stats.histograms import bucket_of_duration
 from fencepost.store.access import accounts, logins
 from fencepost.store.configuration import subscriptions
@@ -258,7 +262,7 @@ class Records:
         """Run all active replays. Rate-limited ones advance by one second."""
         with self.conn.transaction():
             while (found := bulk.lock_due_replay(self.conn)) is not None:
-                bulk.requeue_batch(self.conn, found)
+                bulk.run_replay_batch(self.conn, found)
 
     def count_outcomes(self) -> None:
         """Count the outcomes of requeued deliveries, and pause replays that are failing."""
@@ -326,11 +330,11 @@ def add_hour(records: Records, sub: UUID) -> None:
         ended = chance.randrange(180, 260)
         failed = ended // 3 if 20 <= minute < 28 else ended // 50
         dead = failed // 12
-        cells = Counter({CELL_BY_DLQ_REASON[ErrorClass.HTTP_5XX]: dead} if dead else {})
+        cells = Counter({COUNTER_ID_BY_DLQ_REASON[ErrorClass.HTTP_5XX]: dead} if dead else {})
         for measure, middle in _TYPICAL.items():
             for _ in range(40):
                 took = middle * chance.lognormvariate(0, 0.7)
-                cells[measure * CELLS_PER_MEASURE + bucket_of_duration(took)] += ended // 40
+                cells[measure * BUCKETS_PER_DURATION_KIND + bucket_of_duration(took)] += ended // 40
         add_minute(
             records, sub, now - timedelta(minutes=minute), cells=dict(cells),
             received=ended, attempts=ended, ended=ended, retries=failed, failed=failed, dead=dead,

@@ -12,14 +12,14 @@ import psycopg
 from psycopg.types.json import Jsonb
 
 from fencepost.publish import Producer
-from fencepost.relay.sources import SourceSpec
+from fencepost.relay.sources import SourceSettings
 from fencepost.store.connections import connect
 from fencepost.store.history import events
 from fencepost.store.relay import refusals, sources
 from fencepost.store.relay.outbox import create_table_sql
 from fencepost.worker.fanout import FanOut, OutboxPollScheduler
-from fencepost.worker.loop import StepConnection
-from fencepost.worker.relay.intake import RelayContext
+from fencepost.worker.loop import ReconnectingDbConnection
+from fencepost.worker.relay.intake import SharedRelayResources
 from fencepost.worker.relay.relay import Relay
 
 LEASE = timedelta(hours=1)
@@ -119,7 +119,7 @@ class Relaying:
         self.keyring = keyring
         self.endpoint_keyring = endpoint_keyring
         self.clock = SkippingClock()
-        self.db = StepConnection(url, name="test relay")
+        self.db = ReconnectingDbConnection(url, name="test relay")
         self._stack = ExitStack()
         self._conn = None
 
@@ -135,18 +135,18 @@ class Relaying:
 
     def add(self, url, name="billing", **settings):
         with (conn := self.conn).transaction():
-            spec = SourceSpec(name=name, url=url, **settings)
+            spec = SourceSettings(name=name, url=url, **settings)
             return sources.add_source(conn, self.endpoint_keyring, spec, actor="test")
 
     def take_lease(self, worker_id="a", *, environment=None):
-        with self.db.use() as conn:
+        with self.db.borrow() as conn:
             return sources.take_lease(
                 conn, worker_id=worker_id, lease=LEASE, environment=environment
             )
 
     def relay(self, worker_id="a", *, keyring=None, environment=None):
         """Take a lease, and return its step."""
-        at = RelayContext(
+        at = SharedRelayResources(
             db=self.db,
             url=self.url,
             producer=Producer(keyring or self.keyring),
@@ -161,7 +161,7 @@ class Relaying:
 
     def report(self, relay, *, lease=LEASE):
         """Renew a relay's lease, and return whether it still had it."""
-        with self.db.use() as conn:
+        with self.db.borrow() as conn:
             return sources.renew_lease(conn, relay.lease, relay.current_status(), lease=lease)
 
     def take_over(self, relay, **options):
@@ -204,7 +204,7 @@ class Relaying:
         return events.get_event(self.conn, id_)
 
     def payload(self, id_):
-        return events.read_payload(self.conn, self.keyring, id_)
+        return events.read_decrypted_payload(self.conn, self.keyring, id_)
 
     def __enter__(self):
         return self

@@ -6,14 +6,14 @@ from uuid import UUID
 from fencepost.models import Lease
 from fencepost.worker.transport.call import (
     MAX_RESPONSE_BODY_READ_BYTES,
-    Call,
-    LongResponseRequest,
+    HttpExchange,
+    RequestKeepingLongResponse,
     UploadProgress,
 )
 from fencepost.worker.transport.errors import TransportError
 from fencepost.worker.transport.framing import ResponseReader
 
-REQUEST = LongResponseRequest(Lease(UUID(int=0), "worker", 1), "http://a.test/", (), b"")
+REQUEST = RequestKeepingLongResponse(Lease(UUID(int=0), "worker", 1), "http://a.test/", (), b"")
 SAMPLES = [
     b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nKeep-Alive: timeout=5\r\n\r\nok",
     b"HTTP/1.0 202 \nConnection: keep-alive\nX-Folded: a\n b\n\nuntil the end",
@@ -28,7 +28,7 @@ SAMPLES = [
 
 def parse(pieces):
     """Return all that a transport learns from these reads, followed by the connection's end."""
-    call = Call(REQUEST, done=None)
+    call = HttpExchange(REQUEST, done=None)
     call.upload = UploadProgress.ACKNOWLEDGED
     answer = ResponseReader(call)
     pieces = filter(None, pieces)

@@ -32,7 +32,7 @@ def demanding(authority: trustme.CA) -> ssl.SSLContext:
 class Sending:
     def __init__(self, records, settings, endpoint_keyring):
         self.db, self._settings, self._keyring = records.conn, settings, endpoint_keyring
-        self._rules = settings().endpoint_rules
+        self._rules = settings().endpoint_url_rules
 
     def subscribe(self, url, **fields):
         """Return a subscription and its secret. Its retries take at most a second."""
@@ -53,13 +53,13 @@ class Sending:
     def worker(self, trust=None, **chosen):
         settings = self._settings(**chosen)
         kind = TRANSPORTS[settings.transport]
-        set_up = kind._make_client_factory  # noqa: SLF001 - no setting names an authority
+        set_up = kind._make_http_client_factory  # noqa: SLF001 - no setting names an authority
 
         def trusting(self):
             self.trust = trust
             return set_up(self)
 
-        with patch.object(kind, "_make_client_factory", trusting):
+        with patch.object(kind, "_make_http_client_factory", trusting):
             return WorkerThread(Worker(settings, transport=transport.make_transport(settings)))
 
     def rows(self, state, count=1):

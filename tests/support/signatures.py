@@ -13,7 +13,7 @@ import svix.webhooks
 from standardwebhooks.exceptions import WebhookVerificationError
 
 from fencepost.receiver import Custom, RefusedError, verify
-from fencepost.subscriptions.signing import signature_from_fields
+from fencepost.subscriptions.signing import signature_format_from_fields
 from support.receiver import Received
 
 TOLERANCE = 300
@@ -88,7 +88,9 @@ def _verify_hex(value: str, signed: Callable[[str], bytes], secret: str) -> None
 
 def sign(scheme, *, secrets, header=None, **request):
     """Return the name and value of a scheme's signature header."""
-    signature = signature_from_fields({"signature_scheme": scheme, "signature_header": header})
+    signature = signature_format_from_fields(
+        {"signature_scheme": scheme, "signature_header": header}
+    )
     return signature.sign(secrets, **request)[-1]
 
 

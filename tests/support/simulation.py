@@ -33,7 +33,7 @@ from fencepost.store.connections import connect
 from fencepost.store.history import deliveries
 from fencepost.store.sending import bulk
 from fencepost.store.sending.bulk import draft_discard, draft_replay
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import subscribe
 from support.invariants import check
 from support.receiver import Received
@@ -94,7 +94,7 @@ class Simulation:
         )
         self.keys = [Keyring.generate_key_setting(), Keyring.generate_key_setting()]
         self.witness = Witness(self.root, lambda: self.now)
-        self._links: list[StepConnection] = []
+        self._links: list[ReconnectingDbConnection] = []
         self._stalled: SteppedWorker | None = None
         self._drains_next = False
         for terms in ({"max_attempts": 2}, {"ordered": True}):
@@ -156,7 +156,7 @@ class Simulation:
     def _worker(self) -> SteppedWorker:
         number = len(self._links)
         name = f"w{number}"
-        self._links.append(StepConnection(self._url, name=name))
+        self._links.append(ReconnectingDbConnection(self._url, name=name))
         worker = SteppedWorker(
             self._settings(
                 self._url,

@@ -12,7 +12,7 @@ import psycopg
 
 from fencepost.models import AttemptResult
 from fencepost.publish import Producer, publish
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import subscribe
 from support.workers import SteppedWorker
 
@@ -64,9 +64,9 @@ class Site:
 @contextmanager
 def open_site(url, settings, keyring, endpoint_keyring):
     with (
-        patch("fencepost.worker.settle.EMPTY_QUEUE_WAIT_SECONDS", 0),
+        patch("fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0),
         psycopg.connect(url, autocommit=True) as db,
-        closing(StepConnection(url, name="test")) as link,
+        closing(ReconnectingDbConnection(url, name="test")) as link,
     ):
 
         def make(**chosen):

@@ -16,14 +16,14 @@ from uuid import UUID, uuid4
 from psycopg import Connection
 from psycopg.types.json import Jsonb
 
-from fencepost.deliveries.explanation import DeliveryContext
+from fencepost.deliveries.explanation import SendingConditions
 from fencepost.deliveries.states import FINISHED, TRANSITIONS, Cause, Fact, State
 from fencepost.deliveries.timeline import (
+    PagePlaceInTrail,
     Timeline,
-    TrailPagePosition,
     WaitReason,
     build_timeline,
-    split_into_spans,
+    split_time_between_rows,
 )
 from fencepost.models import Delivery, ErrorClass, FencedWrite, Subscription, TrailRow
 from fencepost.stats.figures import TimeWindow
@@ -80,7 +80,7 @@ class Trail:
     def part(self, first: int, last: int, *, attempts: int, now: float = 10**9) -> Timeline:
         """Build from only the rows ``first`` to ``last``."""
         rows = self.rows[first - 1 : last]
-        excerpt = TrailPagePosition(ORIGIN, attempts, is_last=last == len(self.rows))
+        excerpt = PagePlaceInTrail(ORIGIN, attempts, is_last=last == len(self.rows))
         return build_timeline(
             rows, delivery=delivery(self.rows), fenced=(), now=at(now), excerpt=excerpt
         )
@@ -142,7 +142,7 @@ def fenced_out() -> Trail:
     return trail.add(31_420, "DELIVERED", "b2", 42, status=200)
 
 
-def circumstances(now: float, **more: Any) -> DeliveryContext:
+def circumstances(now: float, **more: Any) -> SendingConditions:
     """A running worker and an active subscription without limits."""
     of_subscription = {
         name: more.pop(name) for name in list(more) if name in Subscription.__dataclass_fields__
@@ -160,7 +160,7 @@ def circumstances(now: float, **more: Any) -> DeliveryContext:
         created_at=ORIGIN,
         removed_at=None,
     )
-    found = DeliveryContext(
+    found = SendingConditions(
         now=at(now),
         subscription=replace(subscription, **of_subscription),
         is_erased=False,
@@ -282,7 +282,7 @@ class Told:
             return
         due = (before.detail or {}).get("due_at")
         waited_for = (after.detail or {}).get("waited_for")
-        for span in split_into_spans(
+        for span in split_time_between_rows(
             State(before.state),
             begin=before.created_at,
             end=after.created_at,

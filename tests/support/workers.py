@@ -12,10 +12,10 @@ from unittest.mock import patch
 from fencepost.models import AttemptResult, ErrorClass, Lease, OutgoingRequest
 from fencepost.settings import Settings
 from fencepost.store.installation import environment
-from fencepost.store.sending.fanout import NO_LEASE_ALLOWANCE
+from fencepost.store.sending.fanout import FAN_OUT_WITHOUT_LEASING
 from fencepost.store.sending.leases import read_endpoints, read_payloads
 from fencepost.store.sending.workers import record_heartbeat
-from fencepost.worker.loop import Loop, Step, StepConnection
+from fencepost.worker.loop import Loop, ReconnectingDbConnection, Step
 from fencepost.worker.transport.call import ResultCallback
 from fencepost.worker.worker import Worker
 
@@ -105,7 +105,7 @@ class SteppedWorker(Worker):
     def __init__(
         self,
         settings: Settings,
-        link: StepConnection,
+        link: ReconnectingDbConnection,
         *,
         name: str,
         clock: Callable[[], float],
@@ -120,7 +120,7 @@ class SteppedWorker(Worker):
             patch("fencepost.worker.worker.random.SystemRandom", lambda: rng),
         ):
             super().__init__(settings, name=name, transport=self.desk)
-        with link.use() as conn:
+        with link.borrow() as conn:
             environment.register_if_accepted(conn, settings.environment)
 
     @property
@@ -135,7 +135,7 @@ class SteppedWorker(Worker):
     def fan_out_without_room(self) -> None:
         """Fan out as a busy worker does, which leaves every delivery to a claim."""
         with patch.object(
-            self._claim_step, "_capacity_for_fan_out", lambda: NO_LEASE_ALLOWANCE.room
+            self._claim_step, "_capacity_for_fan_out", lambda: FAN_OUT_WITHOUT_LEASING.room
         ):
             self.steps["fanout"]()
 
@@ -152,7 +152,7 @@ class SteppedWorker(Worker):
     def say_goodbye(self) -> None:
         """Tell the registry that it holds nothing any more."""
         self._state = "stopped"
-        with self.link.use() as conn:
+        with self.link.borrow() as conn:
             record_heartbeat(conn, self._build_heartbeat())
 
     def _make_step_thread(self, name: str, step: Step) -> Loop:
@@ -161,7 +161,7 @@ class SteppedWorker(Worker):
 
     def _make_step_connection(
         self, name: str, *, statement_limit: timedelta = timedelta(), **_options: object
-    ) -> StepConnection:
+    ) -> ReconnectingDbConnection:
         del name, statement_limit
         return self.link
 

@@ -147,7 +147,7 @@ def test_a_long_wait_for_a_certificate_is_our_failure(
     server = serve(naming(), tls=demanding(authority))
     certificate = pem(authority.issue_cert("a.test"))
     with monkeypatch.context() as patched:
-        patched.setattr(base, "_TLS_CONTEXT_WAIT_SECONDS", 0.05)
+        patched.setattr(base, "_TLS_LOAD_TIMEOUT_SECONDS", 0.05)
         assert post(client, server.url, certificate).error is ErrorClass.LOCAL_ERROR
     may_load.set()
     assert post(client, server.url, certificate).status == 200

@@ -14,8 +14,8 @@ import trustme
 from fencepost.client import Fencepost
 from fencepost.models import ErrorClass, Lease
 from fencepost.worker.transport import tls
-from fencepost.worker.transport.call import LongResponseRequest
-from fencepost.worker.transport.forwarding import forward_request
+from fencepost.worker.transport.call import RequestKeepingLongResponse
+from fencepost.worker.transport.forwarding import send_once_to_any_address
 from support.ports import free_port
 from support.sending import demanding, pem
 from support.transports import (
@@ -37,11 +37,11 @@ PACKED = gzip.compress(b"ok", mtime=0)
 def through(name):
     def post(url, headers=HEADERS, deadline=10, certificate=None):
         if name == "listen":
-            return forward_request(url, headers, b"body", deadline=deadline)
+            return send_once_to_any_address(url, headers, b"body", deadline=deadline)
         transport = TRANSPORTS[name](resolving({}, LOOPBACK), LOOPBACK, deadline, deadline, 1)
         pairs = tuple(headers.items())
         sent = Sent(
-            LongResponseRequest(
+            RequestKeepingLongResponse(
                 Lease(uuid4(), "w", 1), url, pairs, b"body", certificate=certificate
             )
         )
@@ -153,7 +153,7 @@ def test_a_client_certificate_is_shown_after_the_handshake(name, serve, authorit
 def test_listen_takes_any_certificate_on_request_and_a_login_from_its_url(serve, valid):
     server = serve(answering(OK), tls=valid)
     url = server.url.replace("//", "//a%40b:c@") + "/café au lait#top"
-    assert forward_request(url, {}, b"", deadline=10, verify=False).status == 200
+    assert send_once_to_any_address(url, {}, b"", deadline=10, verify=False).status == 200
     assert server.requests[0].startswith(b"POST /caf%C3%A9%20au%20lait HTTP")
     assert b"Authorization: Basic YUBiOmM=\r\n" in server.requests[0]
 

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from fencepost.deliveries import customer_wording
-from fencepost.models import CLOSED_EARLY_REASON, ErrorClass
+from fencepost.models import RECEIVER_CLOSED_EARLY_REASON, ErrorClass
 from support.transports import OK
 from support.waiting import eventually
 
@@ -85,7 +85,7 @@ def test_a_receiver_that_hangs_up_after_its_success_is_named(client, receiver, b
 
     reply = client.post(receiver(play).url, body=body)
     assert (reply.status, reply.body, reply.body_truncated) == (200, b"ok", False)
-    assert reply.detail["reason"] == CLOSED_EARLY_REASON
+    assert reply.detail["reason"] == RECEIVER_CLOSED_EARLY_REASON
     assert reply.message == "the receiver closed the connection without reading the whole request"
 
 

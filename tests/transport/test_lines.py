@@ -13,7 +13,7 @@ from support.waiting import eventually
 def _crowded(monkeypatch):
     monkeypatch.setattr(pool, "POOL_NEARLY_FULL_CONNECTIONS", 0)
     monkeypatch.setattr(connection_queues, "MAX_EXPECTED_QUEUE_WAIT_SECONDS", 600)
-    monkeypatch.setattr(connection_queues, "MAX_CONNECTION_WAIT_SECONDS", 600)
+    monkeypatch.setattr(connection_queues, "MAX_QUEUE_WAIT_SECONDS", 600)
 
 
 @pytest.fixture
@@ -61,7 +61,7 @@ def test_nothing_waits_while_few_connections_are_idle(client, server, monkeypatc
 
 
 def test_nothing_waits_long_for_a_request_that_hangs(client, server, monkeypatch):
-    monkeypatch.setattr(connection_queues, "MAX_CONNECTION_WAIT_SECONDS", 0.05)
+    monkeypatch.setattr(connection_queues, "MAX_QUEUE_WAIT_SECONDS", 0.05)
     first, others = line_up(client, server, "/held", 3)
     assert ([one.reply().status for one in others], first.is_done) == ([200] * 3, False)
 

@@ -33,7 +33,7 @@ def host(serve, valid, go):
 @pytest.fixture
 def client(make_client, trusted, monkeypatch):
     """A client that has just spent ten minutes on a handshake."""
-    monkeypatch.setattr(connection_queues, "MAX_CONNECTION_WAIT_SECONDS", 0.01)
+    monkeypatch.setattr(connection_queues, "MAX_QUEUE_WAIT_SECONDS", 0.01)
     monkeypatch.setattr(handshake_limit, "MAX_WAIT_FOR_HANDSHAKE_SECONDS", 600)
     client = make_client(trust=trusted)
     client.transport.pace.record_handshake_time(600)
@@ -85,6 +85,6 @@ def test_handshakes_get_their_share_of_the_time(cost):
         bucket.record_handshake_time(cost)
     admitted = sum(bucket.try_start_handshake(1 + tick / 10_000) for tick in range(100_000))
     assert admitted * cost == pytest.approx(
-        10 * handshake_limit.MAX_HANDSHAKE_TIME_FRACTION + handshake_limit.HANDSHAKE_BURST_SECONDS,
+        10 * handshake_limit.MAX_THREAD_TIME_FRACTION + handshake_limit.BURST_BUDGET_THREAD_SECONDS,
         rel=0.01,
     )

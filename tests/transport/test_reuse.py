@@ -43,7 +43,7 @@ def test_a_connection_that_only_the_library_gave_up_costs_no_attempt(
 ) -> None:
     blind = SimpleNamespace(register=lambda *_: None, poll=lambda _: [])
     monkeypatch.setattr(call, "select", SimpleNamespace(poll=lambda: blind, POLLIN=select.POLLIN))
-    monkeypatch.setattr(call.Call, "allows_connection_reuse", lambda _: True)
+    monkeypatch.setattr(call.HttpExchange, "allows_connection_reuse", lambda _: True)
     watch = client.transport.set_socket_events
     monkeypatch.setattr(
         client.transport,

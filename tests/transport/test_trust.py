@@ -20,7 +20,7 @@ from fencepost.client import Fencepost
 from fencepost.errors import FencepostError
 from fencepost.worker import smtp
 from fencepost.worker.transport import tls
-from fencepost.worker.transport.forwarding import forward_request
+from fencepost.worker.transport.forwarding import send_once_to_any_address
 from fencepost.worker.transport.resolver import Resolver
 from support.transports import RULES, TRANSPORTS, Client
 from support.waiting import eventually
@@ -72,7 +72,7 @@ def accepts(serve, settings, tmp_path, monkeypatch):
     def connect(kind, url):
         match kind:
             case "listen":
-                forward_request(url, {}, b"", deadline=10)
+                send_once_to_any_address(url, {}, b"", deadline=10)
             case "mail":
                 smtp.send(url.replace("https", "smtps"), EmailMessage(), domain="shop.test")
             case "api":

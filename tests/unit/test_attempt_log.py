@@ -17,7 +17,7 @@ from fencepost.models import ErrorClass, Lease
 from fencepost.store.sending.leases import AttemptStartResult, ClaimedDelivery
 from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.worker.prepare import PreparedDelivery
-from fencepost.worker.send import AttemptLog, SentRequest
+from fencepost.worker.send import AttemptLog, SentAttemptContext
 
 
 @pytest.fixture
@@ -36,13 +36,13 @@ def written() -> Iterator[io.StringIO]:
 
 def ended(
     token: int, cause: Cause, error: ErrorClass | None = None
-) -> tuple[SentRequest, LeaseOutcome]:
+) -> tuple[SentAttemptContext, LeaseOutcome]:
     lease = Lease(uuid4(), "w", token)
     claimed = ClaimedDelivery(
         lease, uuid4(), "invoice.paid", uuid4(), 0, 0, 5, None, is_suspect=False
     )
     now = datetime(2026, 1, 1, tzinfo=UTC)
-    flight = SentRequest(
+    flight = SentAttemptContext(
         PreparedDelivery(claimed, mock.sentinel.endpoint, "application/json", b"secret"),
         AttemptStartResult(lease.delivery_id, 1, now, now, is_repeat=False),
     )

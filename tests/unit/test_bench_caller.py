@@ -55,7 +55,7 @@ def test_paced_calls_do_not_wait_for_earlier_ones():
 )
 def test_a_failed_call_ends_the_run(response, says):
     with calling(lambda _: response) as caller, pytest.raises(ApiCallError, match=says):
-        caller.repeat_at_full_speed("events/a", b"{}", connections=1, seconds=0.01)
+        caller.post_same_body_at_full_speed("events/a", b"{}", connections=1, seconds=0.01)
 
 
 def test_an_incomplete_message_stays_in_the_buffer():
@@ -64,8 +64,10 @@ def test_an_incomplete_message_stays_in_the_buffer():
 
 
 def test_percentiles_are_by_nearest_rank():
-    assert LatencyPercentiles.of(range(200, 0, -1)) == LatencyPercentiles(p50=100, p95=190, p99=198)
-    assert LatencyPercentiles.of([7]) == LatencyPercentiles(p50=7, p95=7, p99=7)
+    assert LatencyPercentiles.from_latencies(range(200, 0, -1)) == LatencyPercentiles(
+        p50=100, p95=190, p99=198
+    )
+    assert LatencyPercentiles.from_latencies([7]) == LatencyPercentiles(p50=7, p95=7, p99=7)
 
 
 def test_a_ratio_is_the_median_of_the_ratios_of_neighbouring_runs():

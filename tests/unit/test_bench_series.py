@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from fencepost.bench.results import CounterSample, SampleSeries
+from fencepost.bench.results import ProgressAndCpuSample, SampleSeries
 
 
-def samples(*points: tuple[float, int, float]) -> list[CounterSample]:
+def samples(*points: tuple[float, int, float]) -> list[ProgressAndCpuSample]:
     """Make samples of moments, requests and the worker's seconds; memory grows by 1 MB each."""
     return [
-        CounterSample(at=at, done=done, cpu={"worker": cpu}, memory_mb=100.0 + place)
+        ProgressAndCpuSample(at=at, done=done, cpu={"worker": cpu}, memory_mb=100.0 + place)
         for place, (at, done, cpu) in enumerate(points)
     ]
 
@@ -28,7 +28,7 @@ RUN = SampleSeries(
 
 
 def test_the_steady_stretch_has_neither_start_nor_end() -> None:
-    even = RUN.steady_state()
+    even = RUN.without_warm_up_and_cool_down()
     assert even.requests_per_second == pytest.approx(800 / 2)
     assert even.cpu_us_per_request("worker") == pytest.approx(0.4 / 800 * 1e6)
 
@@ -40,17 +40,17 @@ def test_all_of_it_has_both() -> None:
 
 def test_a_run_of_one_leap_counts_as_a_whole() -> None:
     leap = SampleSeries(samples((0.0, 0, 0.0), (0.5, 1000, 0.1)), 1000)
-    assert leap.steady_state().requests_per_second == pytest.approx(2000)
+    assert leap.without_warm_up_and_cool_down().requests_per_second == pytest.approx(2000)
 
 
 def test_a_stretch_too_short_to_time_counts_as_a_whole() -> None:
     short = SampleSeries(samples((0.0, 0, 0.0), (0.5, 200, 0.1), (0.55, 1000, 0.1)), 1000)
-    assert short.steady_state().cpu_us_per_request("worker") == pytest.approx(100)
+    assert short.without_warm_up_and_cool_down().cpu_us_per_request("worker") == pytest.approx(100)
 
 
 def test_a_share_is_the_first_sample_that_reaches_it() -> None:
-    assert RUN.sample_at_fraction(0.2).memory_mb == pytest.approx(102)
-    assert RUN.sample_at_fraction(1).memory_mb == pytest.approx(104)
+    assert RUN.first_sample_at_progress(0.2).memory_mb == pytest.approx(102)
+    assert RUN.first_sample_at_progress(1).memory_mb == pytest.approx(104)
 
 
 def test_what_nobody_measured_or_did_has_no_figure() -> None:

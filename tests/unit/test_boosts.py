@@ -8,14 +8,14 @@ from uuid import uuid4
 import pytest
 
 from fencepost.models import Lease
-from fencepost.store.sending.leases import FIRST_CLAIM_CURSOR, ClaimedDelivery, ClaimResult
+from fencepost.store.sending.leases import INITIAL_CLAIM_CURSOR, ClaimedDelivery, ClaimResult
 from fencepost.store.sending.workers import SlowdownCause
 from fencepost.worker.in_flight import (
     BOOST_IDLE_EXPIRY_SECONDS,
     MAX_BOOSTED_CONCURRENCY,
     MAX_UNBOOSTED_CONCURRENCY,
     SLOWDOWN_EXPIRY_SECONDS,
-    InFlight,
+    HeldLeaseRegistry,
 )
 
 SUB = uuid4()
@@ -26,7 +26,7 @@ class Backlog:
 
     def __init__(self, share=None, concurrency=1000):
         self.now = 0.0
-        self.in_flight = InFlight(
+        self.in_flight = HeldLeaseRegistry(
             concurrency=concurrency, share=share, backlog=9, clock=lambda: self.now
         )
 
@@ -38,9 +38,16 @@ class Backlog:
             ClaimedDelivery(one, sub, "a", sub, 0, 0, 5, None, is_suspect=False) for one in leases
         )
         claims = ClaimResult(
-            rows, datetime.now(UTC), 1, FIRST_CLAIM_CURSOR, {}, None, None, behind=frozenset(behind)
+            rows,
+            datetime.now(UTC),
+            1,
+            INITIAL_CLAIM_CURSOR,
+            {},
+            None,
+            None,
+            behind=frozenset(behind),
         )
-        self.in_flight.register_claim_and_limits(claims, until=0)
+        self.in_flight.register_claim_and_limit_hits(claims, until=0)
         return leases
 
     def rounds(self, count=20, latency=lambda _: 200, *, sub=SUB, due=1000):
@@ -94,7 +101,7 @@ def test_only_a_backlog_waits_until_half_its_share_is_free(behind, answered, cla
     backlog = Backlog()
     backlog.rounds()
     backlog.in_flight.remove_leases(backlog.claim(SUB, behind=behind)[:answered])
-    assert backlog.in_flight.should_claims_skip(SUB) is (claimed == 0)
+    assert backlog.in_flight.is_too_busy_for_claim(SUB) is (claimed == 0)
     assert len(backlog.claim(SUB)) == claimed
 
 

@@ -12,7 +12,7 @@ import pytest
 from fencepost.errors import InvalidInputError
 from fencepost.expressions.functions import CEL_FUNCTIONS
 from fencepost.expressions.sandbox import EvaluationFailed, EvaluationJob, FilterMatched, InputEvent
-from fencepost.expressions.signatures import SIGNATURES
+from fencepost.expressions.signatures import SIGNATURES_BY_FUNCTION
 from fencepost.subscriptions.spec import parse_expression
 
 WEI = 10**21 + 1
@@ -30,7 +30,7 @@ EVENT = InputEvent(
 @pytest.fixture(scope="module")
 def run(sandbox):
     """Save an expression, and evaluate it."""
-    return lambda purpose, text, event=EVENT: sandbox.run(
+    return lambda purpose, text, event=EVENT: sandbox.run_jobs(
         [EvaluationJob(purpose, parse_expression(purpose, text), event)]
     )[0]
 
@@ -181,4 +181,4 @@ def test_a_body_that_can_never_be_made_is_refused_on_saving(text):
 
 
 def test_every_function_has_a_signature():
-    assert {name for name in CEL_FUNCTIONS if name[0] != "_"} <= SIGNATURES.keys()
+    assert {name for name in CEL_FUNCTIONS if name[0] != "_"} <= SIGNATURES_BY_FUNCTION.keys()

@@ -33,12 +33,12 @@ DISCORD = "https://discord.com/api/webhooks/1/token"
     ],
 )
 def test_only_the_top_of_a_json_answer_says_whether_it_failed(body, is_failure):
-    assert chat.body_reports_failure(json.dumps(body).encode()) is is_failure
+    assert chat.response_reports_failure(json.dumps(body).encode()) is is_failure
 
 
 @pytest.mark.parametrize("body", [b"<html>Sign in", b"{" * 60_000, b"\xff"])
 def test_what_no_service_says_is_a_failure(body):
-    assert chat.body_reports_failure(body)
+    assert chat.response_reports_failure(body)
 
 
 @pytest.mark.parametrize(

@@ -6,11 +6,11 @@ from datetime import UTC, datetime
 
 import pytest
 
-from fencepost.store.sending.leases import FIRST_CLAIM_CURSOR, ClaimResult
+from fencepost.store.sending.leases import INITIAL_CLAIM_CURSOR, ClaimResult
 from fencepost.worker.claim import (
     MIN_SUBSCRIPTIONS_PER_CLAIM,
     SUBSCRIPTIONS_PER_CLAIM,
-    subscriptions_for_next_claim,
+    next_claim_subscription_limit,
 )
 
 
@@ -29,6 +29,6 @@ def test_a_claim_looks_at_twice_as_many_as_filled_all_slots_before(
 ) -> None:
     found = ClaimResult(
         (), datetime(2026, 12, 1, tzinfo=UTC), visited=SUBSCRIPTIONS_PER_CLAIM,
-        cursor=FIRST_CLAIM_CURSOR, kept_back={}, ready_in=None, due_in=None, needed=needed,
+        cursor=INITIAL_CLAIM_CURSOR, kept_back={}, ready_in=None, due_in=None, needed=needed,
     )  # fmt: skip
-    assert subscriptions_for_next_claim(found) == visits
+    assert next_claim_subscription_limit(found) == visits

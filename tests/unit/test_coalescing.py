@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from fencepost.dashboard.runtime import Coalescer
+from fencepost.dashboard.runtime import CallCoalescer
 from support.waiting import LIMIT, eventually
 
 CROWD = 20
@@ -43,7 +43,7 @@ def test_a_crowd_shares_an_answer_that_was_begun_after_all_had_asked(
         eventually(lambda: len(asked) in {1, CROWD})
         return 0
 
-    coalescer = Coalescer[int](gather)
+    coalescer = CallCoalescer[int](gather)
 
     def ask() -> int:
         asked.append(work.begun)
@@ -59,7 +59,7 @@ def test_a_crowd_shares_an_answer_that_was_begun_after_all_had_asked(
 
 
 def test_questions_do_not_wait_for_each_other(pool: ThreadPoolExecutor) -> None:
-    coalescer, work = Coalescer[int](lambda: 0), Work()
+    coalescer, work = CallCoalescer[int](lambda: 0), Work()
     slow = pool.submit(coalescer.run_or_join, "slow", work)
     eventually(lambda: work.begun == 1)
     assert coalescer.run_or_join("quick", lambda: 7) == 7
@@ -68,7 +68,7 @@ def test_questions_do_not_wait_for_each_other(pool: ThreadPoolExecutor) -> None:
 
 
 def test_who_asks_after_a_failure_is_answered() -> None:
-    coalescer = Coalescer[int](lambda: 0)
+    coalescer = CallCoalescer[int](lambda: 0)
     with pytest.raises(ZeroDivisionError):
         coalescer.run_or_join("q", lambda: 1 // 0)
     assert coalescer.run_or_join("q", lambda: 1) == 1

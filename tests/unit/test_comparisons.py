@@ -9,7 +9,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fencepost.expressions.comparisons import evaluate_simple_filter
-from fencepost.expressions.sandbox import MATCHED_RESULT, EvaluationJob, FilterRejected, InputEvent
+from fencepost.expressions.sandbox import (
+    FILTER_MATCHED_RESULT,
+    EvaluationJob,
+    FilterNotMatched,
+    InputEvent,
+)
 
 VALUES = [
     0,
@@ -48,7 +53,7 @@ def job(text, payload=b"{}", *, event_type="invoice.paid", tenant="a"):
 
 def disagreements(sandbox, jobs):
     decided = [one for one in jobs if evaluate_simple_filter(one)]
-    pairs = zip(decided, sandbox.run(decided), strict=True)
+    pairs = zip(decided, sandbox.run_jobs(decided), strict=True)
     return [(one, result) for one, result in pairs if result != evaluate_simple_filter(one)]
 
 
@@ -72,10 +77,10 @@ def test_conditions_together_agree_with_the_evaluator(sandbox, parts, bodies):
 
 def test_the_first_false_condition_is_named_as_it_was_written():
     text = 'event.type.startsWith("invoice.") && payload.b.a  >  1 && payload.a == 1'
-    assert evaluate_simple_filter(job(text, b'{"a": 2, "b": {"a": 1}}')) == FilterRejected(
+    assert evaluate_simple_filter(job(text, b'{"a": 2, "b": {"a": 1}}')) == FilterNotMatched(
         "payload.b.a  >  1"
     )
-    assert evaluate_simple_filter(job(text, b'{"a": 1, "b": {"a": 2}}')) == MATCHED_RESULT
+    assert evaluate_simple_filter(job(text, b'{"a": 1, "b": {"a": 2}}')) == FILTER_MATCHED_RESULT
 
 
 @pytest.mark.parametrize(

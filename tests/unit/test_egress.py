@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fencepost.subscriptions.egress import parse_ip_address, reason_blocked
+from fencepost.subscriptions.egress import parse_ip_address, reason_ip_blocked
 
 FORBIDDEN_RANGES = [
     "0.0.0.0/8",
@@ -38,8 +38,8 @@ FORBIDDEN_RANGES = [
 @pytest.mark.parametrize("text", FORBIDDEN_RANGES)
 def test_a_range_is_forbidden_from_its_first_address_to_its_last(text: str) -> None:
     network = ip_network(text)
-    assert reason_blocked(str(network.network_address)) is not None
-    assert reason_blocked(str(network.broadcast_address)) is not None
+    assert reason_ip_blocked(str(network.network_address)) is not None
+    assert reason_ip_blocked(str(network.broadcast_address)) is not None
 
 
 @pytest.mark.bad_input(42)
@@ -49,8 +49,8 @@ def test_the_neighbours_of_a_range_are_allowed(text: str) -> None:
     below, above = int(network.network_address) - 1, int(network.broadcast_address) + 1
     version = type(network.network_address)
     if below > 0 and text != "2001::/23":  # 2000:ffff:… is in the allowed eighth, below it too
-        assert reason_blocked(str(version(below))) is None
-    assert reason_blocked(str(version(above))) is None or text == "3fff::/20"
+        assert reason_ip_blocked(str(version(below))) is None
+    assert reason_ip_blocked(str(version(above))) is None or text == "3fff::/20"
 
 
 @pytest.mark.parametrize(
@@ -77,7 +77,7 @@ def test_the_neighbours_of_a_range_are_allowed(text: str) -> None:
     ],
 )
 def test_public_addresses_are_allowed(address: str) -> None:
-    assert reason_blocked(address) is None
+    assert reason_ip_blocked(address) is None
 
 
 @pytest.mark.bad_input(38, 39, 40, 41)
@@ -111,7 +111,7 @@ def test_public_addresses_are_allowed(address: str) -> None:
     ],
 )
 def test_everything_else_in_ipv6_is_forbidden(address: str) -> None:
-    assert reason_blocked(address) is not None
+    assert reason_ip_blocked(address) is not None
 
 
 @pytest.mark.parametrize(
@@ -133,20 +133,22 @@ def test_everything_else_in_ipv6_is_forbidden(address: str) -> None:
     ],
 )
 def test_what_is_no_address_is_forbidden(text: str) -> None:
-    assert reason_blocked(text) == "not an address"
-    assert reason_blocked(text, allow_networks=[ip_network("0.0.0.0/0")]) == "not an address"
+    assert reason_ip_blocked(text) == "not an address"
+    assert reason_ip_blocked(text, allow_networks=[ip_network("0.0.0.0/0")]) == "not an address"
 
 
 def test_an_allowed_network_exempts_its_own_addresses_only() -> None:
     allowed = [ip_network("10.1.0.0/16"), ip_network("fd00:1::/32")]
-    assert reason_blocked("10.1.0.0", allow_networks=allowed) is None
-    assert reason_blocked("10.1.255.255", allow_networks=allowed) is None
-    assert reason_blocked("::ffff:10.1.2.3", allow_networks=allowed) is None
-    assert reason_blocked("fd00:1::1", allow_networks=allowed) is None
-    assert reason_blocked("10.0.255.255", allow_networks=allowed) == "a private address"
-    assert reason_blocked("10.2.0.0", allow_networks=allowed) == "a private address"
-    assert reason_blocked("fd00:2::1", allow_networks=allowed) == "a private address"
-    assert reason_blocked("::1", allow_networks=[ip_network("127.0.0.0/8")]) == "a loopback address"
+    assert reason_ip_blocked("10.1.0.0", allow_networks=allowed) is None
+    assert reason_ip_blocked("10.1.255.255", allow_networks=allowed) is None
+    assert reason_ip_blocked("::ffff:10.1.2.3", allow_networks=allowed) is None
+    assert reason_ip_blocked("fd00:1::1", allow_networks=allowed) is None
+    assert reason_ip_blocked("10.0.255.255", allow_networks=allowed) == "a private address"
+    assert reason_ip_blocked("10.2.0.0", allow_networks=allowed) == "a private address"
+    assert reason_ip_blocked("fd00:2::1", allow_networks=allowed) == "a private address"
+    assert (
+        reason_ip_blocked("::1", allow_networks=[ip_network("127.0.0.0/8")]) == "a loopback address"
+    )
 
 
 @pytest.mark.bad_input(43)
@@ -165,11 +167,11 @@ def test_an_allowed_network_exempts_its_own_addresses_only() -> None:
 )
 def test_a_metadata_service_is_exempt_only_when_named_alone(address: str) -> None:
     everything = [ip_network("0.0.0.0/0"), ip_network("::/0")]
-    assert reason_blocked(address) == "a cloud metadata service"
-    assert reason_blocked(address, allow_networks=everything) == "a cloud metadata service"
+    assert reason_ip_blocked(address) == "a cloud metadata service"
+    assert reason_ip_blocked(address, allow_networks=everything) == "a cloud metadata service"
     found = parse_ip_address(address)
     assert found is not None
-    assert reason_blocked(address, allow_networks=[ip_network(found)]) is None
+    assert reason_ip_blocked(address, allow_networks=[ip_network(found)]) is None
 
 
 @pytest.mark.slow
@@ -177,9 +179,9 @@ def test_a_metadata_service_is_exempt_only_when_named_alone(address: str) -> Non
 def test_no_ipv6_address_outside_the_unicast_eighth_is_allowed(address: object) -> None:
     text = str(address)
     inside = ip_address(text) in ip_network("2000::/3") or text.startswith("::ffff:")
-    assert inside or reason_blocked(text) is not None
+    assert inside or reason_ip_blocked(text) is not None
 
 
 @given(st.text(max_size=40))
 def test_no_text_makes_it_raise(text: str) -> None:
-    reason_blocked(text, allow_networks=[ip_network("10.0.0.0/8")])
+    reason_ip_blocked(text, allow_networks=[ip_network("10.0.0.0/8")])

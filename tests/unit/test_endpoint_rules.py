@@ -16,22 +16,22 @@ HERE = "127.0.0.1"
 @pytest.mark.parametrize("host", [HERE, "localhost", "0.0.0.0", "::"])  # noqa: S104 - compared
 def test_an_allowed_network_does_not_open_what_is_ours(host: str) -> None:
     rules = EndpointRules(allow_networks=LOOPBACK, own=frozenset({(host, 8080)}))
-    assert rules.reason_refused(HERE, 8080) == "Fencepost's own"
-    assert rules.reason_refused("::ffff:127.0.0.1", 8080) == "Fencepost's own"
-    assert rules.reason_refused(HERE, 8081) is None
-    assert rules.reason_refused("1.1.1.1", 8080) is None
-    assert rules.reason_refused("10.0.0.1", 8080) == "a private address"
+    assert rules.reason_ip_and_port_blocked(HERE, 8080) == "Fencepost's own"
+    assert rules.reason_ip_and_port_blocked("::ffff:127.0.0.1", 8080) == "Fencepost's own"
+    assert rules.reason_ip_and_port_blocked(HERE, 8081) is None
+    assert rules.reason_ip_and_port_blocked("1.1.1.1", 8080) is None
+    assert rules.reason_ip_and_port_blocked("10.0.0.1", 8080) == "a private address"
 
 
 def test_an_address_that_is_named_alone_is_meant() -> None:
     own = frozenset({(HERE, 8080)})
     rules = EndpointRules(allow_networks=(ip_network("127.0.0.1/32"),), own=own)
-    assert rules.reason_refused(HERE, 8080) is None
+    assert rules.reason_ip_and_port_blocked(HERE, 8080) is None
 
 
 def test_a_host_that_nobody_knows_is_reached_by_nobody() -> None:
     rules = EndpointRules(own=frozenset({("no-such-host.invalid", 443)}))
-    assert rules.reason_refused("1.1.1.1", 443) is None
+    assert rules.reason_ip_and_port_blocked("1.1.1.1", 443) is None
 
 
 @pytest.mark.parametrize(
@@ -56,4 +56,4 @@ def test_the_rules_know_where_everything_of_ours_listens(
             "FENCEPOST_WORKER_BIND": "[::1]:9100",
         }
     )
-    assert found.endpoint_rules.own == own | {("0.0.0.0", 80), ("::1", 9100)}  # noqa: S104 - compared
+    assert found.endpoint_url_rules.own == own | {("0.0.0.0", 80), ("::1", 9100)}  # noqa: S104 - compared

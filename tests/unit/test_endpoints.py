@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from fencepost.errors import InvalidInputError
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.urls import Endpoint, addresses_without_dns, check_url
+from fencepost.subscriptions.urls import Endpoint, check_url, resolve_ip_or_loopback_name
 from fencepost.text import mask_url, mask_url_path
 
 LOOPBACK = (ip_network("127.0.0.0/8"),)
@@ -337,13 +337,13 @@ def test_what_is_accepted_stays_accepted_as_it_is_sent(text: str) -> None:
     ],
 )
 def test_hosts_that_need_no_lookup_are_known(host: str, addresses: list[str]) -> None:
-    assert list(addresses_without_dns(host, EndpointRules())) == addresses
+    assert list(resolve_ip_or_loopback_name(host, EndpointRules())) == addresses
 
 
 def test_a_name_of_this_machine_has_the_addresses_that_are_allowed() -> None:
     for network, address in (("127.0.0.0/8", "127.0.0.1"), ("::1/128", "::1")):
         rules = EndpointRules(allow_http=True, allow_networks=(ip_network(network),))
-        assert addresses_without_dns("localhost", rules) == (address,)
+        assert resolve_ip_or_loopback_name("localhost", rules) == (address,)
         assert check_url("http://localhost:9000/", rules).host == "localhost"
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from fencepost.deliveries.explanation import (
     Explanation,
-    describe_problems,
+    describe_failures_and_delays,
     explain_delivery,
     is_held_by_pause,
     why_not_sendable,
@@ -157,15 +157,17 @@ def test_every_state_has_an_explanation() -> None:
 
 def test_an_expiry_names_the_old_holder_and_what_became_of_it() -> None:
     trail = fenced_out()
-    refused = list(describe_problems(trail.build(99_999, late(33_200, "a1", 41))))
+    refused = list(describe_failures_and_delays(trail.build(99_999, late(33_200, "a1", 41))))
     assert refused[0] == (
         "The lease of a1 (token 41) expired while its request was in flight; 2.82 s later its write"
         " of DELIVERED was refused."
     )
     assert refused[1].startswith("The receiver may have seen it more than once: attempt 1 had no")
-    noticed = list(describe_problems(trail.build(99_999, late(33_200, "a1", 41, "heartbeat"))))
+    noticed = list(
+        describe_failures_and_delays(trail.build(99_999, late(33_200, "a1", 41, "heartbeat")))
+    )
     assert "it noticed 2.82 s later" in noticed[0]
-    assert "never reported back" in next(describe_problems(trail.build(99_999)))
+    assert "never reported back" in next(describe_failures_and_delays(trail.build(99_999)))
 
 
 def test_many_expiries_are_counted() -> None:
@@ -174,7 +176,7 @@ def test_many_expiries_are_counted() -> None:
         start = token * 100
         trail.add(start, "LEASED", "a", token).add(start + 50, "LEASE_EXPIRED", "a", token)
         trail.add(start + 50, "RETRIED", "b", token, delay_ms=0)
-    told = list(describe_problems(trail.build(999)))
+    told = list(describe_failures_and_delays(trail.build(999)))
     assert sum("expired before its request was sent" in cause for cause in told) == 3
     assert "2 more leases expired without an outcome." in told
     assert not any("more than once" in cause for cause in told), "nothing was sent"
@@ -186,7 +188,7 @@ def test_a_refused_success_names_its_status_once():
     trail.add(99, "FAILED", "a", 1, status=200, said="200 OK, but it says no", **kind)
     trail.add(99, "RETRIED", "a", 1, delay_ms=500)
     assert (
-        next(iter(describe_problems(trail.build(100))))
+        next(iter(describe_failures_and_delays(trail.build(100))))
         == "Attempt 1 ended with HTTP 200 OK, but it says no."
     )
 
@@ -201,7 +203,7 @@ def test_failures_of_one_kind_are_one_cause() -> None:
         said = None if status else "no answer within 15 s"
         trail.add(start + 9, "FAILED", "a", number, status=status, said=said, **kind)
         trail.add(start + 9, "RETRIED", "a", number, delay_ms=500)
-    told = list(describe_problems(trail.build(9_999)))
+    told = list(describe_failures_and_delays(trail.build(9_999)))
     assert told[:2] == [
         "5 attempts (1, 2, 3, 5, …) ended with HTTP 503.",
         "Attempt 4 ended with timeout: no answer within 15 s.",
@@ -218,7 +220,9 @@ def test_attempts_are_named_as_people_do() -> None:
             status = 503 if number in numbers else 500
             trail.add(number * 10 + 5, "FAILED", "a", number, status=status, **kind)
             trail.add(number * 10 + 5, "RETRIED", "a", number, delay_ms=0)
-        (told,) = [cause for cause in describe_problems(trail.build(999)) if "503" in cause]
+        (told,) = [
+            cause for cause in describe_failures_and_delays(trail.build(999)) if "503" in cause
+        ]
         return told.partition(" ended")[0]
 
     assert of(1, 2) == "Attempts 1 and 2"
@@ -238,9 +242,13 @@ def test_attempts_are_named_as_people_do() -> None:
 )
 def test_a_long_wait_says_what_for(waited_for: str, says: str) -> None:
     trail = taken_in().add(5_012, "LEASED", "a", 1, waited_for=waited_for)
-    assert [cause for cause in describe_problems(trail.build(5_020)) if cause.startswith(says)]
+    assert [
+        cause
+        for cause in describe_failures_and_delays(trail.build(5_020))
+        if cause.startswith(says)
+    ]
     short = taken_in().add(900, "LEASED", "a", 1, waited_for=waited_for)
-    assert list(describe_problems(short.build(901))) == []
+    assert list(describe_failures_and_delays(short.build(901))) == []
 
 
 def test_what_waits_for_a_key_says_for_which_and_since_when() -> None:
@@ -264,7 +272,7 @@ def test_releases_and_replays_are_told() -> None:
         trail.add(token * 100, "RETRIED", "a", token, delay_ms=30)
     trail.add(700, "REPLAYED", "user al", operator="user al", reason="key is back")
     trail.add(700, "RETRIED", "user al", delay_ms=0)
-    assert list(describe_problems(trail.build(701)))[-2:] == [
+    assert list(describe_failures_and_delays(trail.build(701)))[-2:] == [
         "It was released unsent 2 times: its encryption key is unavailable.",
         "Replayed by user al: key is back.",
     ]

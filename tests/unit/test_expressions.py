@@ -20,7 +20,7 @@ from fencepost.expressions.sandbox import (
     EvaluationJob,
     EvaluationPostponed,
     FilterMatched,
-    FilterRejected,
+    FilterNotMatched,
     InputEvent,
     Sandbox,
     TransformedBody,
@@ -42,9 +42,9 @@ def subject(payload=INVOICE, event_type="invoice.paid"):
 
 @pytest.fixture
 def run(sandbox):
-    return lambda purpose, text, *args: sandbox.run([EvaluationJob(purpose, text, subject(*args))])[
-        0
-    ]
+    return lambda purpose, text, *args: sandbox.run_jobs(
+        [EvaluationJob(purpose, text, subject(*args))]
+    )[0]
 
 
 @pytest.mark.parametrize(
@@ -52,16 +52,16 @@ def run(sandbox):
     [
         ('payload.total > 100 && event.type.startsWith("invoice.")', FilterMatched()),
         ('payload.total > 99.5 && event.tenant == "acme"', FilterMatched()),
-        ("true && payload.total > 500 // big\n && false", FilterRejected("payload.total > 500")),
-        ('payload.id == "a && b" && true', FilterRejected('payload.id == "a && b"')),
+        ("true && payload.total > 500 // big\n && false", FilterNotMatched("payload.total > 500")),
+        ('payload.id == "a && b" && true', FilterNotMatched('payload.id == "a && b"')),
         ("false && true || true", FilterMatched()),
         ("false && true ? false : true", FilterMatched()),
-        ("(true && false) && true", FilterRejected("(true && false)")),
-        ("payload.gone > 1 && has(payload.gone)", FilterRejected("has(payload.gone)")),
+        ("(true && false) && true", FilterNotMatched("(true && false)")),
+        ("payload.gone > 1 && has(payload.gone)", FilterNotMatched("has(payload.gone)")),
         ("payload.lines.exists(l, l.qty > 1 && l.qty < 3)", FilterMatched()),
         ('payload["total"] == 120 && size(payload) == 5 && payload.size() == 5', FilterMatched()),
         ('string(has(payload.id)) == "true"', FilterMatched()),
-        ("has(payload.event) && payload.event.name == 'a'", FilterRejected("has(payload.event)")),
+        ("has(payload.event) && payload.event.name == 'a'", FilterNotMatched("has(payload.event)")),
         ("payload.note == null && has(payload.note)", FilterMatched()),
         ('event.time > timestamp("2026-01-01T00:00:00Z")', FilterMatched()),
         ('payload.id.upperAscii().split("_")[0] == "IN" && math.abs(-1) == 1', FilterMatched()),
@@ -188,10 +188,10 @@ def test_an_expression_that_takes_too_much_fails_alone(sandbox):
     wide = "payload.s.replace('x', '12345678901')"
     event = subject(NUMBERS | {"s": "x" * 100_000})
     jobs = [EvaluationJob("filter", text, event) for text in ("true", SLOW, "false", huge, "true")]
-    first, slow, third, large, fifth, long = sandbox.run(
+    first, slow, third, large, fifth, long = sandbox.run_jobs(
         [*jobs, EvaluationJob("transform", wide, event)]
     )
-    assert (first, third, fifth) == (FilterMatched(), FilterRejected("false"), FilterMatched())
+    assert (first, third, fifth) == (FilterMatched(), FilterNotMatched("false"), FilterMatched())
     assert "longer than 100 ms" in slow.message
     assert isinstance(large, EvaluationFailed)
     assert "larger than 1,048,576 bytes" in long.message
@@ -208,14 +208,14 @@ def test_a_short_limit_stops_an_expression_and_the_loading_of_its_payload(sandbo
     assert sandbox.run_within_time_budget(jobs, limit=0.002, spare=0.002) == [
         (TOO_SLOW_RESULT, 0.002)
     ]
-    assert sandbox.run(jobs[1:]) == [FilterMatched()]
+    assert sandbox.run_jobs(jobs[1:]) == [FilterMatched()]
 
 
 def test_jobs_for_one_event_each_see_their_own_fields(sandbox):
     event = subject()
     texts = ["payload.total > 1", "payload.id != ''", "size(payload) == 5", "payload.total > 1"]
     assert (
-        sandbox.run([EvaluationJob("filter", text, event) for text in texts])
+        sandbox.run_jobs([EvaluationJob("filter", text, event) for text in texts])
         == [FilterMatched()] * 4
     )
 
@@ -225,12 +225,14 @@ def test_a_batch_ends_when_its_time_is_spent(sandbox):
     assert [result for result, _ in sandbox.run_within_time_budget([job] * 50, budget=0)] == [
         FilterMatched()
     ]
-    assert sandbox.run([job._replace(text="false")]) == [FilterRejected("false")]
+    assert sandbox.run_jobs([job._replace(text="false")]) == [FilterNotMatched("false")]
 
 
 def test_large_payloads_go_in_several_messages(sandbox):
     events = [subject({"n": n, "s": "x" * 1_000_000}) for n in range(10)]
-    results = sandbox.run([EvaluationJob("transform", "[payload.n]", event) for event in events])
+    results = sandbox.run_jobs(
+        [EvaluationJob("transform", "[payload.n]", event) for event in events]
+    )
     assert [result.data for result in results] == [b"[%d]" % n for n in range(10)]
 
 
@@ -239,42 +241,42 @@ def test_a_process_that_was_killed_is_replaced_and_never_had_our_keys(monkeypatc
     monkeypatch.setenv("FENCEPOST_KEYS", "key1:SECRET")
     job = EvaluationJob("filter", "true", subject())
     with closing(Sandbox()) as sandbox:
-        assert sandbox.run([job]) == [FilterMatched()]
+        assert sandbox.run_jobs([job]) == [FilterMatched()]
         (child,) = sandbox._processes  # noqa: SLF001
         pid = child._process.pid  # noqa: SLF001
         with open(f"/proc/{pid}/environ", "rb") as environ:  # noqa: PTH123
             assert b"SECRET" not in environ.read()
         os.kill(pid, signal.SIGKILL)
         eventually(lambda: not child.is_running)
-        assert sandbox.run([job]) == [FilterMatched()]
+        assert sandbox.run_jobs([job]) == [FilterMatched()]
 
 
 @pytest.mark.slow
 def test_a_fork_that_is_killed_from_outside_fails_no_expression():
     job = EvaluationJob("filter", SLOW, subject(NUMBERS))
     with closing(Sandbox()) as sandbox, ThreadPoolExecutor() as pool:
-        sandbox.run([job._replace(text="true")])
+        sandbox.run_jobs([job._replace(text="true")])
         pid = sandbox._processes[0]._process.pid  # noqa: SLF001
         fork = int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
         answer = pool.submit(sandbox.run_within_time_budget, [job], limit=600)
         eventually(lambda: "running" in Path(f"/proc/{fork}/status").read_text())
         os.kill(fork, signal.SIGKILL)
         assert [type(result) for result, _ in answer.result()] == [EvaluationPostponed]
-        assert sandbox.run([job._replace(text="true")]) == [FilterMatched()]
+        assert sandbox.run_jobs([job._replace(text="true")]) == [FilterMatched()]
 
 
 def test_without_its_process_nothing_fails_for_good(monkeypatch):
     monkeypatch.setattr(sandboxes.sys, "executable", shutil.which("false"))
     with closing(Sandbox()) as sandbox:
         assert {
-            type(one) for one in sandbox.run([EvaluationJob("filter", "true", subject())] * 2)
+            type(one) for one in sandbox.run_jobs([EvaluationJob("filter", "true", subject())] * 2)
         } == {EvaluationPostponed}
 
 
 @pytest.mark.parametrize("payload", [{"a": "``` <!channel> @everyone &"}, "x" * 50_000, b"\xff"])
 def test_chat_messages_keep_a_payload_as_text_within_each_service_s_limit(run, payload):
     slack, teams, discord = (
-        json.loads(run("transform", chat.resolve_transform(name), payload).data)
+        json.loads(run("transform", chat.expand_transform_template(name), payload).data)
         for name in chat.BODY_TEMPLATES
     )
     assert "<" not in slack["text"]
@@ -302,4 +304,4 @@ def test_chat_messages_keep_a_payload_as_text_within_each_service_s_limit(run, p
     ],
 )
 def test_a_chat_service_s_200_can_be_a_failure(body, is_failure):
-    assert chat.body_reports_failure(body) is is_failure
+    assert chat.response_reports_failure(body) is is_failure

@@ -7,7 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fencepost.deliveries.filters import MAX_VALUES_PER_FILTER, PARAMETER_NAMES, DeliveryFilter
+from fencepost.deliveries.filters import (
+    DELIVERY_FILTER_PARAM_NAMES,
+    MAX_VALUES_PER_FILTER,
+    DeliveryFilter,
+)
 from fencepost.deliveries.states import State
 from fencepost.errors import InvalidInputError
 from fencepost.models import ErrorClass
@@ -52,12 +56,12 @@ def test_every_parameter_is_read_and_written_back() -> None:
         "discarded": ["0"],
     }
     found = DeliveryFilter.from_params(params)
-    assert set(params) == set(PARAMETER_NAMES)
+    assert set(params) == set(DELIVERY_FILTER_PARAM_NAMES)
     assert found.sub == (UUID(SUB), UUID(OTHER))
     assert found.err == (ErrorClass.DNS, ErrorClass.TIMEOUT)
     assert found.until == timedelta(minutes=15)
     written = found.to_params()
-    assert list(written) == list(PARAMETER_NAMES)
+    assert list(written) == list(DELIVERY_FILTER_PARAM_NAMES)
     assert {name: sorted(values) for name, values in written.items()} == {
         name: sorted(values) for name, values in params.items()
     }
@@ -209,8 +213,8 @@ def test_dead_letters_alone_are_listed_by_entry() -> None:
 
 
 def test_a_bulk_action_without_states_means_the_dlq() -> None:
-    assert read(sub=SUB).with_dlq_as_default().state == (State.DLQ,)
-    assert read(state="delivered").with_dlq_as_default().state == (State.DELIVERED,)
+    assert read(sub=SUB).with_dlq_as_default_state().state == (State.DLQ,)
+    assert read(state="delivered").with_dlq_as_default_state().state == (State.DELIVERED,)
 
 
 @pytest.mark.parametrize(
@@ -244,7 +248,8 @@ def test_a_filter_says_itself_in_words() -> None:
 
 @given(
     st.dictionaries(
-        st.sampled_from(PARAMETER_NAMES) | st.text(max_size=5), st.lists(st.text(), max_size=3)
+        st.sampled_from(DELIVERY_FILTER_PARAM_NAMES) | st.text(max_size=5),
+        st.lists(st.text(), max_size=3),
     )
 )
 def test_no_query_string_is_a_defect(params: dict[str, list[str]]) -> None:

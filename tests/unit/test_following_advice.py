@@ -5,7 +5,7 @@ import shlex
 
 import pytest
 
-from fencepost.cli.session import require_database
+from fencepost.cli.session import require_embedded_db_exists
 from fencepost.errors import FencepostError
 from fencepost.settings import Settings
 from fencepost.settings.producing import load_for_producer
@@ -34,17 +34,19 @@ def test_a_private_endpoint_is_allowed_in_one_step_and_others_stay_allowed(origi
         "FENCEPOST_TENANT_ALLOW_NETWORKS": "192.168.0.0/24",
     }
     url = f"{origin}:3000/hooks"
-    rules = Settings.load(environ).endpoint_rules
+    rules = Settings.load(environ).endpoint_url_rules
     assert "FENCEPOST" not in refusal_of(check_url, url, rules.with_customer_safe_errors())
-    message = refusal_of(check_url, url, rules.for_tenant(tenant))
+    message = refusal_of(check_url, url, rules.for_subscription_tenant(tenant))
     assert "restart" in message
-    rules = Settings.load(environ | exported(message)).endpoint_rules.for_tenant(tenant)
+    rules = Settings.load(environ | exported(message)).endpoint_url_rules.for_subscription_tenant(
+        tenant
+    )
     check_url(url, rules)
     check_url("https://192.168.0.9/", rules)
 
 
 def test_nobody_is_advised_to_open_the_dashboard_to_endpoints():
-    rules = Settings.load({"FENCEPOST_ALLOW_NETWORKS": "127.0.0.0/8"}).endpoint_rules
+    rules = Settings.load({"FENCEPOST_ALLOW_NETWORKS": "127.0.0.0/8"}).endpoint_url_rules
     assert "export" not in refusal_of(check_url, "http://127.0.0.1:8080/", rules)
 
 
@@ -61,7 +63,7 @@ def find_keys(environ):
 
 
 def find_database(environ):
-    require_database(Settings.load(environ))
+    require_embedded_db_exists(Settings.load(environ))
 
 
 @pytest.mark.parametrize("find", [find_keys, find_database])

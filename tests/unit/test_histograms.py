@@ -10,12 +10,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fencepost.stats.histograms import (
-    MAX_PERCENTILE_ERROR,
+    FIRST_BUCKET_MAX_MS,
+    MAX_RELATIVE_ERROR,
     OVERFLOW_BUCKET,
-    ZERO_THRESHOLD_MS,
     Histogram,
-    bucket_duration_ms,
     bucket_of_duration,
+    representative_ms_of_bucket,
 )
 
 TEN_YEARS = 10 * 365 * 86_400_000.0
@@ -29,12 +29,12 @@ def nearest_rank(durations: list[float], share: float) -> float:
 
 @given(DURATIONS.filter(bool))
 def test_percentiles_are_within_the_stated_error(durations: list[float]) -> None:
-    found = Histogram.of(durations)
+    found = Histogram.from_durations(durations)
     assert found.total_count == len(durations)
     for share in SHARES:
         exact = nearest_rank(durations, share)
         assert found.percentile(share) == pytest.approx(
-            exact, rel=MAX_PERCENTILE_ERROR * (1 + 1e-9), abs=ZERO_THRESHOLD_MS
+            exact, rel=MAX_RELATIVE_ERROR * (1 + 1e-9), abs=FIRST_BUCKET_MAX_MS
         )
 
 
@@ -43,8 +43,8 @@ def test_percentiles_are_within_the_stated_error(durations: list[float]) -> None
 def test_merged_histograms_are_as_one_that_saw_everything(
     one: list[float], two: list[float], three: list[float]
 ) -> None:
-    whole = Histogram.of(one + two + three)
-    parts = [Histogram.of(part) for part in (one, two, three)]
+    whole = Histogram.from_durations(one + two + three)
+    parts = [Histogram.from_durations(part) for part in (one, two, three)]
     assert (parts[0] + parts[1]) + parts[2] == whole
     assert parts[0] + (parts[1] + parts[2]) == whole
     assert parts[2] + parts[0] + parts[1] == whole
@@ -58,25 +58,27 @@ def test_longer_is_never_an_earlier_bucket(one: float, two: float) -> None:
 
 def test_a_bucket_stands_for_itself() -> None:
     assert [
-        bucket_of_duration(bucket_duration_ms(bucket)) for bucket in range(OVERFLOW_BUCKET + 1)
+        bucket_of_duration(representative_ms_of_bucket(bucket))
+        for bucket in range(OVERFLOW_BUCKET + 1)
     ] == list(range(OVERFLOW_BUCKET + 1))
     assert all(
-        one < two for one, two in pairwise(map(bucket_duration_ms, range(OVERFLOW_BUCKET + 1)))
+        one < two
+        for one, two in pairwise(map(representative_ms_of_bucket, range(OVERFLOW_BUCKET + 1)))
     )
 
 
 def test_nothing_has_no_percentiles() -> None:
     assert Histogram().percentile(0.5) is None
     assert Histogram().total_count == 0
-    assert Histogram() + Histogram() == Histogram.of([])
+    assert Histogram() + Histogram() == Histogram.from_durations([])
 
 
 def test_what_takes_no_time_is_no_time() -> None:
-    assert Histogram.of([-3, 0, ZERO_THRESHOLD_MS]).percentile(1) == 0
-    assert bucket_of_duration(ZERO_THRESHOLD_MS * 1.001) == 1
+    assert Histogram.from_durations([-3, 0, FIRST_BUCKET_MAX_MS]).percentile(1) == 0
+    assert bucket_of_duration(FIRST_BUCKET_MAX_MS * 1.001) == 1
 
 
 @pytest.mark.parametrize("share", [0, -0.5, 1.01, 50])
 def test_a_percentile_is_asked_for_as_a_share(share: float) -> None:
     with pytest.raises(ValueError, match="share must be above 0"):
-        Histogram.of([1]).percentile(share)
+        Histogram.from_durations([1]).percentile(share)

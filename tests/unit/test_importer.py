@@ -6,7 +6,7 @@ import re
 import pytest
 import yaml
 
-from fencepost.catalogue.importing import read_event_types
+from fencepost.catalogue.importing import parse_event_types_file
 from fencepost.catalogue.json_schemas import compile_schema
 from fencepost.errors import InvalidInputError
 
@@ -85,7 +85,7 @@ BOMB = "a0: &a0 [x]\n" + "".join(f"a{n + 1}: &a{n + 1} [*a{n}, *a{n}]\n" for n i
 
 
 def test_openapi_schemas_become_self_contained():
-    contents = read_event_types(OPENAPI.encode())
+    contents = parse_event_types_file(OPENAPI.encode())
     created, gone = contents.types.values()
     schema = created.pop("schema")
     assert created == {
@@ -101,7 +101,7 @@ def test_openapi_schemas_become_self_contained():
     assert is_valid({"size": None, "owner": {"boss": {"name": "a", "home": {"owner": None}}}})
     assert not is_valid({"owner": {"boss": {"name": 1}}})
     assert not is_valid({"owner": {"home": {"size": 0}}})
-    again = read_event_types(json.dumps([{"name": "a", "schema": schema}]).encode())
+    again = parse_event_types_file(json.dumps([{"name": "a", "schema": schema}]).encode())
     assert again.types["a"]["schema"] == schema
 
 
@@ -109,14 +109,14 @@ def test_openapi_schemas_become_self_contained():
 def test_how_a_file_was_saved_does_not_matter(encoding):
     as_json = json.dumps(yaml.safe_load(OPENAPI), indent="\t")
     for text in (f"---{OPENAPI}---\n", as_json, OPENAPI.replace("webhooks", "x-webhooks")):
-        assert read_event_types(text.replace("\n", "\r\n").encode(encoding)) == read_event_types(
-            OPENAPI.encode()
-        )
+        assert parse_event_types_file(
+            text.replace("\n", "\r\n").encode(encoding)
+        ) == parse_event_types_file(OPENAPI.encode())
 
 
 @pytest.mark.parametrize("text", [ASYNCAPI_2, ASYNCAPI_3], ids=["2", "3"])
 def test_asyncapi_gives_the_messages_that_are_sent(text):
-    contents = read_event_types((text + MESSAGES).encode())
+    contents = parse_event_types_file((text + MESSAGES).encode())
     assert list(contents.types) == ["invoice.paid", "order.a", "order.b"]
     paid = contents.types["invoice.paid"]
     assert (paid["description"], paid["group"], paid["example"]) == ("Paid.", "Billing", [7])
@@ -127,7 +127,7 @@ def test_asyncapi_gives_the_messages_that_are_sent(text):
 
 
 def test_yaml_means_what_json_would():
-    contents = read_event_types(b"""
+    contents = parse_event_types_file(b"""
         shared: &shared {group: A, validation: off, deprecated: yes}
         event_types:
           a:
@@ -179,7 +179,7 @@ def test_yaml_means_what_json_would():
 )
 def test_an_error_says_what_and_where(text, message):
     with pytest.raises(InvalidInputError, match=re.escape(message)):
-        read_event_types(text.encode("latin-1"))
+        parse_event_types_file(text.encode("latin-1"))
 
 
 def damaged(value):
@@ -198,7 +198,7 @@ def test_a_wrong_value_anywhere_is_no_crash():
     for text in (OPENAPI, ASYNCAPI_2 + MESSAGES, ASYNCAPI_3 + MESSAGES):
         for document in damaged(yaml.safe_load(text)):
             try:
-                read_event_types(json.dumps(document).encode())
+                parse_event_types_file(json.dumps(document).encode())
             except InvalidInputError:
                 refused += 1
     assert refused > 300

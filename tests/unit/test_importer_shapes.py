@@ -6,7 +6,7 @@ import re
 import pytest
 
 from fencepost.catalogue.entries import check_event_type_fields
-from fencepost.catalogue.importing import read_event_types
+from fencepost.catalogue.importing import parse_event_types_file
 from fencepost.catalogue.json_schemas import compile_schema
 from fencepost.errors import InvalidInputError
 
@@ -24,7 +24,7 @@ def fixes(value, field="type"):
 
 
 def read(document, **options):
-    return read_event_types(json.dumps(document).encode(), **options)
+    return parse_event_types_file(json.dumps(document).encode(), **options)
 
 
 def validator(schema, **schemas):
@@ -39,7 +39,7 @@ def read_files(tmp_path):
             (tmp_path / "api" / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / "api" / name).write_text(json.dumps(document))
         path = tmp_path / "api/main.json"
-        return read_event_types(path.read_bytes(), path=path)
+        return parse_event_types_file(path.read_bytes(), path=path)
 
     return write_and_read
 

@@ -11,7 +11,7 @@ from fencepost.health.incidents import (
     GONE_PAUSE_REASON,
     MAX_RELAPSES_IN_HISTORY,
     AttemptOutcome,
-    Endpoint,
+    SubscriptionSnapshot,
     apply_attempt_outcomes,
 )
 
@@ -35,7 +35,7 @@ def successes(*times, count=1):
     return [AttemptOutcome(SUB, at(each), count, None) for each in times]
 
 
-def play(outcomes, now, endpoint=Endpoint(SUB), current=None):  # noqa: B008 - immutable
+def play(outcomes, now, endpoint=SubscriptionSnapshot(SUB), current=None):  # noqa: B008 - immutable
     ordered = sorted(outcomes, key=lambda each: each.at)
     return apply_attempt_outcomes(current, endpoint, ordered, now=at(now), new_id=lambda _: uuid4())
 
@@ -89,7 +89,7 @@ def test_trouble_after_a_quarter_of_an_hour_is_another_incident():
 
 def test_only_a_failure_after_five_days_without_a_success_pauses():
     def is_due(outcomes):
-        return play(outcomes, 7 * DAY)[-1].due_auto_pause_reason is not None
+        return play(outcomes, 7 * DAY)[-1].auto_pause_reason_if_due is not None
 
     assert is_due(failures(0, 60, 5 * DAY + 60))
     assert not is_due(failures(0, 60, 5 * DAY + 59))
@@ -98,10 +98,10 @@ def test_only_a_failure_after_five_days_without_a_success_pauses():
 
 
 def test_a_resume_needs_a_success_to_recover_and_five_more_days_to_pause():
-    paused = Endpoint(SUB, paused_reason=GONE_PAUSE_REASON, paused_at=at(1))
+    paused = SubscriptionSnapshot(SUB, paused_reason=GONE_PAUSE_REASON, paused_at=at(1))
     (incident,) = play(failures(0, is_dead=True), 2, paused)
     assert (incident.stage, incident.pause_cause) == ("paused", "gone")
-    resumed = Endpoint(SUB, paused_at=at(1), resumed_at=at(9 * DAY))
+    resumed = SubscriptionSnapshot(SUB, paused_at=at(1), resumed_at=at(9 * DAY))
     play(failures(9 * DAY + 1), 9 * DAY + 2, resumed, incident)
     assert (incident.stage, incident.pauses_at) == ("failing", at(14 * DAY))
     play(successes(10 * DAY), 10 * DAY, resumed, incident)

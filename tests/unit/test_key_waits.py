@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from fencepost.worker.prepare import MAX_MISSING_KEY_DELAY, MIN_MISSING_KEY_DELAY, OutageBackoff
+from fencepost.worker.prepare import (
+    MAX_MISSING_KEY_DELAY,
+    MIN_MISSING_KEY_DELAY,
+    KeyOrProxyOutageBackoff,
+)
 
 
 class Clock:
@@ -16,7 +20,7 @@ class Clock:
 
 def test_it_waits_longer_the_longer_a_key_is_missing() -> None:
     clock = Clock()
-    waits = OutageBackoff(clock)
+    waits = KeyOrProxyOutageBackoff(clock)
     looks = [waits.delay_after_failure("k1")]
     while looks[-1] < MAX_MISSING_KEY_DELAY:
         clock.now += looks[-1].total_seconds()
@@ -29,7 +33,7 @@ def test_it_waits_longer_the_longer_a_key_is_missing() -> None:
 
 def test_a_key_that_was_back_is_looked_for_soon_again() -> None:
     clock = Clock()
-    waits = OutageBackoff(clock)
+    waits = KeyOrProxyOutageBackoff(clock)
     waits.delay_after_failure("k1")
     clock.now += timedelta(minutes=19).total_seconds()
     assert waits.delay_after_failure("k1") == timedelta(minutes=4, seconds=45)

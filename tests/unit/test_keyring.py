@@ -136,7 +136,7 @@ def test_a_cut_fingerprint_does_not_verify() -> None:
 def test_the_head_alone_is_enough_to_wrap_anew(lengths: tuple[int, int]) -> None:
     old, new = (letter * length for letter, length in zip("on", lengths, strict=True))
     sealed = Keyring.parse(f"{old}:{KEY}").seal(b"x" * 100, context=("a",))
-    assert sealing.MAX_HEADER_BYTES == 98, "as in keys.sql"
+    assert sealing.MAX_BLOB_HEADER_BYTES == 98, "as in keys.sql"
     both = Keyring.parse(f"{new}:{OTHER_KEY},{old}:{KEY}")
     anew = both.rewrap(sealed[:98], context=("a",)) + sealed[98:]
     assert Keyring.parse(f"{new}:{OTHER_KEY}").unseal(anew, context=("a",)) == b"x" * 100

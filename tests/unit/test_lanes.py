@@ -14,7 +14,7 @@ from fencepost.expressions.lanes import (
     QueuedJob,
 )
 from fencepost.expressions.sandbox import (
-    MAX_CPU_SECONDS,
+    MAX_CPU_SECONDS_PER_JOB,
     TOO_SLOW_RESULT,
     EvaluationJob,
     FilterMatched,
@@ -39,7 +39,7 @@ class Meter:
         self.is_open.set()
         self.is_entered = threading.Event()
 
-    def run_within_time_budget(self, jobs, *, budget, limit=MAX_CPU_SECONDS, spare=None):
+    def run_within_time_budget(self, jobs, *, budget, limit=MAX_CPU_SECONDS_PER_JOB, spare=None):
         del spare
         self.is_entered.set()
         assert self.is_open.wait(60)
@@ -67,7 +67,7 @@ def lanes(meters):
 
 
 def drain(lanes, *, is_slow):
-    while lanes.has_tasks(is_slow=is_slow):
+    while lanes.has_queued_jobs(is_slow=is_slow):
         lanes.run_next_time_slice(is_slow=is_slow)
 
 
@@ -94,26 +94,26 @@ def test_an_owner_s_new_expressions_are_stopped_in_the_quick_lane_only_once(lane
 
 
 def test_an_owner_s_light_expression_stays_quick_beside_its_heavy_one(lanes):
-    lanes.run([job("a", LIGHT), job("a", HEAVY)])
+    lanes.run_jobs_and_wait([job("a", LIGHT), job("a", HEAVY)])
     lanes.submit([QueuedJob(job("a", LIGHT))])
-    assert not lanes.has_tasks(is_slow=True)
+    assert not lanes.has_queued_jobs(is_slow=True)
 
 
 def test_an_expression_returns_to_the_quick_lane_once_it_is_quick(lanes, meters, monkeypatch):
-    lanes.run([job("a", HEAVY)])
+    lanes.run_jobs_and_wait([job("a", HEAVY)])
     monkeypatch.setattr(
         meters[True], "run_within_time_budget", lambda *_, **__: [(FilterMatched(), LIGHT)]
     )
-    lanes.run([job("a", HEAVY)] * 9)
+    lanes.run_jobs_and_wait([job("a", HEAVY)] * 9)
     lanes.submit([QueuedJob(job("a", HEAVY))])
-    assert not lanes.has_tasks(is_slow=True)
+    assert not lanes.has_queued_jobs(is_slow=True)
 
 
 def test_a_large_body_counts_as_slow(lanes):
     large = job("a", LIGHT)._replace(purpose="transform")
-    lanes.run([large])
+    lanes.run_jobs_and_wait([large])
     lanes.submit([QueuedJob(large)])
-    assert lanes.has_tasks(is_slow=True)
+    assert lanes.has_queued_jobs(is_slow=True)
 
 
 def test_the_slow_lane_is_shared_by_processor_time(lanes):
@@ -123,8 +123,10 @@ def test_the_slow_lane_is_shared_by_processor_time(lanes):
     used = Counter()
     while used.total() < 6:
         for task in lanes.run_next_time_slice(is_slow=True):
-            used[task.job.owner] += min(MAX_CPU_SECONDS, costs[task.job.owner])
-    assert [used[owner] for owner in costs] == pytest.approx([2, 2, 2], abs=2 * MAX_CPU_SECONDS)
+            used[task.job.owner] += min(MAX_CPU_SECONDS_PER_JOB, costs[task.job.owner])
+    assert [used[owner] for owner in costs] == pytest.approx(
+        [2, 2, 2], abs=2 * MAX_CPU_SECONDS_PER_JOB
+    )
 
 
 @pytest.mark.parametrize("seconds", [MEDIUM, HEAVY, ENDLESS])
@@ -148,13 +150,15 @@ def test_a_request_of_the_dashboard_does_not_wait_for_another_s_slow_expression(
     meters[True].is_open.clear()
     results = []
     threads = [
-        threading.Thread(target=lambda: results.extend(lanes.run([job("a", ENDLESS)])))
+        threading.Thread(
+            target=lambda: results.extend(lanes.run_jobs_and_wait([job("a", ENDLESS)]))
+        )
         for _ in range(5)
     ]
     for thread in threads:
         thread.start()
     assert meters[True].is_entered.wait(60)
-    assert lanes.run([job("b", LIGHT)]) == [FilterMatched()]
+    assert lanes.run_jobs_and_wait([job("b", LIGHT)]) == [FilterMatched()]
     assert results == []
     meters[True].is_open.set()
     for thread in threads:

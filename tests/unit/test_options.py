@@ -25,7 +25,7 @@ def test_the_choices_are_those_that_workers_know():
 
 def test_every_default_passes_its_own_check():
     for option in OPTIONS.values():
-        assert option.validate_or_default(option.default) == option.default
+        assert option.validate_or_default_if_none(option.default) == option.default
 
 
 def test_the_dlq_takes_the_same_filters_as_in_the_api():

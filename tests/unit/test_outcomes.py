@@ -8,7 +8,7 @@ from fencepost.deliveries.retry import (
     AttemptVerdict,
     ClassifiedAttempt,
     bytes_to_printable_text,
-    classify_reply,
+    classify_attempt_result,
     escape_and_truncate,
 )
 from fencepost.models import AttemptResult, ErrorClass
@@ -17,19 +17,23 @@ DELIVERED, RETRY, REJECT = AttemptVerdict.DELIVERED, AttemptVerdict.RETRY, Attem
 
 
 def judged(status: int) -> tuple[AttemptVerdict, ErrorClass | None]:
-    outcome = classify_reply(AttemptResult(status))
+    outcome = classify_attempt_result(AttemptResult(status))
     return outcome.verdict, outcome.error
 
 
 @pytest.mark.bad_input(93, 124)
 @pytest.mark.parametrize("status", [200, 201, 202, 204, 205, 206, 250, 299])
 def test_every_2xx_is_delivered(status: int) -> None:
-    assert classify_reply(AttemptResult(status)) == ClassifiedAttempt(DELIVERED, None, None, status)
+    assert classify_attempt_result(AttemptResult(status)) == ClassifiedAttempt(
+        DELIVERED, None, None, status
+    )
 
 
 def test_a_2xx_is_delivered_whatever_its_body_did() -> None:
     reply = AttemptResult(200, message="the body was cut off", body=b"error")
-    assert classify_reply(reply) == ClassifiedAttempt(DELIVERED, None, "the body was cut off", 200)
+    assert classify_attempt_result(reply) == ClassifiedAttempt(
+        DELIVERED, None, "the body was cut off", 200
+    )
 
 
 @pytest.mark.bad_input(111)
@@ -68,76 +72,89 @@ def test_what_is_no_final_status_of_http_is_a_bad_response(status: int) -> None:
     "error", [error for error in ErrorClass if not error.startswith("invalid")]
 )
 def test_failures_without_a_status_are_tried_again(error: ErrorClass) -> None:
-    assert classify_reply(AttemptResult(None, error, "why")) == ClassifiedAttempt(
+    assert classify_attempt_result(AttemptResult(None, error, "why")) == ClassifiedAttempt(
         RETRY, error, "why", None
     )
 
 
 @pytest.mark.parametrize("error", [ErrorClass.INVALID_URL, ErrorClass.INVALID_HEADER])
 def test_what_cannot_be_sent_as_written_is_not(error: ErrorClass) -> None:
-    assert classify_reply(AttemptResult(None, error, "why")) == ClassifiedAttempt(
+    assert classify_attempt_result(AttemptResult(None, error, "why")) == ClassifiedAttempt(
         REJECT, error, "why", None
     )
 
 
 def test_a_subscription_overrides_the_lists() -> None:
-    assert classify_reply(AttemptResult(404), retry_statuses=[404]).verdict is RETRY
-    assert classify_reply(AttemptResult(302), retry_statuses=[302]).verdict is RETRY
-    assert classify_reply(AttemptResult(500), no_retry_statuses=[500]).verdict is REJECT
-    assert classify_reply(AttemptResult(999), no_retry_statuses=[999]).verdict is REJECT
+    assert classify_attempt_result(AttemptResult(404), retry_statuses=[404]).verdict is RETRY
+    assert classify_attempt_result(AttemptResult(302), retry_statuses=[302]).verdict is RETRY
+    assert classify_attempt_result(AttemptResult(500), no_retry_statuses=[500]).verdict is REJECT
+    assert classify_attempt_result(AttemptResult(999), no_retry_statuses=[999]).verdict is REJECT
     assert (
-        classify_reply(AttemptResult(404), retry_statuses=[404], no_retry_statuses=[404]).verdict
+        classify_attempt_result(
+            AttemptResult(404), retry_statuses=[404], no_retry_statuses=[404]
+        ).verdict
         is REJECT
     )
-    assert classify_reply(AttemptResult(200), no_retry_statuses=[200]).verdict is DELIVERED
+    assert classify_attempt_result(AttemptResult(200), no_retry_statuses=[200]).verdict is DELIVERED
 
 
 @pytest.mark.bad_input(110)
 def test_410_pauses_unless_the_subscription_wants_it_tried_again() -> None:
-    gone = classify_reply(AttemptResult(410))
+    gone = classify_attempt_result(AttemptResult(410))
     assert (gone.verdict, gone.pauses) == (REJECT, True)
-    kept = classify_reply(AttemptResult(410), retry_statuses=[410])
+    kept = classify_attempt_result(AttemptResult(410), retry_statuses=[410])
     assert (kept.verdict, kept.pauses) == (RETRY, False)
-    assert not classify_reply(AttemptResult(404)).pauses
-    assert not classify_reply(AttemptResult(409)).pauses
-    assert not classify_reply(AttemptResult(411)).pauses
+    assert not classify_attempt_result(AttemptResult(404)).pauses
+    assert not classify_attempt_result(AttemptResult(409)).pauses
+    assert not classify_attempt_result(AttemptResult(411)).pauses
 
 
 def test_the_standard_webhooks_preset_retries_everything_but_2xx_and_410() -> None:
     for status in (101, 301, 400, 401, 404, 422, 429, 500, 999):
-        assert classify_reply(AttemptResult(status), preset="standard-webhooks").verdict is RETRY
-    assert classify_reply(AttemptResult(204), preset="standard-webhooks").verdict is DELIVERED
-    gone = classify_reply(AttemptResult(410), preset="standard-webhooks")
+        assert (
+            classify_attempt_result(AttemptResult(status), preset="standard-webhooks").verdict
+            is RETRY
+        )
+    assert (
+        classify_attempt_result(AttemptResult(204), preset="standard-webhooks").verdict is DELIVERED
+    )
+    gone = classify_attempt_result(AttemptResult(410), preset="standard-webhooks")
     assert (gone.verdict, gone.pauses) == (REJECT, True)
-    own = classify_reply(AttemptResult(404), preset="standard-webhooks", no_retry_statuses=[404])
+    own = classify_attempt_result(
+        AttemptResult(404), preset="standard-webhooks", no_retry_statuses=[404]
+    )
     assert own.verdict is REJECT
-    assert classify_reply(AttemptResult(404), preset="three-days").verdict is REJECT
+    assert classify_attempt_result(AttemptResult(404), preset="three-days").verdict is REJECT
 
 
 def test_retry_after_counts_on_every_status_that_is_retried() -> None:
     headers = (("x", "y"), ("RETRY-after", "120"))
     for status in (408, 425, 429, 500, 502, 503, 504, 999):
-        assert classify_reply(AttemptResult(status, headers=headers)).retry_after_raw == "120"
+        assert (
+            classify_attempt_result(AttemptResult(status, headers=headers)).retry_after_raw == "120"
+        )
     for status in (200, 302, 404, 410):
-        assert classify_reply(AttemptResult(status, headers=headers)).retry_after_raw is None
-    own = classify_reply(AttemptResult(404, headers=headers), retry_statuses=[404])
+        assert (
+            classify_attempt_result(AttemptResult(status, headers=headers)).retry_after_raw is None
+        )
+    own = classify_attempt_result(AttemptResult(404, headers=headers), retry_statuses=[404])
     assert own.retry_after_raw == "120"
-    assert classify_reply(AttemptResult(429)).retry_after_raw is None
+    assert classify_attempt_result(AttemptResult(429)).retry_after_raw is None
 
 
 def test_two_retry_after_headers_are_joined_and_so_unreadable() -> None:
     headers = (("Retry-After", "5"), ("retry-after", "500"))
-    assert classify_reply(AttemptResult(429, headers=headers)).retry_after_raw == "5, 500"
+    assert classify_attempt_result(AttemptResult(429, headers=headers)).retry_after_raw == "5, 500"
 
 
 def test_a_failure_says_its_status_and_where_a_redirect_led() -> None:
-    assert classify_reply(AttemptResult(503)).message == "503 Service Unavailable"
-    assert classify_reply(AttemptResult(599)).message == "599"
-    redirect = classify_reply(
+    assert classify_attempt_result(AttemptResult(503)).message == "503 Service Unavailable"
+    assert classify_attempt_result(AttemptResult(599)).message == "599"
+    redirect = classify_attempt_result(
         AttemptResult(302, headers=(("Location", "https://other.example/a?key=s"),))
     )
     assert redirect.message == "302 Found to https://other.example/a?***, not followed"
-    assert classify_reply(AttemptResult(500, message="the body was cut off")).message == (
+    assert classify_attempt_result(AttemptResult(500, message="the body was cut off")).message == (
         "500 Internal Server Error; the body was cut off"
     )
 

@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import pytest
 
-from fencepost.worker.in_flight import THROUGHPUT_WINDOW_SECONDS, Throughput
+from fencepost.worker.in_flight import THROUGHPUT_WINDOW_SECONDS, RequestRateTracker
 from support.waiting import Clock
 
 
 def test_nothing_has_no_percentile(clock: Clock) -> None:
-    assert Throughput(clock).rate_and_p95_latency() == (0.0, None)
+    assert RequestRateTracker(clock).rate_and_p95_latency() == (0.0, None)
 
 
 def test_a_young_worker_is_measured_by_the_time_it_has_had(clock: Clock) -> None:
-    pace = Throughput(clock)
+    pace = RequestRateTracker(clock)
     clock.now += 30
     pace.record_latencies([10.0] * 20)
     assert pace.rate_and_p95_latency()[0] == pytest.approx(40)
 
 
 def test_what_is_older_than_five_minutes_counts_no_more(clock: Clock) -> None:
-    pace = Throughput(clock)
+    pace = RequestRateTracker(clock)
     pace.record_latencies([1_000.0] * 100)
     clock.now += THROUGHPUT_WINDOW_SECONDS - 1
     pace.record_latencies([10.0] * 50)
@@ -34,7 +34,7 @@ def test_what_is_older_than_five_minutes_counts_no_more(clock: Clock) -> None:
 
 
 def test_the_percentile_is_over_all_that_was_noted(clock: Clock) -> None:
-    pace = Throughput(clock)
+    pace = RequestRateTracker(clock)
     for ms in range(1, 1_001):
         pace.record_latencies([float(ms)])
         clock.now += 0.25

@@ -39,7 +39,7 @@ class Source:
 
     def relay(self, cursor, now):
         ended = [floor for xid, floor in cursor.floors.items() if xid not in self.open]
-        start = min([cursor.read_after_id, *ended])
+        start = min([cursor.next_read_lower_bound, *ended])
         ids = sorted(id_ for id_ in self.rows if id_ > start)[:LIMIT]
         assert ids == sorted(self.rows)[:LIMIT]
         listed = [xid for xid in self.open if xid < self._newest_ended]

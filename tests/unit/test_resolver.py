@@ -15,7 +15,7 @@ from fencepost.subscriptions.egress import EndpointRules
 from fencepost.worker.transport.errors import (
     AddressForbiddenError,
     DnsLookupError,
-    LocalFaultError,
+    WorkerSideError,
 )
 from fencepost.worker.transport.resolver import Resolver
 from support.waiting import eventually
@@ -50,7 +50,7 @@ def resolve(resolver: Resolver, host: str, port: int, *, within: float) -> tuple
     """Wait for a lookup as a transport does."""
     lookup, now = resolver.start_lookup(host), time.monotonic()
     lookup.is_answered.wait(min(within, (lookup.started_at or now) + resolver.budget - now))
-    return resolver.finish_and_check_lookup(lookup, port)
+    return resolver.collect_addresses_if_allowed(lookup, port)
 
 
 @pytest.fixture
@@ -92,7 +92,7 @@ def test_a_failure_is_remembered_for_a_moment(names: Names) -> None:
         ("none.test", DnsLookupError),
         ("long.test", DnsLookupError),
         ("broken.test", DnsLookupError),
-        ("memory.test", LocalFaultError),
+        ("memory.test", WorkerSideError),
         ("127.0.0.1", AddressForbiddenError),
         ("localhost", AddressForbiddenError),
         ("::1", AddressForbiddenError),
@@ -140,7 +140,7 @@ def test_questions_are_bounded_and_a_place_that_comes_free_is_taken(names: Names
             pool.submit(resolve, resolver, f"hang{n}.test", 443, within=10) for n in range(2)
         ]
         eventually(lambda: len(names.asked) == 2)
-        with pytest.raises(LocalFaultError, match="too many"):
+        with pytest.raises(WorkerSideError, match="too many"):
             resolve(resolver, "late.test", 443, within=0.05)
         waiting = pool.submit(resolve, resolver, "a.test", 443, within=10)
         names.go_on.set()
@@ -155,7 +155,7 @@ def test_one_tenants_names_leave_threads_to_other_tenants(names: Names) -> None:
     assert len(resolver.running) == 2
     assert resolver.start_lookup("a.test", tenant="globex").is_answered.wait(10)
     with pytest.raises(DnsLookupError, match="too many"):
-        resolver.finish_and_check_lookup(lookups.pop(), 443)
+        resolver.collect_addresses_if_allowed(lookups.pop(), 443)
     names.go_on.set()
     assert all(lookup.is_answered.wait(10) for lookup in lookups)
 
@@ -171,7 +171,7 @@ def test_names_that_hung_leave_half_of_the_threads_to_others(names: Names) -> No
     eventually(lambda: not resolver.running)
     names.go_on.clear()
     for host in hosts:  # known to hang: only two of them may try
-        with pytest.raises((DnsLookupError, LocalFaultError)):
+        with pytest.raises((DnsLookupError, WorkerSideError)):
             resolve(resolver, host, 443, within=0.05)
     assert len(resolver.running) == 2
     assert resolve(resolver, "a.test", 443, within=1) == tuple(PUBLIC)
@@ -181,10 +181,10 @@ def test_asking_without_waiting_tells_when_the_answer_is_there(names: Names) -> 
     resolver, told = Resolver(RULES, look_up=names), threading.Event()
     lookup = resolver.start_lookup("a.test", told.set)
     assert told.wait(10)
-    assert resolver.finish_and_check_lookup(lookup, 443) == tuple(PUBLIC)
+    assert resolver.collect_addresses_if_allowed(lookup, 443) == tuple(PUBLIC)
     known = resolver.start_lookup("1.1.1.1", told.set)
     assert known.is_answered.is_set()
-    assert resolver.finish_and_check_lookup(known, 443) == ("1.1.1.1",)
+    assert resolver.collect_addresses_if_allowed(known, 443) == ("1.1.1.1",)
 
 
 def test_who_leaves_before_the_question_was_asked_takes_it_along(names: Names) -> None:
@@ -195,10 +195,10 @@ def test_who_leaves_before_the_question_was_asked_takes_it_along(names: Names) -
     stayed = resolver.start_lookup("stayed.test")
     resolver.abandon_lookup(left)
     with pytest.raises(DnsLookupError, match="in time"):
-        resolver.finish_and_check_lookup(hanging, 443)
+        resolver.collect_addresses_if_allowed(hanging, 443)
     names.go_on.set()
     assert stayed.is_answered.wait(10)
-    assert resolver.finish_and_check_lookup(stayed, 443) == tuple(PUBLIC)
+    assert resolver.collect_addresses_if_allowed(stayed, 443) == tuple(PUBLIC)
     assert names.asked == ["hang.test", "stayed.test"]
 
 
@@ -216,5 +216,5 @@ def test_a_question_that_waits_hears_that_no_thread_is_to_be_had(
     monkeypatch.setattr(threading.Thread, "start", start)
     names.go_on.set()
     assert told.wait(10)
-    with pytest.raises(LocalFaultError, match="no thread"):
-        resolver.finish_and_check_lookup(waiting, 443)
+    with pytest.raises(WorkerSideError, match="no thread"):
+        resolver.collect_addresses_if_allowed(waiting, 443)

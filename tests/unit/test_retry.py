@@ -39,7 +39,7 @@ def test_jitter_takes_between_nothing_and_half(
     policy = RetryPolicy(base=base, cap=cap)
     step = policy.delay_before_jitter(attempt)
     assert min(base, cap) <= step <= cap
-    assert step / 2 - seconds(1e-6) <= policy.delay(attempt, Random(seed)) <= step
+    assert step / 2 - seconds(1e-6) <= policy.delay_with_jitter(attempt, Random(seed)) <= step
 
 
 @given(st.integers(1, 10_000), durations, durations)
@@ -50,7 +50,7 @@ def test_steps_never_shrink(attempt: int, base: timedelta, cap: timedelta) -> No
 
 def test_jitter_spreads_what_failed_together() -> None:
     random = Random(7)
-    delays = [RetryPolicy().delay(3, random) for _ in range(3000)]
+    delays = [RetryPolicy().delay_with_jitter(3, random) for _ in range(3000)]
     per_second = [
         sum(1 for delay in delays if second <= delay.total_seconds() < second + 1)
         for second in range(30, 60)
@@ -73,7 +73,9 @@ def test_the_standard_webhooks_preset_is_the_specification_s_schedule() -> None:
 @given(st.integers())
 def test_the_standard_webhooks_preset_lasts_its_whole_75_hours(seed: int) -> None:
     policy, random = RetryPolicy(max_attempts=10, preset="standard-webhooks"), Random(seed)
-    waits = [policy.next_delay(attempt, NOW, NOW, random) for attempt in range(1, 10)]
+    waits = [
+        policy.next_delay_unless_exhausted(attempt, NOW, NOW, random) for attempt in range(1, 10)
+    ]
     assert 75 * HOUR <= sum(filter(None, waits), timedelta()) <= 84 * HOUR
 
 
@@ -98,15 +100,17 @@ def test_attempts_are_counted_from_one() -> None:
 
 def test_a_budget_of_five_has_four_waits() -> None:
     policy, random = RetryPolicy(max_attempts=5), Random(1)
-    waits = [policy.next_delay(attempt, NOW, NOW, random) for attempt in range(1, 7)]
+    waits = [
+        policy.next_delay_unless_exhausted(attempt, NOW, NOW, random) for attempt in range(1, 7)
+    ]
     assert [wait is None for wait in waits] == [False, False, False, False, True, True]
-    assert RetryPolicy(max_attempts=1).next_delay(1, NOW, NOW, random) is None
+    assert RetryPolicy(max_attempts=1).next_delay_unless_exhausted(1, NOW, NOW, random) is None
 
 
 def test_what_the_receiver_asks_for_is_a_floor() -> None:
     policy, random = RetryPolicy(), Random(1)
-    assert policy.next_delay(1, NOW, NOW, random, seconds(120)) == seconds(120)
-    short = policy.next_delay(1, NOW, NOW, random, seconds(1))
+    assert policy.next_delay_unless_exhausted(1, NOW, NOW, random, seconds(120)) == seconds(120)
+    short = policy.next_delay_unless_exhausted(1, NOW, NOW, random, seconds(1))
     assert short is not None
     assert short >= seconds(7.5)
 
@@ -115,10 +119,12 @@ def test_three_days_end_when_the_next_attempt_would_be_too_late() -> None:
     policy = RetryPolicy(max_attempts=24, preset="three-days")
     random = Random(1)
     late = NOW + timedelta(hours=72) - seconds(20)
-    assert policy.next_delay(1, NOW, late, random) is not None
-    assert policy.next_delay(1, NOW, late, random, seconds(20)) is not None
-    assert policy.next_delay(1, NOW, late, random, seconds(21)) is None
-    assert RetryPolicy(max_attempts=24).next_delay(1, NOW, late, random, HOUR) == HOUR
+    assert policy.next_delay_unless_exhausted(1, NOW, late, random) is not None
+    assert policy.next_delay_unless_exhausted(1, NOW, late, random, seconds(20)) is not None
+    assert policy.next_delay_unless_exhausted(1, NOW, late, random, seconds(21)) is None
+    assert (
+        RetryPolicy(max_attempts=24).next_delay_unless_exhausted(1, NOW, late, random, HOUR) == HOUR
+    )
 
 
 @given(st.integers())
@@ -130,7 +136,7 @@ def test_three_days_are_never_cut_short_by_the_number_of_attempts(seed: int) -> 
     )
     now = NOW
     for attempt in range(1, preset.max_attempts):
-        wait = policy.next_delay(attempt, NOW, now, random)
+        wait = policy.next_delay_unless_exhausted(attempt, NOW, now, random)
         if wait is None:
             break
         now += wait

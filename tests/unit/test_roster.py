@@ -10,12 +10,12 @@ import pytest
 
 from fencepost.deliveries.crashes import EXPIRIES_UNTIL_CLAIMED_ALONE
 from fencepost.models import Lease
-from fencepost.store.sending.leases import FIRST_CLAIM_CURSOR, ClaimedDelivery, ClaimResult
+from fencepost.store.sending.leases import INITIAL_CLAIM_CURSOR, ClaimedDelivery, ClaimResult
 from fencepost.worker.in_flight import (
-    MIN_REQUESTS_TO_BATCH_FAILURES,
-    REMEMBER_LIMIT_HIT_SECONDS,
+    MIN_IN_FLIGHT_TO_BATCH_FAILURES,
+    RECENT_LIMIT_HIT_WINDOW_SECONDS,
     SUSPECT_CLAIM_INTERVAL_SECONDS,
-    InFlight,
+    HeldLeaseRegistry,
 )
 
 NOW = datetime(2026, 11, 30, tzinfo=UTC)
@@ -28,12 +28,18 @@ def make(subscription: UUID | None = None, *, is_suspect: bool = False) -> Claim
 
 def claims(*claimed: ClaimedDelivery, now: datetime = NOW) -> ClaimResult:
     return ClaimResult(
-        claimed, now, visited=1, cursor=FIRST_CLAIM_CURSOR, kept_back={}, ready_in=None, due_in=None
+        claimed,
+        now,
+        visited=1,
+        cursor=INITIAL_CLAIM_CURSOR,
+        kept_back={},
+        ready_in=None,
+        due_in=None,
     )
 
 
-def roster(now: float = 0.0) -> InFlight:
-    return InFlight(concurrency=4, share=2, backlog=3, clock=lambda: now)
+def roster(now: float = 0.0) -> HeldLeaseRegistry:
+    return HeldLeaseRegistry(concurrency=4, share=2, backlog=3, clock=lambda: now)
 
 
 def test_a_new_roster_has_all_its_slots() -> None:
@@ -47,28 +53,28 @@ def test_no_more_is_offered_than_is_asked_for() -> None:
 
 def test_what_is_taken_fills_slots_and_shares_and_says_since_when() -> None:
     board, sub = roster(), uuid4()
-    board.register_claim_and_limits(claims(make(sub), make(sub), make()), until=9)
+    board.register_claim_and_limit_hits(claims(make(sub), make(sub), make()), until=9)
     room = board.available_capacity(200)
     assert (room.slots, room.held[sub], room.slots_full_at) == (1, 2, None)
     assert room.waited == {sub: ("slot", NOW)}
-    board.register_claim_and_limits(claims(make()), until=9)
+    board.register_claim_and_limit_hits(claims(make()), until=9)
     assert board.available_capacity(200).slots_full_at == NOW
 
 
 def test_a_lease_that_is_given_out_again_is_not_sent_twice_at_once() -> None:
     board, one, other = roster(), make(), make()
-    assert board.register_claim_and_limits(claims(one), until=9) == [one]
-    assert board.register_claim_and_limits(claims(one, other), until=9) == [other]
+    assert board.register_claim_and_limit_hits(claims(one), until=9) == [one]
+    assert board.register_claim_and_limit_hits(claims(one, other), until=9) == [other]
     assert board.slots_used == 2
     for held in (one, other):
-        board.free_slot(held.lease)
+        board.free_slot_of_lease(held.lease)
     assert board.slots_used == 0
 
 
 def test_a_slot_comes_free_when_the_answer_is_there_and_the_row_when_it_is_written() -> None:
     board, one = roster(), make()
-    board.register_claim_and_limits(claims(one), until=9)
-    assert board.free_slot(one.lease) is False
+    board.register_claim_and_limit_hits(claims(one), until=9)
+    assert board.free_slot_of_lease(one.lease) is False
     assert board.available_capacity(200).slots == 4
     assert board.leases_to_renew() == [one.lease]
     assert not board.wait_until_no_leases(0)
@@ -79,9 +85,9 @@ def test_a_slot_comes_free_when_the_answer_is_there_and_the_row_when_it_is_writt
 def test_results_that_pile_up_stop_the_claims() -> None:
     board = roster()
     some = [make() for _ in range(4)]
-    board.register_claim_and_limits(claims(*some), until=9)
+    board.register_claim_and_limit_hits(claims(*some), until=9)
     for one in some:
-        board.free_slot(one.lease)
+        board.free_slot_of_lease(one.lease)
     assert board.available_capacity(200).slots == 0
     board.remove_leases([some[0].lease])
     assert board.available_capacity(200).slots == 4
@@ -89,8 +95,8 @@ def test_results_that_pile_up_stop_the_claims() -> None:
 
 def test_one_suspect_at_a_time_until_it_is_settled() -> None:
     board, one = roster(), make(is_suspect=True)
-    board.register_claim_and_limits(claims(one), until=9)
-    board.free_slot(one.lease)
+    board.register_claim_and_limit_hits(claims(one), until=9)
+    board.free_slot_of_lease(one.lease)
     assert not board.available_capacity(200).may_take_suspect
     board.remove_leases([one.lease])
     assert board.available_capacity(200).may_take_suspect
@@ -98,9 +104,9 @@ def test_one_suspect_at_a_time_until_it_is_settled() -> None:
 
 def test_only_a_suspect_that_has_to_be_alone_keeps_others_out_while_it_hangs():
     now = [0.0]
-    board = InFlight(concurrency=4, share=2, backlog=3, clock=lambda: now[0])
+    board = HeldLeaseRegistry(concurrency=4, share=2, backlog=3, clock=lambda: now[0])
     for expiries in (EXPIRIES_UNTIL_CLAIMED_ALONE - 1, EXPIRIES_UNTIL_CLAIMED_ALONE):
-        board.register_claim_and_limits(
+        board.register_claim_and_limit_hits(
             claims(replace(make(is_suspect=True), expiries=expiries)), until=9
         )
         now[0] += SUSPECT_CLAIM_INTERVAL_SECONDS
@@ -111,34 +117,34 @@ def test_only_a_suspect_that_has_to_be_alone_keeps_others_out_while_it_hangs():
 
 def test_a_lost_lease_is_named_once_and_not_renewed() -> None:
     board, one, other = roster(), make(), make()
-    board.register_claim_and_limits(claims(one, other), until=9)
+    board.register_claim_and_limit_hits(claims(one, other), until=9)
     assert board.mark_leases_lost([one.lease]) == [one.lease]
     assert board.mark_leases_lost([one.lease]) == []
     assert board.leases_to_renew() == [other.lease]
-    assert board.free_slot(one.lease) is True
+    assert board.free_slot_of_lease(one.lease) is True
 
 
 def test_nothing_is_renewed_past_its_own_deadline() -> None:
     board, one = roster(now=9.5), make()
-    board.register_claim_and_limits(claims(one), until=9)
+    board.register_claim_and_limit_hits(claims(one), until=9)
     assert board.leases_to_renew() == []
 
 
 def test_a_request_is_renewed_until_its_own_deadline_not_the_claims() -> None:
     board, one = roster(now=9.5), make()
-    board.register_claim_and_limits(claims(one), until=9)
-    board.extend_lease_renewal(one.lease, until=20)
+    board.register_claim_and_limit_hits(claims(one), until=9)
+    board.keep_renewing_lease_until(one.lease, until=20)
     assert board.leases_to_renew() == [one.lease]
 
 
 def test_it_forgets_who_was_full_long_ago() -> None:
     board, sub = roster(), uuid4()
     some = [make(sub), make(sub)]
-    board.register_claim_and_limits(claims(*some), until=9)
+    board.register_claim_and_limit_hits(claims(*some), until=9)
     board.remove_leases(one.lease for one in some)
-    board.register_claim_and_limits(claims(make(), now=NOW + timedelta(minutes=9)), until=9)
+    board.register_claim_and_limit_hits(claims(make(), now=NOW + timedelta(minutes=9)), until=9)
     assert board.available_capacity(200).waited == {sub: ("slot", NOW)}
-    board.register_claim_and_limits(claims(make(), now=NOW + timedelta(minutes=11)), until=9)
+    board.register_claim_and_limit_hits(claims(make(), now=NOW + timedelta(minutes=11)), until=9)
     assert board.available_capacity(200).waited == {}
 
 
@@ -146,7 +152,7 @@ def test_it_forgets_who_was_full_long_ago() -> None:
     ("concurrency", "share", "at_most"), [(1, 32, 1), (4, 32, 3), (16, 32, 12), (64, 32, 32)]
 )
 def test_no_subscription_may_hold_all_slots(concurrency: int, share: int, at_most: int) -> None:
-    board = InFlight(concurrency=concurrency, share=share, backlog=9, clock=lambda: 0.0)
+    board = HeldLeaseRegistry(concurrency=concurrency, share=share, backlog=9, clock=lambda: 0.0)
     sub = uuid4()
     for _ in range(100):
         board.adapt_concurrency(sub, None)
@@ -154,24 +160,24 @@ def test_no_subscription_may_hold_all_slots(concurrency: int, share: int, at_mos
     assert room.shares.get(sub, room.share) == at_most
 
 
-def busy_roster(now: list[float]) -> tuple[InFlight, list[ClaimedDelivery]]:
-    board = InFlight(concurrency=100, share=100, backlog=100, clock=lambda: now[0])
-    held = [make() for _ in range(MIN_REQUESTS_TO_BATCH_FAILURES)]
-    board.register_claim_and_limits(claims(*held), until=9)
+def busy_roster(now: list[float]) -> tuple[HeldLeaseRegistry, list[ClaimedDelivery]]:
+    board = HeldLeaseRegistry(concurrency=100, share=100, backlog=100, clock=lambda: now[0])
+    held = [make() for _ in range(MIN_IN_FLIGHT_TO_BATCH_FAILURES)]
+    board.register_claim_and_limit_hits(claims(*held), until=9)
     return board, held
 
 
 def test_an_outcome_can_wait_for_others_while_much_is_in_flight() -> None:
     board, held = busy_roster([0.0])
-    assert board.may_batch_outcome(held[0].lease)
-    board.free_slot(held[1].lease)
-    assert not board.may_batch_outcome(held[0].lease)
-    assert board.slots_used == MIN_REQUESTS_TO_BATCH_FAILURES - 1
+    assert board.may_outcome_wait_for_batch(held[0].lease)
+    board.free_slot_of_lease(held[1].lease)
+    assert not board.may_outcome_wait_for_batch(held[0].lease)
+    assert board.slots_used == MIN_IN_FLIGHT_TO_BATCH_FAILURES - 1
 
 
 def test_an_outcome_that_is_unknown_here_keeps_nothing_waiting() -> None:
     board, _ = busy_roster([0.0])
-    assert not board.may_batch_outcome(make().lease)
+    assert not board.may_outcome_wait_for_batch(make().lease)
 
 
 @pytest.mark.parametrize(
@@ -183,20 +189,22 @@ def test_an_outcome_cannot_wait_where_a_limit_or_an_order_waits_for_it(
     now = [0.0]
     board, held = busy_roster(now)
     kept_back = {held[0].subscription_id: reason}
-    board.register_claim_and_limits(replace(claims(), kept_back=kept_back), until=9)
-    assert board.may_batch_outcome(held[0].lease) is can_wait
-    assert board.may_batch_outcome(held[1].lease)
-    now[0] = REMEMBER_LIMIT_HIT_SECONDS
-    board.register_claim_and_limits(claims(), until=9)
-    assert board.may_batch_outcome(held[0].lease)
+    board.register_claim_and_limit_hits(replace(claims(), kept_back=kept_back), until=9)
+    assert board.may_outcome_wait_for_batch(held[0].lease) is can_wait
+    assert board.may_outcome_wait_for_batch(held[1].lease)
+    now[0] = RECENT_LIMIT_HIT_WINDOW_SECONDS
+    board.register_claim_and_limit_hits(claims(), until=9)
+    assert board.may_outcome_wait_for_batch(held[0].lease)
 
 
 def test_a_lone_success_can_wait_unless_an_order_or_the_next_claim_waits_for_it() -> None:
     board, free, ordered = roster(), make(), make()
     kept_back = {ordered.subscription_id: "order"}
-    board.register_claim_and_limits(replace(claims(free, ordered), kept_back=kept_back), until=9)
-    board.free_slot(free.lease)
-    assert board.may_batch_outcome(free.lease, is_delivered=True)
-    assert not board.may_batch_outcome(ordered.lease, is_delivered=True)
-    board.free_slot(ordered.lease)
-    assert not board.may_batch_outcome(free.lease, is_delivered=True)
+    board.register_claim_and_limit_hits(
+        replace(claims(free, ordered), kept_back=kept_back), until=9
+    )
+    board.free_slot_of_lease(free.lease)
+    assert board.may_outcome_wait_for_batch(free.lease, is_delivered=True)
+    assert not board.may_outcome_wait_for_batch(ordered.lease, is_delivered=True)
+    board.free_slot_of_lease(ordered.lease)
+    assert not board.may_outcome_wait_for_batch(free.lease, is_delivered=True)

@@ -26,7 +26,7 @@ HOUSE = {
 
 
 def signed(fields, *secrets, now=NOW):
-    how = signing.check_signature(fields)
+    how = signing.validate_signature_format(fields)
     headers = how.sign(secrets, message_id="m", timestamp=now, body=BODY)
     assert [name for name, _ in headers] == how.header_names
     return {"webhook-id": "m", "webhook-timestamp": str(now), **dict(headers)}
@@ -74,7 +74,7 @@ def test_verify_accepts_a_request_and_no_forged_one(scheme):
     for body, key in ((BODY + b" ", secret), (BODY, other)):
         with pytest.raises(NoMatchError):
             verify(body, headers, key, scheme=scheme, now=NOW)
-    name = signing.signature_from_fields(fields).header
+    name = signing.signature_format_from_fields(fields).header
     for forged in (headers | {name: ""}, {k: v for k, v in headers.items() if k != name}):
         with pytest.raises(RefusedError):
             verify(BODY, forged, secret, scheme=scheme, now=NOW)
@@ -88,7 +88,7 @@ def test_verify_accepts_a_request_and_no_forged_one(scheme):
 def test_the_command_to_copy_signs_as_a_worker_does(how, secret):
     fields = custom_fields(how) | {"standard_signature": True}
     command = manual_send_commands(
-        url="u", signature=signing.signature_from_fields(fields), message_id="m", headers=[],
+        url="u", signature=signing.signature_format_from_fields(fields), message_id="m", headers=[],
         body=BODY.decode(), file_name="f",
     )  # fmt: skip
     stubs = f"curl() {{ printf '%s\\n' \"$@\"; }}; date() {{ echo {NOW}; }}\n"
@@ -133,13 +133,19 @@ def test_parts_that_do_not_fit_are_refused(fields, message):
 def test_a_new_subscription_inherits_unless_it_describes_its_own():
     house = HOUSE | {"STANDARD_SIGNATURE": "1", "RETRY_PRESET": "standard-webhooks"}
     usual = signing.SignatureFormat("custom", "X-Acme-Signature", prefix="v1 ", with_standard=True)
-    assert terms(house).signature == terms(house, signature_scheme="custom").signature == usual
+    assert (
+        terms(house).signature_format
+        == terms(house, signature_scheme="custom").signature_format
+        == usual
+    )
     assert terms(house).retry_preset == "standard-webhooks"
-    assert not terms(house, standard_signature=False).signature.with_standard
-    assert terms(house, **custom_fields(Custom("X-B"))).signature == signing.SignatureFormat(
+    assert not terms(house, standard_signature=False).signature_format.with_standard
+    assert terms(house, **custom_fields(Custom("X-B"))).signature_format == signing.SignatureFormat(
         "custom", "X-B", with_standard=True
     )
-    assert terms(house, signature_scheme="standard").signature == signing.signature_from_fields({})
+    assert terms(
+        house, signature_scheme="standard"
+    ).signature_format == signing.signature_format_from_fields({})
     stripe = terms({"HEADER_PREFIX": "X-Acme-"}, signature_scheme="stripe")
     assert stripe.signature_header == "X-Acme-Signature"
 

@@ -124,7 +124,7 @@ def test_rewrapping_leaves_nonce_and_data_as_they_are() -> None:
     blob = seal(Keyring.parse(OLD))
     both = Keyring.parse(f"{NEW},{OLD}")
     key_id, rewrapped = both.rewrap_payload(blob, event_id=EVENT)
-    assert key_id == NEW.partition(":")[0] == sealing.key_id_of(rewrapped)
+    assert key_id == NEW.partition(":")[0] == sealing.key_id_of_blob(rewrapped)
     untouched = 12 + len(b'{"a":1}') + 16
     assert rewrapped[-untouched:] == blob[-untouched:]
     assert rewrapped[:-untouched] != blob[:-untouched]

@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 from fencepost.deliveries.states import WAITING, State
 from fencepost.deliveries.timeline import (
     SEGMENT_RULES,
-    RowIntervalPart,
+    PartOfTimeBetweenRows,
     SegmentKind,
-    SegmentRule,
+    SegmentKindRule,
     WaitReason,
-    split_into_spans,
+    split_time_between_rows,
 )
 
 BEGIN = datetime(2026, 11, 30, 16, 53, 20, tzinfo=UTC)
@@ -32,9 +32,9 @@ def test_every_state_has_its_rules() -> None:
     for state in State:
         parts = [rule.part for rule in SEGMENT_RULES if rule.state is state]
         assert parts == (
-            [RowIntervalPart.UNTIL_DUE, RowIntervalPart.SINCE_DUE]
+            [PartOfTimeBetweenRows.UNTIL_DUE, PartOfTimeBetweenRows.SINCE_DUE]
             if state in WAITING
-            else [RowIntervalPart.WHOLE]
+            else [PartOfTimeBetweenRows.WHOLE]
         )
 
 
@@ -47,7 +47,7 @@ def test_every_state_has_its_rules() -> None:
 def test_the_parts_follow_each_other_and_fill_the_time(
     state: State, end: datetime, due: datetime | None, waited_for: WaitReason | None
 ) -> None:
-    found = split_into_spans(state, begin=BEGIN, end=end, due=due, waited_for=waited_for)
+    found = split_time_between_rows(state, begin=BEGIN, end=end, due=due, waited_for=waited_for)
     assert (found[0].begin, found[-1].end) == (BEGIN, end)
     for before, after in pairwise(found):
         assert before.end == after.begin
@@ -77,7 +77,7 @@ def test_a_wait_begins_when_it_falls_due(
 
     due = None if due_after is None else later(due_after)
     for waited_for in (None, WaitReason.PAUSED):
-        found = split_into_spans(
+        found = split_time_between_rows(
             State.RETRIED, begin=BEGIN, end=later(end_after), due=due, waited_for=waited_for
         )
         wait = "held" if waited_for else "waiting"
@@ -86,6 +86,9 @@ def test_a_wait_begins_when_it_falls_due(
 
 def test_a_clock_that_went_backwards_leaves_one_stretch() -> None:
     end = BEGIN - timedelta(seconds=1)
-    found = split_into_spans(State.LEASED, begin=BEGIN, end=end, due=None, waited_for=None)
+    found = split_time_between_rows(State.LEASED, begin=BEGIN, end=end, due=None, waited_for=None)
     assert found == ((SegmentKind.PREPARING, BEGIN, end),)
-    assert SegmentRule(State.LEASED, RowIntervalPart.WHOLE, SegmentKind.PREPARING) in SEGMENT_RULES
+    assert (
+        SegmentKindRule(State.LEASED, PartOfTimeBetweenRows.WHOLE, SegmentKind.PREPARING)
+        in SEGMENT_RULES
+    )

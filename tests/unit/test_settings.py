@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from fencepost.access.accounts import ROLES
+from fencepost.access.accounts import USER_ROLES
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import SettingsError
 from fencepost.settings import SETTING_DEFINITIONS, Settings, settings_as_markdown
@@ -476,7 +476,7 @@ def test_single_sign_on_is_read_as_people_write_it() -> None:
     assert settings.oidc_scopes == ("openid", "email", "groups")
     assert settings.oidc_roles == (("Site Reliability", "admin"), ("acme:support", "viewer"))
     assert "s3cret" not in repr(settings)
-    for role in ROLES:
+    for role in USER_ROLES:
         settings = Settings.load({"FENCEPOST_OIDC_ROLES": f'{{"cn=sre,ou=it": "{role}"}}'})
         assert settings.oidc_roles == (("cn=sre,ou=it", role),)
 

@@ -112,7 +112,8 @@ def test_a_worker_that_can_read_the_standbys_url_keeps_endpoints_from_it(folder)
     path = write(folder / "url", "postgresql://standby.example/app", 0o600)
     worker = Settings.load({"FENCEPOST_REPLICA_URL_FILE": path}, program="worker")
     assert (
-        worker.endpoint_rules == Settings.load({"FENCEPOST_REPLICA_URL_FILE": path}).endpoint_rules
+        worker.endpoint_url_rules
+        == Settings.load({"FENCEPOST_REPLICA_URL_FILE": path}).endpoint_url_rules
     )
 
 

@@ -21,7 +21,7 @@ def test_a_claim_carries_only_the_grown_shares_that_are_in_use():
     board.record_failure(failing, timed_out=False)
     for sub in (running, *others):
         board.record_success(sub)
-    recent = dict.fromkeys(others[-in_flight.MAX_REMEMBERED_GROWN_SHARES :], 3)
+    recent = dict.fromkeys(others[-in_flight.MAX_CACHED_RAISED_LIMITS :], 3)
     assert board.non_default_shares({running: 1}) == {failing: 1, running: 3, **recent}
 
 

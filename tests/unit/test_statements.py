@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
 ROOT = Path(__file__).parents[2]
 STORE = ROOT / "fencepost/store"
@@ -27,7 +27,9 @@ def test_each_statement_that_is_used_exists():
         for name in re.findall(rf"\b{variable}\.(\w+)", text)
     }
     assert len(used) > 500
-    assert [(file, name) for file, name in used if not hasattr(load_sql_file(file), name)] == []
+    assert [
+        (file, name) for file, name in used if not hasattr(load_named_statements(file), name)
+    ] == []
 
 
 def test_each_statement_is_mentioned():
@@ -35,7 +37,7 @@ def test_each_statement_is_mentioned():
     unused = [
         f"{path.name}: {name}"
         for path in STORE.rglob("*.sql")
-        for name, _ in load_sql_file(str(path.relative_to(STORE)))
+        for name, _ in load_named_statements(str(path.relative_to(STORE)))
         if name not in words and not name.startswith(BY_PREFIX.get(path.name, ()))
     ]
     assert unused == []

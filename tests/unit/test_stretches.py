@@ -14,7 +14,7 @@ from fencepost.stats.figures import (
     PERIOD_ALIGNMENT_EPOCH,
     ROLLUP_PERIOD_LENGTHS,
     WEEK,
-    PeriodRange,
+    RollupPeriodRange,
     round_down_to_period,
     split_into_periods,
 )
@@ -38,9 +38,9 @@ def test_it_is_made_up_without_a_gap_of_as_few_as_can_be(one: datetime, other: d
 def test_weeks_begin_on_mondays() -> None:
     monday = datetime(2026, 11, 30, tzinfo=UTC)
     assert list(split_into_periods(monday - DAY, monday + 9 * DAY)) == [
-        PeriodRange(DAY, monday - DAY, monday),
-        PeriodRange(WEEK, monday, monday + WEEK),
-        PeriodRange(DAY, monday + WEEK, monday + 9 * DAY),
+        RollupPeriodRange(DAY, monday - DAY, monday),
+        RollupPeriodRange(WEEK, monday, monday + WEEK),
+        RollupPeriodRange(DAY, monday + WEEK, monday + 9 * DAY),
     ]
     assert (
         round_down_to_period(PERIOD_ALIGNMENT_EPOCH - HOUR, WEEK) == PERIOD_ALIGNMENT_EPOCH - WEEK

@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from fencepost.deliveries.states import FINISHED, TRANSITIONS, Fact, State, causes_from
 from fencepost.deliveries.timeline import (
+    PagePlaceInTrail,
     Segment,
     SegmentKind,
     Timeline,
-    TrailPagePosition,
     build_timeline,
 )
 from support.trails import ORIGIN, Trail, at, delivery, fenced_out, late, taken_in
@@ -149,7 +149,7 @@ def test_a_wait_says_what_it_waited_for_once_it_is_over() -> None:
 def test_every_segment_knows_the_rows_that_began_and_ended_it() -> None:
     timeline = fenced_out().build(99_999, late(33_200, "a1", 41))
     for segment in timeline.segments:
-        ending = timeline.row_that_ended(segment)
+        ending = timeline.row_that_ended_segment(segment)
         if segment.kind is SegmentKind.FENCED:
             assert ending is None
         else:
@@ -172,7 +172,7 @@ def test_two_parts_of_a_trail_make_the_segments_of_the_whole(cut: int) -> None:
 
 def test_a_part_leaves_out_late_writes_to_leases_that_it_does_not_show() -> None:
     trail, write = fenced_out(), late(33_200, "a1", 41)
-    excerpt = TrailPagePosition(ORIGIN, 1, is_last=True)
+    excerpt = PagePlaceInTrail(ORIGIN, 1, is_last=True)
     rows = trail.rows[6:]
     part = build_timeline(
         rows, delivery=delivery(trail.rows), fenced=[write], now=at(99_999), excerpt=excerpt

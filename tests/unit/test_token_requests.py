@@ -61,7 +61,7 @@ def issued_at(one):
 def test_an_endpoint_that_refuses_every_token_costs_a_few_a_day():
     worker = Worker()
     for now in range(0, 2 * DAY, 20):
-        assert worker.tokens.record_token_failure(worker.attempt(now)).total_seconds() <= 60
+        assert worker.tokens.record_missing_or_rejected(worker.attempt(now)).total_seconds() <= 60
     assert worker.asked[:3] == [0, 20, 40]
     assert len(worker.asked) <= 21
     assert issued_at(worker.attempt(2 * DAY, is_replay=True)) == 2 * DAY
@@ -73,7 +73,7 @@ def test_tokens_that_die_early_are_always_replaced_at_once():
         one = worker.attempt(now)
         if now - issued_at(one) >= 600:
             refused += 1
-            worker.tokens.record_token_failure(one)
+            worker.tokens.record_missing_or_rejected(one)
     assert refused == len(worker.asked) - 1 > 100
 
 
@@ -84,14 +84,14 @@ def test_a_failing_server_is_asked_once_a_minute_but_sooner_for_a_last_attempt()
         assert worker.attempt(now).failure.error is ErrorClass.TOKEN_UNAVAILABLE
     assert len(worker.asked) < 85
     worker.refusal, later = None, worker.asked[-1] + 10
-    assert worker.tokens.record_token_failure(worker.attempt(later)).total_seconds() == 50
+    assert worker.tokens.record_missing_or_rejected(worker.attempt(later)).total_seconds() == 50
     assert issued_at(worker.attempt(later, attempts=23)) == later
 
 
 def test_retry_after_of_the_token_server_is_obeyed():
     worker = Worker()
     worker.refusal = AttemptResult(429, headers=(("Retry-After", "600"),))
-    assert worker.tokens.record_token_failure(worker.attempt(0)).total_seconds() == 600
+    assert worker.tokens.record_missing_or_rejected(worker.attempt(0)).total_seconds() == 600
     worker.attempt(599, is_replay=True)
     worker.attempt(600)
     assert worker.asked == [0, 600]

@@ -66,7 +66,7 @@ def signed(
 
 
 def signature_header(scheme: str) -> str:
-    return signing.signature_from_fields({"signature_scheme": scheme}).header
+    return signing.signature_format_from_fields({"signature_scheme": scheme}).header
 
 
 @pytest.fixture(params=SCHEMES)

@@ -9,7 +9,7 @@ from math import inf
 import pytest
 
 from fencepost.deliveries import customer_wording
-from fencepost.models import CLOSED_EARLY_REASON, ErrorClass
+from fencepost.models import RECEIVER_CLOSED_EARLY_REASON, ErrorClass
 from support.senders import AT_THE_LIMIT, NAMES, SMALL
 from support.slow_link import SlowLink
 from support.waiting import eventually
@@ -54,7 +54,7 @@ def assert_early_status(name, reply, status):
 
 def assert_written_whole_or_said(name, reply, link):
     is_written = link.carried > len(AT_THE_LIMIT)
-    is_said = reply.detail.get("reason") == CLOSED_EARLY_REASON
+    is_said = reply.detail.get("reason") == RECEIVER_CLOSED_EARLY_REASON
     assert is_written or is_said or differs(name, "stops at an early success")
 
 

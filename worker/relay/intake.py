@@ -21,10 +21,10 @@ from fencepost.relay.rows import RefusalCode, Row, RowRefusedError
 from fencepost.store.connections import connect
 from fencepost.store.fleet import Fleet, Node, read_fleet
 from fencepost.store.relay import intake, refusals
-from fencepost.store.relay.intake import AcceptedRow, BatchContext
+from fencepost.store.relay.intake import AcceptedRow, OwnerFactsForBatch
 from fencepost.store.relay.sources import Lease
 from fencepost.store.sending.refused_rows import first_line_of_error
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.relay.link import NodeConnections
 
 log = logging.getLogger(__name__)
@@ -40,7 +40,7 @@ _INVALID_ROW_ERRORS: Final = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RelayContext:
+class SharedRelayResources:
     """The connection and settings that all relays of a worker share.
 
     Attributes:
@@ -48,7 +48,7 @@ class RelayContext:
         url: that database's URL. Its login is also used for the other nodes of a fleet.
     """
 
-    db: StepConnection
+    db: ReconnectingDbConnection
     url: str
     producer: Producer
     environment: str | None
@@ -73,7 +73,7 @@ class BatchOutcome:
     refused: list[tuple[Row, RowRefusedError]] = field(default_factory=list)
 
     @property
-    def finished_rows(self) -> list[Row]:
+    def relayed_or_refused_rows(self) -> list[Row]:
         """All rows whose event or refusal is committed."""
         return [row for group in self.done.values() for row in group]
 
@@ -92,7 +92,11 @@ class SourceEventWriter:
     """
 
     def __init__(
-        self, context: RelayContext, lease: Lease, *, unmark: Callable[[datetime | None], bool]
+        self,
+        context: SharedRelayResources,
+        lease: Lease,
+        *,
+        unmark: Callable[[datetime | None], bool],
     ) -> None:
         self.held: dict[str, str | None] = {}
         self.max_payload_bytes = 0
@@ -102,7 +106,7 @@ class SourceEventWriter:
         self._requeue_relayed_rows = unmark
         self._fleet = Fleet()
 
-    def check_lease_and_lost_events(self) -> datetime:
+    def check_lease_and_node_data_loss(self) -> datetime:
         """Check the lease, and whether a node has lost events. Return our database's time.
 
         Raises LeaseLostError and NodeLostEventsError.
@@ -113,7 +117,7 @@ class SourceEventWriter:
         self.nodes.forget_nodes_except(set(others))
         for name in (None, *others):
             with suppress(NodeUnreachableError), self._use_node_connection(name) as conn:
-                is_ready = intake.node_accepts_lease(conn, self._lease)
+                is_ready = intake.node_accepts_source_lease(conn, self._lease)
             if name not in self.nodes.away and not is_ready:
                 with suppress(NodeUnreachableError):
                     self._fence_and_recover_node(name)
@@ -155,7 +159,7 @@ class SourceEventWriter:
         for name, batch in by_node.items():
             self._publish_to_node(name, batch, outcome)
         self._store_refused_rows(prepared, outcome)
-        finished = {row.event_id for row in outcome.finished_rows}
+        finished = {row.event_id for row in outcome.relayed_or_refused_rows}
         outcome.done[prepared.now] += [row for row in duplicates if row.event_id in finished]
         return outcome
 
@@ -163,9 +167,9 @@ class SourceEventWriter:
         """Close the connections to other nodes."""
         self.nodes.close()
 
-    def _read_batch_context(self, rows: Sequence[Row]) -> BatchContext:
-        with self._context.db.use() as conn:
-            prepared = intake.read_batch_context(
+    def _read_batch_context(self, rows: Sequence[Row]) -> OwnerFactsForBatch:
+        with self._context.db.borrow() as conn:
+            prepared = intake.read_owner_facts(
                 conn, self._lease, rows, environment=self._context.environment
             )
         self.max_payload_bytes = prepared.rules.max_payload_bytes
@@ -173,19 +177,19 @@ class SourceEventWriter:
             self._refresh_fleet_nodes(prepared)
         return prepared
 
-    def _refresh_fleet_nodes(self, prepared: BatchContext) -> None:
+    def _refresh_fleet_nodes(self, prepared: OwnerFactsForBatch) -> None:
         if prepared.is_fleet or self._fleet:
-            with self._context.db.use() as conn:
+            with self._context.db.borrow() as conn:
                 self._fleet = read_fleet(conn)
 
     def _validate_and_seal_row(
-        self, row: Row, prepared: BatchContext, outcome: BatchOutcome
+        self, row: Row, prepared: OwnerFactsForBatch, outcome: BatchOutcome
     ) -> AcceptedRow | None:
         """Validate and encrypt a row. If it is invalid, add it to ``outcome.refused`` instead."""
         producer = self._context.producer
         try:
             self._check_tenant_not_removed(row, prepared)
-            row = rules.decrypt(row, producer.keyring)
+            row = rules.decrypt_payload_and_refs(row, producer.keyring)
             content = rules.validate_row(row, prepared.rules)
         except RowRefusedError as error:
             outcome.refused.append((row, error))
@@ -201,7 +205,7 @@ class SourceEventWriter:
         )
         return AcceptedRow(row, producer.seal(event, row.event_id), content.traceparent)
 
-    def _check_tenant_not_removed(self, row: Row, prepared: BatchContext) -> None:
+    def _check_tenant_not_removed(self, row: Row, prepared: OwnerFactsForBatch) -> None:
         """Refuse a row whose tenant is removed, or was created again after the row was published.
 
         An old row must not reach a new tenant that has the same id.
@@ -279,10 +283,10 @@ class SourceEventWriter:
             log.warning("source.rewound source=%s since=%s", self._lease.name, mark.relayed_at)
             raise NodeLostEventsError
 
-    def _store_refused_rows(self, prepared: BatchContext, outcome: BatchOutcome) -> None:
+    def _store_refused_rows(self, prepared: OwnerFactsForBatch, outcome: BatchOutcome) -> None:
         if not outcome.refused:
             return
-        with self._context.db.use() as conn:
+        with self._context.db.borrow() as conn:
             refusals.store_refused_rows(
                 conn,
                 self._lease,
@@ -305,7 +309,7 @@ class SourceEventWriter:
         Raises NodeUnreachableError if the named node is unreachable.
         """
         if name is None:
-            with self._context.db.use() as conn:
+            with self._context.db.borrow() as conn:
                 yield conn
             return
         link = self.nodes.get_or_connect(self._fleet.get_node(name))

@@ -12,18 +12,18 @@ from uuid import UUID
 from fencepost.encryption.keyring import Keyring
 from fencepost.store.relay import sources
 from fencepost.store.relay.sources import Lease
-from fencepost.worker.loop import Loop, Step, StepConnection
-from fencepost.worker.relay.intake import RelayContext
+from fencepost.worker.loop import Loop, ReconnectingDbConnection, Step
+from fencepost.worker.relay.intake import SharedRelayResources
 from fencepost.worker.relay.relay import Relay
 
 log = logging.getLogger(__name__)
 
 RENEW_INTERVAL_SECONDS: Final = 2.0
-GIVE_UP_LEASE_AFTER_SECONDS: Final = 60.0
+RELEASE_FAILING_AFTER_SECONDS: Final = 60.0
 """After failing for this long, a relay gives up its lease: another worker may reach the source."""
 
 # The pause after taking a source's lease, so that other workers get some of the sources.
-_PAUSE_BETWEEN_LEASES_SECONDS: Final = 0.2
+_PAUSE_AFTER_NEW_LEASE_SECONDS: Final = 0.2
 _RELAY_STOP_TIMEOUT_SECONDS: Final = 2.0
 
 
@@ -38,8 +38,8 @@ class SourceLeases:
 
     def __init__(
         self,
-        db: StepConnection,
-        context: RelayContext,
+        db: ReconnectingDbConnection,
+        context: SharedRelayResources,
         *,
         worker_id: str,
         lease: timedelta,
@@ -66,10 +66,10 @@ class SourceLeases:
             self._close_stopped_relays()
             for relay in list(self._running_relays):
                 self._renew_lease(relay)
-            with self._db.use() as conn:
-                self.has_sources = sources.has_active_source(conn)
+            with self._db.borrow() as conn:
+                self.has_sources = sources.has_unpaused_source(conn)
             is_taken = self.has_sources and self._take_next_lease()
-        return min(_PAUSE_BETWEEN_LEASES_SECONDS, self._interval) if is_taken else self._interval
+        return min(_PAUSE_AFTER_NEW_LEASE_SECONDS, self._interval) if is_taken else self._interval
 
     def stop(self) -> None:
         """End the relays, and release their leases so that another worker can take over at once.
@@ -82,7 +82,7 @@ class SourceLeases:
                 self._stop_relay(relay)
             for relay, loop in self._stopping_relays.items():
                 if not loop.join(_RELAY_STOP_TIMEOUT_SECONDS):
-                    for link in relay.open_connections():
+                    for link in relay.list_open_connections():
                         link.abort()
                     loop.join(_RELAY_STOP_TIMEOUT_SECONDS)
             self._close_stopped_relays()
@@ -90,17 +90,17 @@ class SourceLeases:
                 self._release_lease(relay)
 
     def _renew_lease(self, relay: Relay) -> None:
-        for link in relay.open_connections():
+        for link in relay.list_open_connections():
             link.abort_if_past_deadline()
         began = self._context.clock()
         failing_since = relay.failing_since
-        if failing_since is not None and began - failing_since >= GIVE_UP_LEASE_AFTER_SECONDS:
+        if failing_since is not None and began - failing_since >= RELEASE_FAILING_AFTER_SECONDS:
             self._stop_relay(relay)
             self._given_up_at[relay.lease.source_id] = began
             self._release_lease(relay)
             return
         if not relay.is_lost:
-            with self._db.use() as conn:
+            with self._db.borrow() as conn:
                 if sources.renew_lease(
                     conn, relay.lease, relay.current_status(), lease=self._lease
                 ):
@@ -114,7 +114,7 @@ class SourceLeases:
         self._given_up_at = {
             id_: at for id_, at in self._given_up_at.items() if began < at + 2 * self._interval
         }
-        with self._db.use() as conn:
+        with self._db.borrow() as conn:
             lease = sources.take_lease(
                 conn,
                 worker_id=self._worker_id,
@@ -138,7 +138,7 @@ class SourceLeases:
         self._stopping_relays[relay].stop()
 
     def _release_lease(self, relay: Relay) -> None:
-        with self._db.use() as conn:
+        with self._db.borrow() as conn:
             sources.renew_lease(conn, relay.lease, relay.current_status(), lease=timedelta())
 
     def _close_stopped_relays(self) -> None:
@@ -146,5 +146,5 @@ class SourceLeases:
             if loop.join(0):
                 relay.close()
                 del self._stopping_relays[relay]
-            for link in relay.open_connections():
+            for link in relay.list_open_connections():
                 link.abort_if_past_deadline()

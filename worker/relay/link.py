@@ -18,7 +18,7 @@ from psycopg import Connection
 from fencepost.errors import DatabaseUnavailableError, FencepostError
 from fencepost.store.fleet import Node
 
-_FIRST_CONNECT_WAIT_SECONDS: Final = 1.0
+_FIRST_CONNECT_TIMEOUT_SECONDS: Final = 1.0
 _RECONNECT_DELAY_SECONDS: Final = 1.0
 
 
@@ -93,7 +93,7 @@ class NodeConnections:
             ):
                 return None
             self._pending_connections[name] = self._connect_in_background(node)
-        timeout = 0 if name in self.away else _FIRST_CONNECT_WAIT_SECONDS
+        timeout = 0 if name in self.away else _FIRST_CONNECT_TIMEOUT_SECONDS
         wait([self._pending_connections[name]], timeout)
         if not self._pending_connections[name].done():
             self.away.setdefault(name, "it does not answer")
@@ -121,7 +121,7 @@ class NodeConnections:
             self.mark_node_unreachable(name, "")
             del self.away[name]
 
-    def open_connections(self) -> list[AbortableConnection]:
+    def list_open_connections(self) -> list[AbortableConnection]:
         """Return the open connections to nodes."""
         return list(self._connections.values())
 

@@ -19,15 +19,15 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError, FencepostError
 from fencepost.relay.cursor import BEFORE_FIRST_ID, OutboxCursor
 from fencepost.relay.rows import Row
-from fencepost.relay.times import ClockReadings
+from fencepost.relay.times import LocalAndSourceTime
 from fencepost.store.relay import refusals
-from fencepost.store.relay.outbox import ReadParams, ReadResult
+from fencepost.store.relay.outbox import OutboxReadParams, OutboxReadResult
 from fencepost.store.relay.sources import Lease, LeaseLostError, RelayStatus, decrypt_url
 from fencepost.store.sending.refused_rows import first_line_of_error
 from fencepost.worker.relay.intake import (
     BatchOutcome,
     NodeLostEventsError,
-    RelayContext,
+    SharedRelayResources,
     SourceEventWriter,
 )
 from fencepost.worker.relay.link import AbortableConnection
@@ -42,7 +42,7 @@ _RETRY_AFTER_ERROR_SECONDS: Final = 1.0
 _MAINTENANCE_INTERVAL_SECONDS: Final = 2.0
 _MEASURE_BACKLOG_EVERY_SECONDS: Final = 1.0
 _MIN_BLOCKED_TENANT_RETRY_SECONDS: Final = 0.1
-_EXPIRY_SCAN_RESTART_SECONDS: Final = 30.0
+_RETENTION_RESCAN_EVERY_SECONDS: Final = 30.0
 
 MAX_SOURCE_ROW_READ_BYTES: Final = 8 * 1024**2
 """A row is left in its source if it exceeds both this size and the payload limit."""
@@ -59,7 +59,12 @@ class Relay:
     """
 
     def __init__(
-        self, context: RelayContext, lease: Lease, endpoint_keyring: Keyring, *, valid_until: float
+        self,
+        context: SharedRelayResources,
+        lease: Lease,
+        endpoint_keyring: Keyring,
+        *,
+        valid_until: float,
     ) -> None:
         self.lease = lease
         self.valid_until = valid_until
@@ -72,15 +77,15 @@ class Relay:
         self._source = SourceConnection(
             lambda: decrypt_url(endpoint_keyring, lease.source_id, lease.url_sealed),
             lease.schema,
-            on_connect=self._reset_cursor,
+            on_connect=self._reset_outbox_read_position,
             clock=context.clock,
         )
         self._event_writer = SourceEventWriter(context, lease, unmark=self._requeue_relayed_rows)
         self._cursor = OutboxCursor()
         self._problem = lease.problem
-        self._caught_up: ClockReadings | None = None
+        self._caught_up: LocalAndSourceTime | None = None
         if lease.caught_up_ago is not None and lease.caught_up_by_source is not None:
-            self._caught_up = ClockReadings(
+            self._caught_up = LocalAndSourceTime(
                 context.clock() - lease.caught_up_ago, lease.caught_up_by_source
             )
         # The number of waiting rows, their lag, and when both were measured.
@@ -144,9 +149,12 @@ class Relay:
             caught_up_by_source=None if caught_up is None else caught_up.theirs,
         )
 
-    def open_connections(self) -> list[AbortableConnection]:
+    def list_open_connections(self) -> list[AbortableConnection]:
         """Return the connections that a frozen server could block. Any thread may call this."""
-        return [*filter(None, [self._source.link]), *self._event_writer.nodes.open_connections()]
+        return [
+            *filter(None, [self._source.link]),
+            *self._event_writer.nodes.list_open_connections(),
+        ]
 
     def close(self) -> None:
         """Close the connections."""
@@ -162,15 +170,15 @@ class Relay:
         read = self._relay_next_batch()
         if read.is_full or has_more:
             return 0
-        self._source.reset_timeout()
+        self._source.reset_statement_timeout()
         is_busy = (
             self._event_writer.held
             or self._clock() < self._last_row_at + _FAST_POLL_DURATION_SECONDS
         )
         return BUSY_POLL_SECONDS if is_busy else IDLE_POLL_SECONDS
 
-    def _relay_next_batch(self) -> ReadResult:
-        with self._source.use_outbox() as outbox:
+    def _relay_next_batch(self) -> OutboxReadResult:
+        with self._source.borrow_outbox() as outbox:
             read = outbox.read_waiting_rows(self._cursor, self._outbox_read_options())
         if read.rows:
             outcome = self._event_writer.write_rows_as_events(read.rows)
@@ -187,9 +195,9 @@ class Relay:
         self._measure_backlog(read)
         return read
 
-    def _outbox_read_options(self) -> ReadParams:
+    def _outbox_read_options(self) -> OutboxReadParams:
         limit = self._event_writer.max_payload_bytes + _ROW_OVERHEAD_BYTES
-        return ReadParams(
+        return OutboxReadParams(
             list(self._event_writer.held), max(limit, MAX_SOURCE_ROW_READ_BYTES), self._caught_up
         )
 
@@ -198,20 +206,24 @@ class Relay:
 
         A row that was too large to copy is always marked and never deleted here.
         """
-        with self._source.use_outbox() as outbox:
-            outbox.mark_relayed([row for row in outcome.finished_rows if row.is_left], None)
+        with self._source.borrow_outbox() as outbox:
+            outbox.mark_relayed(
+                [row for row in outcome.relayed_or_refused_rows if row.is_left], None
+            )
         if not is_kept:
-            with self._source.use_outbox() as outbox:
-                outbox.delete_rows([row for row in outcome.finished_rows if not row.is_left])
+            with self._source.borrow_outbox() as outbox:
+                outbox.delete_rows(
+                    [row for row in outcome.relayed_or_refused_rows if not row.is_left]
+                )
             return
         for at, rows in outcome.done.items():
-            with self._source.use_outbox() as outbox:
+            with self._source.borrow_outbox() as outbox:
                 outbox.mark_relayed([row for row in rows if not row.is_left], at)
 
     # Tenants whose rows must wait, because their node is unreachable or they are changing nodes
 
     def _record_first_unrelayed_row(self, rows: Sequence[Row], outcome: BatchOutcome) -> None:
-        finished_ids = {row.id for row in outcome.finished_rows}
+        finished_ids = {row.id for row in outcome.relayed_or_refused_rows}
         waiting = [row.id for row in rows if row.id not in finished_ids]
         if self._first_held_row_id is not None:
             waiting.append(self._first_held_row_id)
@@ -233,10 +245,10 @@ class Relay:
 
     # The relay's status: its backlog and its current problem
 
-    def _measure_backlog(self, read: ReadResult) -> None:
+    def _measure_backlog(self, read: OutboxReadResult) -> None:
         is_first = self._backlog is None
         if not read.is_full and not self._event_writer.held:
-            self._caught_up = ClockReadings(read.began, read.ended.theirs)
+            self._caught_up = LocalAndSourceTime(read.began, read.ended.theirs)
             self._backlog = (0, 0.0, read.began)
         elif (
             self._backlog is None
@@ -245,7 +257,7 @@ class Relay:
             start_ids = [row.id for row in read.rows[-1:]]
             if self._first_held_row_id:
                 start_ids.append(self._first_held_row_id)
-            with self._source.use_outbox() as outbox:
+            with self._source.borrow_outbox() as outbox:
                 count, lag = outbox.measure_backlog(
                     min(start_ids, default=BEFORE_FIRST_ID), self._caught_up
                 )
@@ -272,57 +284,59 @@ class Relay:
 
     def _run_maintenance(self) -> bool:
         """Check the nodes, retry refused rows, delete expired ones. Return whether work remains."""
-        now = self._event_writer.check_lease_and_lost_events()
+        now = self._event_writer.check_lease_and_node_data_loss()
         if self._is_first_maintenance:
-            with self._context.db.use() as conn:
-                refusals.retry_missing_key_rows(conn, self.lease)
+            with self._context.db.borrow() as conn:
+                refusals.retry_rows_that_lacked_key(conn, self.lease)
             self._is_first_maintenance = False
         has_retried = self._retry_refused_rows()
-        with self._source.use_outbox() as outbox:
+        with self._source.borrow_outbox() as outbox:
             # Check the outbox table again: if row-level security has been turned on since, it would
             # hide rows without any error.
             outbox.check_usable()
-        has_retried |= self._resolve_oversized_rows()
-        return self._delete_expired_rows(now) or has_retried
+        has_retried |= self._discard_or_retry_oversized()
+        return self._delete_rows_past_retention(now) or has_retried
 
     def _retry_refused_rows(self) -> bool:
-        with self._context.db.use() as conn:
+        with self._context.db.borrow() as conn:
             keyring = self._context.producer.keyring
             rows = refusals.read_rows_to_retry(conn, self.lease, keyring, self._clock())
-        finished_rows = self._event_writer.write_rows_as_events(rows).finished_rows if rows else []
+        finished_rows = (
+            self._event_writer.write_rows_as_events(rows).relayed_or_refused_rows if rows else []
+        )
         if finished_rows:
-            with self._context.db.use() as conn:
-                refusals.delete_retried_refusals(conn, [row.event_id for row in finished_rows])
+            with self._context.db.borrow() as conn:
+                refusals.delete_resolved_refusals(conn, [row.event_id for row in finished_rows])
         return bool(finished_rows)
 
-    def _resolve_oversized_rows(self) -> bool:
+    def _discard_or_retry_oversized(self) -> bool:
         """Apply discards and one retry to oversized rows. Return whether a row was retried."""
-        with self._context.db.use() as conn:
+        with self._context.db.borrow() as conn:
             oversized = refusals.list_oversized_rows(conn, self.lease, self._clock())
         if discarded := [row for row in oversized if not row.is_retrying]:
-            with self._source.use_outbox() as outbox:
-                outbox.delete_oversized([row.row_id for row in discarded])
-            with self._context.db.use() as conn:
+            with self._source.borrow_outbox() as outbox:
+                outbox.delete_oversized_rows([row.row_id for row in discarded])
+            with self._context.db.borrow() as conn:
                 refusals.mark_oversized_deleted(conn, [row.id for row in discarded])
         return any(self._retry_oversized_row(row) for row in oversized if row.is_retrying)
 
-    def _retry_oversized_row(self, refusal: refusals.OversizedRow) -> bool:
+    def _retry_oversized_row(self, refusal: refusals.OversizedSourceRow) -> bool:
         """Relay a row with its first publish time. Return False if it must wait for its node."""
-        with self._source.use_outbox() as outbox:
-            read = outbox.read_oversized(self._outbox_read_options(), refusal.row_id)
+        with self._source.borrow_outbox() as outbox:
+            read = outbox.read_oversized_row(self._outbox_read_options(), refusal.row_id)
         # After a restore of the source, the row may be gone, or its id may be another row's.
         if read.rows and read.rows[0].event_id == refusal.id:
             outcome = self._event_writer.write_rows_as_events(
                 [replace(read.rows[0], published=refusal.published)]
             )
-            if not outcome.finished_rows:
+            if not outcome.relayed_or_refused_rows:
                 return False
             self._remove_relayed_rows(outcome, is_kept=self.lease.keep_seconds > 0)
-        with self._context.db.use() as conn:
-            refusals.delete_retried_refusals(conn, [refusal.id])
+        with self._context.db.borrow() as conn:
+            refusals.delete_resolved_refusals(conn, [refusal.id])
         return True
 
-    def _delete_expired_rows(self, now: datetime) -> bool:
+    def _delete_rows_past_retention(self, now: datetime) -> bool:
         """Delete a batch of relayed rows that are past retention. Return whether more may remain.
 
         The rows are relayed once more first, in case a node has lost their events.
@@ -332,11 +346,11 @@ class Relay:
             return False
         keep = timedelta(seconds=self.lease.keep_seconds)
         retention_cutoff = now - self._context.retention
-        with self._source.use_outbox() as outbox:
+        with self._source.borrow_outbox() as outbox:
             if outbox.delete_relayed_before(after=after, cutoff=retention_cutoff):
                 return True
-        with self._source.use_outbox() as outbox:
-            read = outbox.read_relayed_before(
+        with self._source.borrow_outbox() as outbox:
+            read = outbox.read_rows_relayed_before(
                 self._outbox_read_options(), after=after, before=now - keep
             )
         if read.rows:
@@ -347,12 +361,12 @@ class Relay:
         elif not keep and after == BEFORE_FIRST_ID and not self._event_writer.held:
             self._expiry_scan_cursor = None
         if self._expiry_scan_cursor is not None and not read.is_full:
-            self._restart_expiry_scan()
+            self._restart_retention_scan_if_due()
         return read.is_full
 
-    def _restart_expiry_scan(self) -> None:
+    def _restart_retention_scan_if_due(self) -> None:
         """Periodically restart the scan for expired rows, to find rows relayed out of id order."""
-        if self._clock() >= self._expiry_began_at + _EXPIRY_SCAN_RESTART_SECONDS:
+        if self._clock() >= self._expiry_began_at + _RETENTION_RESCAN_EVERY_SECONDS:
             self._expiry_scan_cursor = BEFORE_FIRST_ID
             self._expiry_began_at = self._clock()
 
@@ -360,12 +374,12 @@ class Relay:
         after: int | None = BEFORE_FIRST_ID
         total = 0
         while after is not None:
-            with self._source.use_outbox() as outbox:
+            with self._source.borrow_outbox() as outbox:
                 after, count = outbox.requeue_relayed_since(since, after=after)
             total += count
         self._cursor.restart_from_beginning()
         return total > 0
 
-    def _reset_cursor(self) -> None:
+    def _reset_outbox_read_position(self) -> None:
         """Reset the cursor: a new connection may reach a restored database with lower ids."""
         self._cursor = OutboxCursor()

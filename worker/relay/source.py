@@ -45,7 +45,7 @@ class SourceConnection:
         self._timeout = STATEMENT_TIMEOUT_SECONDS
 
     @contextmanager
-    def use_outbox(self) -> Iterator[Outbox]:
+    def borrow_outbox(self) -> Iterator[Outbox]:
         """Yield the outbox table for one statement. On error, disconnect and raise SourceError."""
         try:
             if self.link is None:
@@ -67,7 +67,7 @@ class SourceConnection:
         except psycopg.Error as error:
             raise self._disconnect_and_convert_error(error) from error
 
-    def reset_timeout(self) -> None:
+    def reset_statement_timeout(self) -> None:
         """Restore the default statement timeout, which earlier timeouts may have doubled."""
         self._timeout = STATEMENT_TIMEOUT_SECONDS
 

@@ -24,7 +24,7 @@ def make_transport(settings: Settings) -> Transport:
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
-    rules = settings.endpoint_rules
+    rules = settings.endpoint_url_rules
     deadline = settings.deadline_seconds
     proxy = None
     if settings.outgoing_proxy:

@@ -24,25 +24,25 @@ from time import monotonic
 from typing import ClassVar, Final, cast
 
 from fencepost.errors import InvalidInputError
-from fencepost.models import AttemptResult, ErrorClass, FailureCode, Lease, OutgoingRequest
+from fencepost.models import AttemptResult, ErrorClass, FailureSubcategory, Lease, OutgoingRequest
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.headers import is_valid_name, is_valid_value
-from fencepost.subscriptions.urls import Endpoint, addresses_without_dns
+from fencepost.subscriptions.urls import Endpoint, resolve_ip_or_loopback_name
 from fencepost.worker.transport import connection_queues, errors, handshake_limit, proxy
 from fencepost.worker.transport.call import (
-    Call,
     Connection,
-    ConnectionHttpClient,
     ConnectionPoolKey,
     EgressPolicy,
+    HttpExchange,
     RequestPhase,
     ResultCallback,
+    SingleConnectionHttpClient,
     UploadProgress,
 )
 from fencepost.worker.transport.dial import HappyEyeballsDialer, interleave_ip_families
 from fencepost.worker.transport.errors import TransportError
 from fencepost.worker.transport.head import MAX_HEAD_LINE_BYTES
-from fencepost.worker.transport.pool import IdleConnectionPool, idle_timeout_seconds
+from fencepost.worker.transport.pool import IdleConnectionPool, max_seconds_in_pool
 from fencepost.worker.transport.proxy import Proxy
 from fencepost.worker.transport.resolver import Resolver
 from fencepost.worker.transport.tls import ContextCache, ContextSettings, ContextWithSessions
@@ -59,7 +59,7 @@ include our work on the rest of the batch.
 _MIN_TIMEOUT_SCAN_INTERVAL_SECONDS: Final = 0.01  # minimum time between two scans for timeouts
 # The longest that a request waits for its TLS context to load. This wait is not part of the
 # request's deadline, so it must be less than the margin by which leases outlast deadlines.
-_TLS_CONTEXT_WAIT_SECONDS: Final = 5.0
+_TLS_LOAD_TIMEOUT_SECONDS: Final = 5.0
 # How often to poll a socket's send queue: no event signals that it is empty.
 _SOCKET_SEND_QUEUE_POLL_SECONDS: Final = 0.02
 _PAUSE_AFTER_ERROR_SECONDS: Final = 0.1  # pause after an unexpected exception in the loop
@@ -99,13 +99,13 @@ class Transport(ABC):
         self._operator_policy = EgressPolicy(self.rules, self.resolver)
         self._tenant_policy = EgressPolicy(tenant_rules, replace(self.resolver, rules=tenant_rules))
         self._proxy_classifier = proxy.ProxyResponseClassifier(self.proxy)
-        self._queued: deque[Call] = deque()
-        self._running: set[Call] = set()
-        self._dialers: dict[Call, HappyEyeballsDialer] = {}
+        self._queued: deque[HttpExchange] = deque()
+        self._running: set[HttpExchange] = set()
+        self._dialers: dict[HttpExchange, HappyEyeballsDialer] = {}
         self._lost_leases: deque[Lease] = deque()
         self._tasks: deque[Callable[[], None]] = deque()
         self._pool: IdleConnectionPool[Connection] = IdleConnectionPool()
-        self._host_queues: connection_queues.ConnectionQueues[Call] = (
+        self._host_queues: connection_queues.ConnectionQueues[HttpExchange] = (
             connection_queues.ConnectionQueues()
         )
         self.pace = handshake_limit.HandshakeRateLimiter()
@@ -120,11 +120,13 @@ class Transport(ABC):
         self._selector = DefaultSelector()
         self._wake_reader, self._wake_writer = socket.socketpair()
         self._selector.register(self._wake_reader, EVENT_READ)
-        self._make_client = self._make_client_factory()
+        self._make_client = self._make_http_client_factory()
         self._contexts = ContextCache(self.trust, legacy_ciphers=self.legacy_ciphers)
 
     @abstractmethod
-    def _make_client_factory(self) -> Callable[[Connection, Endpoint], ConnectionHttpClient]:
+    def _make_http_client_factory(
+        self,
+    ) -> Callable[[Connection, Endpoint], SingleConnectionHttpClient]:
         """Initialize the HTTP library, and return a function that makes a connection's client."""
 
     def _tear_down(self) -> None:
@@ -136,7 +138,7 @@ class Transport(ABC):
 
     def send(self, outgoing: OutgoingRequest, done: ResultCallback) -> None:
         """Queue a request. ``done`` is called once, from any thread, and must not block."""
-        call = Call(outgoing, done)
+        call = HttpExchange(outgoing, done)
         with self._lock:
             if not self._is_closed:
                 self._thread = self._thread or start_thread(self.name, self._run_event_loop)
@@ -145,7 +147,9 @@ class Transport(ABC):
                     self._wake_event_loop()
                     return
         reason = "the transport is closed" if self._is_closed else "no thread could be started"
-        refuse = partial(_report, call, AttemptResult(None, ErrorClass.LOCAL_ERROR, reason))
+        refuse = partial(
+            _call_result_callback, call, AttemptResult(None, ErrorClass.LOCAL_ERROR, reason)
+        )
         if not start_thread(self.name, refuse):
             refuse()
 
@@ -189,7 +193,7 @@ class Transport(ABC):
             self._is_closed = True
         for call in [*self._queued, *self._running]:
             self.finish_request(
-                call, errors.aborted_error(f"the worker stopped while {call.phase}")
+                call, errors.aborted_by_worker_error(f"the worker stopped while {call.phase}")
             )
         for connection in self._pool.expired_connections(inf):
             self._close_connection(connection)
@@ -199,10 +203,10 @@ class Transport(ABC):
             self._abort_requests_of_lost_leases()
         while self._freed_hosts:
             if first := self._host_queues.oldest_queued_request(self._freed_hosts.popleft()):
-                self._run_or_fail_request(self._leave_host_queue, first)
+                self._run_step_or_fail_request(self._leave_host_queue, first)
         free_slots = self.capacity - len(self._running)
         for _ in range(min(_MAX_NEW_REQUESTS_PER_ITERATION, len(self._queued), free_slots)):
-            self._run_or_fail_request(self._begin_request, self._queued.popleft())
+            self._run_step_or_fail_request(self._begin_request, self._queued.popleft())
         max_wait = 60 if self._stops_at == inf else _MIN_TIMEOUT_SCAN_INTERVAL_SECONDS
         wait = min(
             self._handle_ready_sockets([]), self._next_timeout_scan_at - monotonic(), max_wait
@@ -230,9 +234,11 @@ class Transport(ABC):
                 self._pool.remove(connection, monotonic(), by_host=True)
                 self._close_connection(connection)
             elif connection.client is None:
-                self._run_or_fail_request(self._on_dialer_socket_ready, connection.call, connection)
+                self._run_step_or_fail_request(
+                    self._on_dialer_socket_ready, connection.call, connection
+                )
             elif connection.call.phase is RequestPhase.FLUSH:
-                self.discard_trailing_bytes(connection)
+                self.discard_bytes_after_response(connection)
             else:
                 ready.append(connection)
         return ready
@@ -241,14 +247,14 @@ class Transport(ABC):
         leases = {self._lost_leases.popleft() for _ in range(len(self._lost_leases))}
         for call in [*self._queued.copy(), *self._running]:
             if call.outgoing.lease in leases:
-                self.finish_request(call, errors.aborted_error("lease lost"))
+                self.finish_request(call, errors.aborted_by_worker_error("lease lost"))
 
     def _handle_timeouts(self) -> None:
         """Handle every timeout that is due, and schedule the next scan."""
         now = monotonic()
         for call in list(self._running):
             if now >= call.phase_ends_at or now >= call.ends_at:
-                self._run_or_fail_request(self._on_request_timer, call, now)
+                self._run_step_or_fail_request(self._on_request_phase_timer, call, now)
         for connection in self._pool.expired_connections(now):
             self._close_connection(connection)
         due = (min(call.ends_at, call.phase_ends_at) for call in self._running)
@@ -257,13 +263,13 @@ class Transport(ABC):
             min(chain(due, [self._pool.next_expiry_time()])),
         )
 
-    def _on_request_timer(self, call: Call, now: float) -> None:
+    def _on_request_phase_timer(self, call: HttpExchange, now: float) -> None:
         if call.phase is RequestPhase.IN_LINE:
             self._on_host_queue_timer(call, now)
         elif call.lookup:
-            self._on_dns_lookup_ended(call)
+            self._connect_after_dns_lookup(call)
         elif call.phase is RequestPhase.LOAD:
-            raise errors.LocalFaultError("this worker was still loading endpoints' certificates")
+            raise errors.WorkerSideError("this worker was still loading endpoints' certificates")
         elif now >= call.ends_at and call.phase is RequestPhase.PROXY:
             raise proxy.proxy_fault_error("could not be reached: no answer")
         elif now >= call.ends_at:
@@ -276,17 +282,19 @@ class Transport(ABC):
         else:
             raise errors.timeout_error(f"the time to connect passed while {call.phase}")
 
-    def _set_phase_timer(self, call: Call, ends_at: float) -> None:
+    def _set_phase_timer(self, call: HttpExchange, ends_at: float) -> None:
         call.phase_ends_at = ends_at
         self._next_timeout_scan_at = min(self._next_timeout_scan_at, ends_at)
 
-    def _run_or_fail_request(self, step: Callable[..., None], call: Call, *args: object) -> None:
+    def _run_step_or_fail_request(
+        self, step: Callable[..., None], call: HttpExchange, *args: object
+    ) -> None:
         try:
             step(call, *args)
         except Exception as error:  # noqa: BLE001 - becomes the reply
             self.finish_request(call, error)
 
-    def _begin_request(self, call: Call) -> None:
+    def _begin_request(self, call: HttpExchange) -> None:
         self._running.add(call)
         call.phase = RequestPhase.SEND
         _check_headers(call.outgoing.headers)
@@ -295,51 +303,48 @@ class Transport(ABC):
         endpoint = call.endpoint
         request = call.outgoing
         call.key = call.zone, endpoint.origin, endpoint.host, request.certificate, request.authority
-        if self._join_host_queue(call):
+        if self._queue_for_host_if_worthwhile(call):
             call.enter_phase(RequestPhase.IN_LINE)
-            self._set_phase_timer(
-                call, call.phase_at + connection_queues.MAX_CONNECTION_WAIT_SECONDS
-            )
+            self._set_phase_timer(call, call.phase_at + connection_queues.MAX_QUEUE_WAIT_SECONDS)
         else:
             self._reuse_or_open_connection(call)
 
-    def _join_host_queue(self, call: Call) -> bool:
+    def _queue_for_host_if_worthwhile(self, call: HttpExchange) -> bool:
         """Queue a request behind its host's busy connections, unless it is better to connect."""
         now = monotonic()
         if not self._host_queues.has_running_request(
             call.key
         ) or self._pool.find_reusable_connection(call.key, now):
             return False
-        is_worth_waiting = (
-            self._pool.has_many_idle_connections
-            and self._host_queues.is_expected_wait_short(call.key)
+        is_worth_waiting = self._pool.is_nearly_full and self._host_queues.is_expected_wait_short(
+            call.key
         )
-        if not is_worth_waiting and self._handshake_limit_allows(call, now):
+        if not is_worth_waiting and self._try_reserve_tls_handshake(call, now):
             return False
         self._host_queues.enqueue_request(call.key, call)
         return True
 
-    def _handshake_limit_allows(self, call: Call, now: float) -> bool:
+    def _try_reserve_tls_handshake(self, call: HttpExchange, now: float) -> bool:
         return call.endpoint.scheme != "https" or self.pace.try_start_handshake(now)
 
-    def _on_host_queue_timer(self, call: Call, now: float) -> None:
+    def _on_host_queue_timer(self, call: HttpExchange, now: float) -> None:
         if (
-            self._handshake_limit_allows(call, now)
+            self._try_reserve_tls_handshake(call, now)
             or now - call.phase_at >= handshake_limit.MAX_WAIT_FOR_HANDSHAKE_SECONDS
         ):
             self._leave_host_queue(call)
         else:
-            self._set_phase_timer(call, now + connection_queues.MAX_CONNECTION_WAIT_SECONDS)
+            self._set_phase_timer(call, now + connection_queues.MAX_QUEUE_WAIT_SECONDS)
 
-    def _leave_host_queue(self, call: Call) -> None:
+    def _leave_host_queue(self, call: HttpExchange) -> None:
         self._host_queues.remove_queued_request(call.key, call)
         self._reuse_or_open_connection(call)
 
-    def _reuse_or_open_connection(self, call: Call) -> None:
+    def _reuse_or_open_connection(self, call: HttpExchange) -> None:
         """Start the request's deadline, and send the request on an idle or a new connection."""
         self._host_queues.record_request_start(call.key)
         call.enter_phase(RequestPhase.SEND)
-        self._start_deadline(call)
+        self._set_request_deadline(call)
         while connection := self._pool.take_reusable_connection(call.key, call.started_at):
             connection.idle_seconds = call.started_at - connection.idle_since
             if connection.client and not connection.poller.poll(0):
@@ -352,54 +357,56 @@ class Transport(ABC):
             self._close_connection(connection)
         self._open_connection(call)
 
-    def _start_deadline(self, call: Call) -> None:
+    def _set_request_deadline(self, call: HttpExchange) -> None:
         call.started_at = call.phase_at
         call.ends_at = call.started_at + (call.outgoing.deadline or self.deadline)
         self._next_timeout_scan_at = min(self._next_timeout_scan_at, call.ends_at)
 
-    def _open_connection(self, call: Call) -> None:
+    def _open_connection(self, call: HttpExchange) -> None:
         call.detail = {"reused": False}
         if call.endpoint.scheme == "https":
             context = self._tls_context(call)
             if isinstance(context, Future):
                 call.enter_phase(RequestPhase.LOAD)
-                self._set_phase_timer(call, call.phase_at + _TLS_CONTEXT_WAIT_SECONDS)
+                self._set_phase_timer(call, call.phase_at + _TLS_LOAD_TIMEOUT_SECONDS)
                 on_loaded = partial(
-                    self._run_or_fail_request, self._on_tls_context_loaded, call, context
+                    self._run_step_or_fail_request, self._on_tls_context_loaded, call, context
                 )
                 context.add_done_callback(lambda _: self.call_soon_threadsafe(on_loaded))
                 return
             call.tls = context
-        self._choose_route_and_resolve(call)
+        self._choose_proxy_and_look_up_host(call)
 
-    def _tls_context(self, call: Call) -> ContextWithSessions | Future[ContextWithSessions]:
+    def _tls_context(self, call: HttpExchange) -> ContextWithSessions | Future[ContextWithSessions]:
         request = call.outgoing
         has_underscore = "_" in call.endpoint.host
         return self._contexts.get(
             ContextSettings(request.certificate, request.authority, has_underscore)
         )
 
-    def _on_tls_context_loaded(self, call: Call, context: Future[ContextWithSessions]) -> None:
+    def _on_tls_context_loaded(
+        self, call: HttpExchange, context: Future[ContextWithSessions]
+    ) -> None:
         if call in self._running:
             call.tls = context.result()
             call.enter_phase(RequestPhase.LOOK_UP)
             # Restart the deadline: time spent loading the TLS context is not the receiver's fault.
-            self._start_deadline(call)
-            self._choose_route_and_resolve(call)
+            self._set_request_deadline(call)
+            self._choose_proxy_and_look_up_host(call)
 
-    def _choose_route_and_resolve(self, call: Call) -> None:
+    def _choose_proxy_and_look_up_host(self, call: HttpExchange) -> None:
         call.enter_phase(RequestPhase.LOOK_UP)
         host = call.endpoint.host
         if self.proxy and self.proxy.is_used_for_host(host):
             call.proxy = self.proxy
             call.detail["proxy"] = True
-            if self.proxy.resolves and not addresses_without_dns(host, call.zone.rules):
+            if self.proxy.resolves and not resolve_ip_or_loopback_name(host, call.zone.rules):
                 self._connect_directly_or_by_proxy(call, [host])
                 return
         self._start_dns_lookup(call, host)
 
-    def _start_dns_lookup(self, call: Call, host: str) -> None:
-        on_resolved = partial(self._run_or_fail_request, self._on_dns_lookup_callback, call)
+    def _start_dns_lookup(self, call: HttpExchange, host: str) -> None:
+        on_resolved = partial(self._run_step_or_fail_request, self._continue_if_dns_answered, call)
         # A lookup of the proxy's own name counts against no tenant's quota.
         tenant = call.outgoing.tenant if call.phase is RequestPhase.LOOK_UP else None
         call.lookup = call.zone.resolver.start_lookup(
@@ -409,12 +416,12 @@ class Transport(ABC):
         self._set_phase_timer(call, lookup_started_at + self.resolver.budget)
         on_resolved()
 
-    def _on_dns_lookup_callback(self, call: Call) -> None:
+    def _continue_if_dns_answered(self, call: HttpExchange) -> None:
         # Ignore the callback unless the current DNS lookup has ended: an earlier one may call too.
         if call.lookup and call.lookup.is_answered.is_set():
-            self._on_dns_lookup_ended(call)
+            self._connect_after_dns_lookup(call)
 
-    def _on_dns_lookup_ended(self, call: Call) -> None:
+    def _connect_after_dns_lookup(self, call: HttpExchange) -> None:
         lookup = call.lookup
         call.lookup = None
         if lookup is None:
@@ -426,17 +433,19 @@ class Transport(ABC):
             self._connect_directly_or_by_proxy(
                 call,
                 interleave_ip_families(
-                    resolver.finish_and_check_lookup(lookup, call.endpoint.port)
+                    resolver.collect_addresses_if_allowed(lookup, call.endpoint.port)
                 ),
             )
             return
         try:
-            call.proxy_addresses = interleave_ip_families(resolver.finish_unchecked_lookup(lookup))
+            call.proxy_addresses = interleave_ip_families(
+                resolver.collect_addresses_unchecked(lookup)
+            )
         except TransportError as error:
             raise proxy.proxy_fault_error(f"could not be reached: {error}") from None
         self._start_dialer(call)
 
-    def _connect_directly_or_by_proxy(self, call: Call, addresses: list[str]) -> None:
+    def _connect_directly_or_by_proxy(self, call: HttpExchange, addresses: list[str]) -> None:
         call.addresses = addresses
         if call.proxy:
             call.enter_phase(RequestPhase.PROXY, "dns_ms")
@@ -445,7 +454,7 @@ class Transport(ABC):
             call.enter_phase(RequestPhase.CONNECT, "dns_ms")
             self._start_dialer(call)
 
-    def _start_dialer(self, call: Call) -> None:
+    def _start_dialer(self, call: HttpExchange) -> None:
         """Start connecting. The connect timeout covers TCP and TLS, but not DNS lookups."""
         seconds = min(self.connect, call.outgoing.deadline or inf)
         dial = HappyEyeballsDialer(
@@ -455,7 +464,7 @@ class Transport(ABC):
         dial.start()
         self._set_phase_timer(call, dial.wakes_at)
 
-    def _on_dialer_socket_ready(self, call: Call, connection: Connection) -> None:
+    def _on_dialer_socket_ready(self, call: HttpExchange, connection: Connection) -> None:
         dial = self._dialers[call]
         if not dial.on_socket_ready(connection):
             self._set_phase_timer(call, dial.wakes_at)
@@ -470,7 +479,7 @@ class Transport(ABC):
         connection.client = self._make_client(connection, call.endpoint)
         connection.client.start_request(call)
 
-    def finish_when_upload_acked(self, call: Call) -> None:
+    def finish_when_upload_acked(self, call: HttpExchange) -> None:
         """End a request whose response has been read, once the receiver has the whole request.
 
         After an early response, closing the socket could drop what is still in its send queue.
@@ -488,7 +497,7 @@ class Transport(ABC):
             self.set_socket_events(connection, EVENT_READ)
         self._set_phase_timer(call, monotonic() + _SOCKET_SEND_QUEUE_POLL_SECONDS)
 
-    def discard_trailing_bytes(self, connection: Connection) -> None:
+    def discard_bytes_after_response(self, connection: Connection) -> None:
         """Discard bytes that follow a response: a receiver blocked on writing may stop reading."""
         try:
             data = connection.socket.recv(MAX_HEAD_LINE_BYTES, socket.MSG_DONTWAIT)
@@ -500,21 +509,21 @@ class Transport(ABC):
         if not data:
             self.set_socket_events(connection, connection.events & ~EVENT_READ)
 
-    def finish_request(self, call: Call, error: BaseException | None) -> None:
+    def finish_request(self, call: HttpExchange, error: BaseException | None) -> None:
         """End a call and report its reply, unless it has already ended."""
         calls = self._queued if call.phase is RequestPhase.QUEUED else self._running
         if call not in calls:
             return
         if call.connection and isinstance(error, errors.NothingSentError):
             self._close_connection(call.connection)
-            self._run_or_fail_request(self._open_connection, call)
+            self._run_step_or_fail_request(self._open_connection, call)
             return
         reply = call.build_attempt_result(error)
         calls.remove(call)
         try:
             first_byte_seconds = self._free_request_resources(call, reply)
         finally:
-            _report(call, reply)
+            _call_result_callback(call, reply)
         if call.phase is RequestPhase.IN_LINE:
             self._host_queues.remove_queued_request(call.key, call)
         elif call.ends_at < inf and self._host_queues.record_request_end(
@@ -522,7 +531,7 @@ class Transport(ABC):
         ):
             self._freed_hosts.append(call.key)
 
-    def _free_request_resources(self, call: Call, reply: AttemptResult) -> float | None:
+    def _free_request_resources(self, call: HttpExchange, reply: AttemptResult) -> float | None:
         """Free a call's resources. If its connection is kept, return the seconds to first byte."""
         if connection := call.connection:
             is_clean = (
@@ -533,7 +542,7 @@ class Transport(ABC):
                 return cast("float", call.detail["first_byte_ms"]) / 1000
             self._close_connection(connection)
             if reply.status is None:
-                self._close_idle_after_failure(connection, reply)
+                self._evict_host_pool_on_failure(connection, reply)
         elif call.lookup:
             call.zone.resolver.abandon_lookup(call.lookup)
             call.lookup = None
@@ -541,11 +550,14 @@ class Transport(ABC):
             dial.close()
         return None
 
-    def _close_idle_after_failure(self, failed: Connection, reply: AttemptResult) -> None:
+    def _evict_host_pool_on_failure(self, failed: Connection, reply: AttemptResult) -> None:
         """Close a host's idle connections after a timeout or reset: a failover kills them all."""
         if reply.error is ErrorClass.TIMEOUT:
             self._pool.record_timeout_after_reuse(failed.key, failed.idle_seconds, monotonic())
-        elif reply.error is ErrorClass.RESET and reply.detail.get("code") != FailureCode.ABORTED:
+        elif (
+            reply.error is ErrorClass.RESET
+            and reply.detail.get("code") != FailureSubcategory.ABORTED
+        ):
             self._pool.record_closed_by_host(failed.key, failed.idle_seconds)
         else:
             return
@@ -575,7 +587,7 @@ class Transport(ABC):
             announced=keep_alive_seconds,
             until=connection.expires_at,
         )
-        seconds = idle_timeout_seconds(keep_alive_seconds)
+        seconds = max_seconds_in_pool(keep_alive_seconds)
         self._next_timeout_scan_at = min(
             self._next_timeout_scan_at, ceil(min(now + seconds, connection.expires_at))
         )
@@ -602,7 +614,7 @@ def start_thread(name: str, target: Callable[[], None]) -> threading.Thread | No
     return thread if thread.ident else None
 
 
-def _report(call: Call, reply: AttemptResult) -> None:
+def _call_result_callback(call: HttpExchange, reply: AttemptResult) -> None:
     try:
         call.done(call.outgoing, reply)
     except Exception:

@@ -14,12 +14,12 @@ from urllib.parse import urlsplit
 
 from fencepost.deliveries.customer_wording import (
     CLIENT_CERT_REJECTED_MESSAGE,
-    REQUEST_UNREAD_MESSAGE,
+    REQUEST_PARTLY_READ_MESSAGE,
 )
 from fencepost.deliveries.retry import SUCCESS_STATUSES, escape_and_truncate
 from fencepost.models import (
-    CLOSED_EARLY_REASON,
     MAX_STORED_RESPONSE_BYTES,
+    RECEIVER_CLOSED_EARLY_REASON,
     AttemptResult,
     ErrorClass,
     OutgoingRequest,
@@ -42,7 +42,7 @@ _RECEIVER_CLOSED_EARLY_MESSAGE: Final = (
 ResultCallback = Callable[[OutgoingRequest, AttemptResult], None]
 
 
-class LongResponseRequest(OutgoingRequest):
+class RequestKeepingLongResponse(OutgoingRequest):
     """A request whose reply keeps the first 64 KiB of the response body, instead of 4 KiB."""
 
     __slots__ = ()
@@ -95,7 +95,7 @@ ConnectionPoolKey = tuple[EgressPolicy, str, str, tuple[str, str] | None, str | 
 _EMPTY_RESPONSE_HEAD: Final = ResponseHead()
 
 
-class Call:
+class HttpExchange:
     """One request in flight, and what has arrived of its response."""
 
     zone: EgressPolicy
@@ -123,7 +123,7 @@ class Call:
         self.head = _EMPTY_RESPONSE_HEAD
         self.body = b""
         self.body_size = 0
-        keeps_long_body = isinstance(outgoing, LongResponseRequest)
+        keeps_long_body = isinstance(outgoing, RequestKeepingLongResponse)
         self._max_kept_body_bytes = (
             MAX_RESPONSE_BODY_READ_BYTES if keeps_long_body else MAX_STORED_RESPONSE_BYTES
         )
@@ -138,7 +138,7 @@ class Call:
         self.phase_at = now
 
     @property
-    def has_response(self) -> bool:
+    def has_response_started(self) -> bool:
         """Whether a line of the response has arrived."""
         return self.head is not _EMPTY_RESPONSE_HEAD
 
@@ -150,7 +150,7 @@ class Call:
 
     def add_response_head_lines(self, lines: list[bytes]) -> None:
         """Record lines of the response head."""
-        if not self.has_response:
+        if not self.has_response_started:
             self.begin_response(ResponseHead())
         self.head.parse_lines(lines)
         self._set_status_if_head_complete()
@@ -168,7 +168,7 @@ class Call:
         # the connection early would stop them from reading the rest of the request.
         return self.body_size <= MAX_RESPONSE_BODY_READ_BYTES + 2 * len(self.outgoing.body)
 
-    def header(self, key: str) -> str:
+    def response_header(self, key: str) -> str:
         """Return a response header's values in lower case, joined by commas."""
         return self.head.header_value(key)
 
@@ -215,9 +215,9 @@ class Call:
         ):
             if self.upload is not UploadProgress.CLOSED_BY_RECEIVER:
                 return self._build_failure_result(
-                    error, f" (the server answered {status} {REQUEST_UNREAD_MESSAGE})", latency
+                    error, f" (the server answered {status} {REQUEST_PARTLY_READ_MESSAGE})", latency
                 )
-            detail["reason"] = CLOSED_EARLY_REASON
+            detail["reason"] = RECEIVER_CLOSED_EARLY_REASON
             message = _RECEIVER_CLOSED_EARLY_MESSAGE
         headers = self.head.pairs
         is_truncated = error is not None or self.body_size > self._max_kept_body_bytes
@@ -242,7 +242,7 @@ class Call:
         Node.js does that by hanging up after the handshake, without a TLS alert.
         """
         is_hang_up = failure.error_class is ErrorClass.RESET and not failure.detail
-        follows_handshake = "tls_ms" in self.detail and not self.has_response
+        follows_handshake = "tls_ms" in self.detail and not self.has_response_started
         return is_hang_up and follows_handshake and bool(self.outgoing.certificate)
 
     def _to_transport_error(self, error: BaseException) -> TransportError:
@@ -263,10 +263,10 @@ def endpoint_and_request_target(endpoint: Endpoint) -> tuple[Endpoint, str]:
     return endpoint, target
 
 
-class ConnectionHttpClient(Protocol):
+class SingleConnectionHttpClient(Protocol):
     """An HTTP library bound to one connection. It works on a duplicate of the socket."""
 
-    def start_request(self, call: Call) -> None:
+    def start_request(self, call: HttpExchange) -> None:
         """Start the request. The client tells the transport when the exchange has ended."""
 
     def close(self) -> None:
@@ -276,7 +276,7 @@ class ConnectionHttpClient(Protocol):
 class Connection:
     """A socket to a checked address, or to the proxy. The loop can shut it down at any time."""
 
-    def __init__(self, call: Call, ip: str) -> None:
+    def __init__(self, call: HttpExchange, ip: str) -> None:
         family = socket.AF_INET6 if ":" in ip else socket.AF_INET
         self.socket = socket.socket(family)
         self.socket.setblocking(False)
@@ -290,6 +290,6 @@ class Connection:
         self.idle_since = 0.0
         self.idle_seconds = 0.0  # how long the connection was idle before its current request
         self.expires_at = monotonic() + MAX_CONNECTION_AGE_SECONDS
-        self.call: Call | None = call
-        self.client: ConnectionHttpClient | None = None
+        self.call: HttpExchange | None = call
+        self.client: SingleConnectionHttpClient | None = None
         self.events = 0  # the EVENT_READ and EVENT_WRITE bits registered with the selector

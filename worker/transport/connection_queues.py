@@ -17,8 +17,8 @@ from fencepost.caches import put_with_eviction
 # A request opens a new connection if it expects to wait longer than this for a busy connection.
 MAX_EXPECTED_QUEUE_WAIT_SECONDS: Final = 0.25
 # After waiting this long for a busy connection, a request tries to open a new connection.
-MAX_CONNECTION_WAIT_SECONDS: Final = 0.4
-_REQUEST_TIME_DECAY_FACTOR: Final = 0.9
+MAX_QUEUE_WAIT_SECONDS: Final = 0.4
+_PEAK_LATENCY_DECAY_FACTOR: Final = 0.9
 _MAX_TRACKED_HOSTS: Final = 20_000
 
 _RequestT = TypeVar("_RequestT")
@@ -68,7 +68,7 @@ class ConnectionQueues(Generic[_RequestT]):
             put_with_eviction(
                 self._took,
                 host,
-                max(seconds, _REQUEST_TIME_DECAY_FACTOR * previous_peak),
+                max(seconds, _PEAK_LATENCY_DECAY_FACTOR * previous_peak),
                 limit=_MAX_TRACKED_HOSTS,
             )
         return host in self._waiting

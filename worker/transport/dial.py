@@ -18,15 +18,15 @@ from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.models import ErrorClass
 from fencepost.subscriptions.egress import parse_ip_address
 from fencepost.worker.transport import errors, proxy
-from fencepost.worker.transport.call import Call, Connection, RequestPhase
+from fencepost.worker.transport.call import Connection, HttpExchange, RequestPhase
 from fencepost.worker.transport.errors import TransportError
 from fencepost.worker.transport.head import MAX_HEAD_LINE_BYTES, ResponseHead
-from fencepost.worker.transport.proxy import ConnectFailure, Proxy
+from fencepost.worker.transport.proxy import Proxy, UnreachableAddressReason
 
 MAX_ADDRESSES_TRIED: Final = 4  # how many of a host's IP addresses a request tries to connect to
 # How long to wait for a connection to one address before also trying the host's next address.
 NEXT_ADDRESS_DELAY_SECONDS: Final = 0.25
-_CONNECT_TIMEOUT_FAILURE: Final = ConnectFailure("no answer", ErrorClass.TIMEOUT)
+_CONNECT_TIMEOUT_FAILURE: Final = UnreachableAddressReason("no answer", ErrorClass.TIMEOUT)
 
 
 def interleave_ip_families(ips: tuple[str, ...]) -> list[str]:
@@ -45,7 +45,7 @@ class HappyEyeballsDialer:
     winner to the endpoint's addresses. The call's phase says which one is running.
     """
 
-    call: Call
+    call: HttpExchange
     seconds: float  # the time limit for the TCP and TLS handshakes together
     watch: Callable[[Connection, int], None]
     discard: Callable[[Connection], None]
@@ -59,7 +59,7 @@ class HappyEyeballsDialer:
     _proxy_ip: str | None = None
     # The last address that refused the connection, and why. If all addresses fail, this failure is
     # reported rather than another address's timeout.
-    _refused: tuple[str, ConnectFailure] | None = None
+    _refused: tuple[str, UnreachableAddressReason] | None = None
 
     def start(self) -> None:
         """Connect to the first address."""
@@ -79,9 +79,9 @@ class HappyEyeballsDialer:
         if connection in self._tunnels:
             has_won = self._read_tunnel_response(connection)
         else:
-            has_won = self._finish_connect(connection)
+            has_won = self._handle_tcp_connect_result(connection)
         if has_won:
-            self._record_ip_on_call(self._racing.pop(connection))
+            self._record_ip_in_attempt_detail(self._racing.pop(connection))
             self.close()
         return has_won
 
@@ -100,9 +100,9 @@ class HappyEyeballsDialer:
         """Return the next address if the egress rules allow it, and schedule the following try."""
         call = self.call
         address = self._untried_addresses.pop(0)
-        if call.phase is not RequestPhase.PROXY and not self._is_host_name(address):
-            self._record_ip_on_call(address)
-            if reason := call.zone.rules.reason_refused(address, call.endpoint.port):
+        if call.phase is not RequestPhase.PROXY and not self._is_name_for_proxy_to_resolve(address):
+            self._record_ip_in_attempt_detail(address)
+            if reason := call.zone.rules.reason_ip_and_port_blocked(address, call.endpoint.port):
                 detailed_message = f"{address} is {reason}"
                 raise errors.forbidden_address_error(
                     call.zone.rules, call.endpoint.host, detailed_message
@@ -130,7 +130,7 @@ class HappyEyeballsDialer:
                 raise
             self._on_connect_failed(address, error.errno or errno.EIO)
 
-    def _finish_connect(self, connection: Connection) -> bool:
+    def _handle_tcp_connect_result(self, connection: Connection) -> bool:
         if code := connection.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
             self._on_connect_failed(self._racing[connection], code)
             return False
@@ -143,7 +143,7 @@ class HappyEyeballsDialer:
         if self.call.phase is RequestPhase.PROXY:
             self._adopt_winning_proxy_connection(connection)
         address = self._racing[connection]
-        if self._is_host_name(address):
+        if self._is_name_for_proxy_to_resolve(address):
             # Turn off the connect timer while the proxy resolves the name: only the request's total
             # deadline limits DNS lookups.
             self.wakes_at = inf
@@ -184,7 +184,7 @@ class HappyEyeballsDialer:
             return False
         # Restart the connect timeout, so that the proxy's DNS lookup does not shorten the time left
         # for the TLS handshake.
-        if self._is_host_name(address):
+        if self._is_name_for_proxy_to_resolve(address):
             self.ends_at = monotonic() + self.seconds
         return True
 
@@ -192,14 +192,14 @@ class HappyEyeballsDialer:
         if code == errno.ETIMEDOUT:
             failure = _CONNECT_TIMEOUT_FAILURE
         else:
-            failure = ConnectFailure(os.strerror(code))
+            failure = UnreachableAddressReason(os.strerror(code))
         if self._proxy_ip:
             raise proxy.proxy_fault_error(f"could not be reached: {failure.reason}")
         if code == errno.ECONNREFUSED:
             self._refused = address, failure
         self._abandon_address(address, failure)
 
-    def _abandon_address(self, address: str, failure: ConnectFailure) -> None:
+    def _abandon_address(self, address: str, failure: UnreachableAddressReason) -> None:
         abandoned = [connection for connection, tried in self._racing.items() if tried == address]
         for connection in abandoned:
             del self._racing[connection]
@@ -209,13 +209,15 @@ class HappyEyeballsDialer:
         elif not self._racing:
             raise self._build_connect_error(address, failure)
 
-    def _build_connect_error(self, address: str, failure: ConnectFailure) -> TransportError:
+    def _build_connect_error(
+        self, address: str, failure: UnreachableAddressReason
+    ) -> TransportError:
         call = self.call
         address, failure = self._refused or (address, failure)
         reason = failure.reason
         if call.phase is RequestPhase.PROXY:
             return proxy.proxy_fault_error(f"could not be reached: {reason}")
-        self._record_ip_on_call(address)
+        self._record_ip_in_attempt_detail(address)
         if failure.says and not call.zone.rules.is_discreet:
             reason += f": {failure.says}"
         message = f"{address} port {call.endpoint.port}: {reason}"
@@ -223,10 +225,10 @@ class HappyEyeballsDialer:
             return TransportError(message, failure.error_class, summary=escape_and_truncate(reason))
         return TransportError(message, failure.error_class)
 
-    def _record_ip_on_call(self, address: str) -> None:
-        if not self._is_host_name(address):
+    def _record_ip_in_attempt_detail(self, address: str) -> None:
+        if not self._is_name_for_proxy_to_resolve(address):
             self.call.detail["ip"] = address
 
-    def _is_host_name(self, address: str) -> bool:
+    def _is_name_for_proxy_to_resolve(self, address: str) -> bool:
         """Return whether ``address`` is a host name for the proxy to resolve, not an IP address."""
         return bool(self.call.proxy and self.call.proxy.resolves) and not parse_ip_address(address)

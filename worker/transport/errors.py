@@ -15,7 +15,7 @@ from fencepost.deliveries.customer_wording import (
     OLD_TLS_MESSAGE,
 )
 from fencepost.errors import FencepostError, InvalidInputError
-from fencepost.models import ErrorClass, FailureCode
+from fencepost.models import ErrorClass, FailureSubcategory
 from fencepost.subscriptions.egress import HOST_NOT_PUBLIC_MESSAGE, EndpointRules
 
 log = logging.getLogger(__name__)
@@ -61,14 +61,16 @@ class DnsLookupError(TransportError):
     error_class = ErrorClass.DNS
 
 
-class LocalFaultError(TransportError):
+class WorkerSideError(TransportError):
     """This machine is out of descriptors, memory or threads. No attempt is charged."""
 
     error_class = ErrorClass.LOCAL_ERROR
 
 
-timeout_error = partial(TransportError, error_class=ErrorClass.TIMEOUT, code=FailureCode.DEADLINE)
-aborted_error = partial(TransportError, code=FailureCode.ABORTED)
+timeout_error = partial(
+    TransportError, error_class=ErrorClass.TIMEOUT, code=FailureSubcategory.DEADLINE
+)
+aborted_by_worker_error = partial(TransportError, code=FailureSubcategory.ABORTED)
 
 
 def forbidden_address_error(
@@ -83,14 +85,14 @@ def forbidden_address_error(
 def bad_response_error(reason: str) -> TransportError:
     """Create the error for a malformed response. The reason must not quote the receiver."""
     return TransportError(
-        f"not an HTTP answer: {reason}", ErrorClass.BAD_RESPONSE, code=FailureCode.NOT_HTTP
+        f"not an HTTP answer: {reason}", ErrorClass.BAD_RESPONSE, code=FailureSubcategory.NOT_HTTP
     )
 
 
-def invalid_certificate_error(reason: str) -> TransportError:
+def invalid_server_cert_error(reason: str) -> TransportError:
     """Create the error for a server's certificate that fails verification."""
     message = f"the certificate is not valid: {reason}"
-    return TransportError(message, ErrorClass.TLS, code=FailureCode.CERTIFICATE_INVALID)
+    return TransportError(message, ErrorClass.TLS, code=FailureSubcategory.CERTIFICATE_INVALID)
 
 
 def to_transport_error(
@@ -100,7 +102,7 @@ def to_transport_error(
     if isinstance(error, TransportError):
         return error
     if isinstance(error, ssl.SSLCertVerificationError):
-        return invalid_certificate_error(error.verify_message)
+        return invalid_server_cert_error(error.verify_message)
     kind, message = _error_class_and_message(error, phase, in_handshake=in_handshake)
     if isinstance(error, ssl.SSLError) and kind is ErrorClass.TLS:
         return tls_error_with_advice(message, has_certificate=has_certificate)
@@ -114,7 +116,7 @@ def tls_error_with_advice(message: str, *, has_certificate: bool) -> TransportEr
         message = "the server requires a client certificate; set client_certificate"
         if has_certificate:
             message = f"the server rejected the client certificate: {alert[1].strip()}"
-        return TransportError(message, ErrorClass.TLS, code=FailureCode.CLIENT_CERTIFICATE)
+        return TransportError(message, ErrorClass.TLS, code=FailureSubcategory.CLIENT_CERTIFICATE)
     if _SERVER_LACKS_TLS_PATTERN.search(message):
         return TransportError(
             f"{message}; {NO_TLS_MESSAGE}", ErrorClass.TLS, summary=NO_TLS_MESSAGE

@@ -13,8 +13,12 @@ from uuid import uuid4
 
 from fencepost.models import AttemptResult, Lease
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.urls import parse_unrestricted_url
-from fencepost.worker.transport.call import Call, LongResponseRequest, endpoint_and_request_target
+from fencepost.subscriptions.urls import parse_url_allowing_any_host
+from fencepost.worker.transport.call import (
+    HttpExchange,
+    RequestKeepingLongResponse,
+    endpoint_and_request_target,
+)
 from fencepost.worker.transport.native import NativeTransport
 from fencepost.worker.transport.resolver import Resolver
 from fencepost.worker.transport.tls import ContextSettings, ContextWithSessions, create_tls_context
@@ -23,7 +27,7 @@ from fencepost.worker.transport.tls import ContextSettings, ContextWithSessions,
 class _AllowAnyAddress(EndpointRules):
     """Allows every address: the developer chose it, and nobody else sees the response."""
 
-    def reason_refused(self, address: str, port: int) -> None:  # noqa: ARG002
+    def reason_ip_and_port_blocked(self, address: str, port: int) -> None:  # noqa: ARG002
         return None
 
 
@@ -34,10 +38,10 @@ class _ForwardingTransport(NativeTransport):
     def __post_init__(self, concurrency: int) -> None:
         super().__post_init__(concurrency)
         self._operator_policy.parse_url = lambda url: endpoint_and_request_target(
-            parse_unrestricted_url(url)
+            parse_url_allowing_any_host(url)
         )
 
-    def _tls_context(self, call: Call) -> ContextWithSessions:
+    def _tls_context(self, call: HttpExchange) -> ContextWithSessions:
         settings = ContextSettings(has_underscore=self.verifies and "_" in call.endpoint.host)
         context = create_tls_context(self.trust, settings, legacy_ciphers=self.legacy_ciphers)
         if not self.verifies:
@@ -46,7 +50,7 @@ class _ForwardingTransport(NativeTransport):
         return ContextWithSessions(context)
 
 
-def forward_request(
+def send_once_to_any_address(
     url: str,
     headers: Mapping[str, str],
     body: bytes,
@@ -65,7 +69,7 @@ def forward_request(
     by_name = {
         name.lower(): (name, value) for name, value in (*_basic_auth_headers(url), *headers.items())
     }
-    request = LongResponseRequest(Lease(uuid4(), "", 0), url, tuple(by_name.values()), body)
+    request = RequestKeepingLongResponse(Lease(uuid4(), "", 0), url, tuple(by_name.values()), body)
     request.success_statuses = success_statuses
     request.method = method
     replies: SimpleQueue[AttemptResult] = SimpleQueue()

@@ -6,7 +6,7 @@ import re
 from typing import Final
 
 from fencepost.worker.transport import errors
-from fencepost.worker.transport.call import Call
+from fencepost.worker.transport.call import HttpExchange
 from fencepost.worker.transport.head import MAX_HEAD_BYTES, MAX_HEAD_LINE_BYTES, ResponseHead
 
 _LINE_PATTERN: Final = re.compile(rb"[^\n]*\n")
@@ -24,7 +24,7 @@ def truncated_body_error() -> errors.TransportError:
 class ResponseReader:
     """Passes a response's head and body to its call, and finds where it ends."""
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: HttpExchange) -> None:
         self._call = call
         self.unread = b""
         # Bytes left in the body or chunk; None if the body ends when the connection closes.
@@ -51,13 +51,13 @@ class ResponseReader:
             line = None if self._body_bytes_left else self._take_line()
             if line is None:
                 return False
-            if self._read_chunk_line(line):
+            if self._parse_chunk_size_or_trailer(line):
                 return True
         return True
 
     def _read_head(self) -> bool:
         call = self._call
-        if not call.has_response:
+        if not call.has_response_started:
             head = ResponseHead.parse_if_well_formed(self.unread)
             if head:
                 self.unread = self.unread[head.size :]
@@ -80,12 +80,14 @@ class ResponseReader:
         call = self._call
         if call.status in _STATUSES_WITHOUT_BODY:
             self._body_bytes_left = 0
-        elif coding := call.header("transfer-encoding"):
+        elif coding := call.response_header("transfer-encoding"):
             if coding.rpartition(",")[2].strip() == "chunked":
                 self._is_chunked = True
                 self._body_bytes_left = 0
         else:
-            length, *others = {value.strip() for value in call.header("content-length").split(",")}
+            length, *others = {
+                value.strip() for value in call.response_header("content-length").split(",")
+            }
             if others:
                 call.status = None
                 raise errors.bad_response_error("it has conflicting lengths")
@@ -111,7 +113,7 @@ class ResponseReader:
         self.unread = self.unread[end:]
         return line or None
 
-    def _read_chunk_line(self, line: bytes) -> bool:
+    def _parse_chunk_size_or_trailer(self, line: bytes) -> bool:
         """Read a chunk's size or end, or a trailer. Return whether the response is complete."""
         if line in {b"\r\n", b"\n"}:
             return self._in_trailers

@@ -10,8 +10,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-MAX_HANDSHAKE_TIME_FRACTION: Final = 0.25
-HANDSHAKE_BURST_SECONDS: Final = 0.1  # TLS handshakes worth this much thread time may start at once
+MAX_THREAD_TIME_FRACTION: Final = 0.25
+BURST_BUDGET_THREAD_SECONDS: Final = (
+    0.1  # TLS handshakes worth this much thread time may start at once
+)
 # The longest that a request waits for permission to start a TLS handshake. This wait is not part of
 # the request's deadline, so it is well below the margin by which leases outlast deadlines.
 MAX_WAIT_FOR_HANDSHAKE_SECONDS: Final = 4.0
@@ -34,7 +36,7 @@ class HandshakeRateLimiter:
 
     def try_start_handshake(self, now: float) -> bool:
         """Return whether another handshake may start, and if so count it."""
-        if (self._empty_at - now) * MAX_HANDSHAKE_TIME_FRACTION > HANDSHAKE_BURST_SECONDS:
+        if (self._empty_at - now) * MAX_THREAD_TIME_FRACTION > BURST_BUDGET_THREAD_SECONDS:
             return False
-        self._empty_at = max(self._empty_at, now) + self._cost / MAX_HANDSHAKE_TIME_FRACTION
+        self._empty_at = max(self._empty_at, now) + self._cost / MAX_THREAD_TIME_FRACTION
         return True

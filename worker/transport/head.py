@@ -8,7 +8,7 @@ from typing import Final, Self
 
 from fencepost.deliveries.retry import bytes_to_printable_text
 from fencepost.worker.transport import errors
-from fencepost.worker.transport.pool import safe_idle_seconds
+from fencepost.worker.transport.pool import idle_seconds_safe_for_reuse
 
 MAX_HEAD_BYTES: Final = 256 * 1024  # limit on all status lines and headers, 1xx responses included
 MAX_HEAD_LINE_BYTES: Final = 64 * 1024
@@ -105,12 +105,12 @@ class ResponseHead:
         connection = self.header_value("connection")
         closes = "keep-alive" not in connection if self._is_http_10 else "close" in connection
         self.allows_reuse = (
-            not closes and self.status not in {101, 205} and self._has_delimited_body()
+            not closes and self.status not in {101, 205} and self._is_body_end_unambiguous()
         )
         self.idle_seconds = parse_keep_alive_seconds(self.header_value("keep-alive"))
         self.is_complete = True
 
-    def _has_delimited_body(self) -> bool:
+    def _is_body_end_unambiguous(self) -> bool:
         length = self.header_value("content-length")
         coding = self.header_value("transfer-encoding")
         if self.status in {204, 304}:
@@ -137,4 +137,4 @@ def _split_header_line(line: bytes) -> tuple[str, str, str]:
 def parse_keep_alive_seconds(keep_alive: str | None) -> float | None:
     """Return how long a connection may idle, if a Keep-Alive header says so."""
     match = keep_alive and _KEEP_ALIVE_TIMEOUT_PATTERN.search(keep_alive)
-    return safe_idle_seconds(int(match[1])) if match else None
+    return idle_seconds_safe_for_reuse(int(match[1])) if match else None

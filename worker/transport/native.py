@@ -14,7 +14,7 @@ from typing import Final, cast
 from fencepost.subscriptions.urls import Endpoint
 from fencepost.worker.transport import errors
 from fencepost.worker.transport.base import Transport
-from fencepost.worker.transport.call import Call, Connection, RequestPhase, UploadProgress
+from fencepost.worker.transport.call import Connection, HttpExchange, RequestPhase, UploadProgress
 from fencepost.worker.transport.framing import ResponseReader
 
 _RECV_BUFFER_BYTES: Final = 16 * 1024  # the maximum size of a TLS record
@@ -34,13 +34,13 @@ class NativeTransport(Transport):
 
     name = "native"
 
-    def _make_client_factory(self) -> partial[_NativeHttpClient]:
+    def _make_http_client_factory(self) -> partial[_NativeHttpClient]:
         return partial(_NativeHttpClient, self)
 
     def _handle_ready_sockets(self, ready: list[Connection], /) -> float:
         for connection in ready:
             if connection.call:
-                self._run_or_fail_request(
+                self._run_step_or_fail_request(
                     cast("_NativeHttpClient", connection.client).on_socket_ready, connection.call
                 )
         return inf
@@ -67,7 +67,7 @@ class _NativeHttpClient:
         # True from the TLS handshake until the first response shows whether the session works.
         self._is_session_unproven = False
 
-    def start_request(self, call: Call) -> None:
+    def start_request(self, call: HttpExchange) -> None:
         body = call.outgoing.body
         head = self._build_request_head(call)
         parts = [head + body] if len(body) <= _MAX_BODY_BYTES_SENT_WITH_HEAD else [head, body]
@@ -79,7 +79,7 @@ class _NativeHttpClient:
         else:
             self._write_request(call, may_be_stale=bool(call.detail["reused"]))
 
-    def on_socket_ready(self, call: Call) -> None:
+    def on_socket_ready(self, call: HttpExchange) -> None:
         """Continue the handshake, write or read, now that the socket is ready."""
         if call.phase is RequestPhase.TLS:
             if self._continue_tls_handshake(call):
@@ -90,7 +90,7 @@ class _NativeHttpClient:
         if self._response_reader:
             self._read_response(call, self._response_reader)
         else:
-            self._transport.discard_trailing_bytes(self._connection)
+            self._transport.discard_bytes_after_response(self._connection)
         if self._response_reader:
             return
         # Keep sending: a receiver may respond before it has read the whole request.
@@ -99,7 +99,7 @@ class _NativeHttpClient:
             return
         self._transport.finish_when_upload_acked(call)
 
-    def _build_request_head(self, call: Call) -> bytes:
+    def _build_request_head(self, call: HttpExchange) -> bytes:
         headers = call.outgoing.headers
         header_names = {name.lower() for name, _ in headers}
         default_headers = [
@@ -110,7 +110,7 @@ class _NativeHttpClient:
         start = f"{call.outgoing.method} {call.target} HTTP/1.1"
         return f"{start}\r\n{lines}Content-Length: {length}\r\n\r\n".encode()
 
-    def _wrap_socket_in_tls(self, call: Call) -> None:
+    def _wrap_socket_in_tls(self, call: HttpExchange) -> None:
         session = call.tls.session_to_resume(call.key)
         self._offered_session = session is not None
         self._is_session_unproven = True
@@ -121,7 +121,7 @@ class _NativeHttpClient:
             session=session,
         )
 
-    def _continue_tls_handshake(self, call: Call) -> bool:
+    def _continue_tls_handshake(self, call: HttpExchange) -> bool:
         """Continue the handshake, and return whether it is complete."""
         tls = cast("ssl.SSLSocket", self._socket)
         began = monotonic()
@@ -141,7 +141,7 @@ class _NativeHttpClient:
         call.enter_phase(RequestPhase.SEND, "tls_ms")
         return True
 
-    def _write_request(self, call: Call, *, may_be_stale: bool = False) -> None:
+    def _write_request(self, call: HttpExchange, *, may_be_stale: bool = False) -> None:
         """Send as much as the socket takes.
 
         A send error is raised only later, because a response or a TLS alert may explain it better.
@@ -173,7 +173,7 @@ class _NativeHttpClient:
         events = EVENT_READ | EVENT_WRITE if writes else EVENT_READ
         self._transport.set_socket_events(self._connection, events)
 
-    def _read_response(self, call: Call, reader: ResponseReader) -> None:
+    def _read_response(self, call: HttpExchange, reader: ResponseReader) -> None:
         """Call recv() only once, so that an endless response cannot starve other requests."""
         try:
             data = self._socket.recv(_RECV_BUFFER_BYTES)
@@ -195,7 +195,7 @@ class _NativeHttpClient:
         if self._is_session_unproven:
             self._keep_or_forget_tls_session(call)
 
-    def _keep_or_forget_tls_session(self, call: Call) -> None:
+    def _keep_or_forget_tls_session(self, call: HttpExchange) -> None:
         """Cache the TLS session if the first response shows that it works, or else forget it.
 
         This cannot happen earlier: in TLS 1.3, the session ticket arrives with the first response.

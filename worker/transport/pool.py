@@ -24,19 +24,19 @@ MAX_CONNECTION_IDLE_SECONDS: Final = 55.0
 # servers, gunicorn closes first, after 2 s.
 _ASSUMED_KEEP_ALIVE_SECONDS: Final = 2.5
 # If a host closes a connection after less idle time than this, the cause is not its idle timeout.
-_MIN_KEEP_ALIVE_SECONDS: Final = 0.1
-_REMEMBER_IDLE_TIME_CAP_SECONDS: Final = 3600.0
+_MIN_HOST_IDLE_TIMEOUT_SECONDS: Final = 0.1
+_HOST_IDLE_LIMIT_TTL_SECONDS: Final = 3600.0
 _MAX_TRACKED_HOSTS: Final = 20_000
 
 _ConnectionT = TypeVar("_ConnectionT")
 
 
-def safe_idle_seconds(seconds: float) -> float:
+def idle_seconds_safe_for_reuse(seconds: float) -> float:
     """Return the safe idle time for a connection that its host closes after ``seconds``."""
     return max(seconds - 1, seconds / 2)
 
 
-def idle_timeout_seconds(keep_alive_seconds: float | None) -> float:
+def max_seconds_in_pool(keep_alive_seconds: float | None) -> float:
     """Return how long an idle connection stays open."""
     return (
         MAX_CONNECTION_IDLE_SECONDS
@@ -73,15 +73,19 @@ class IdleConnectionPool(Generic[_ConnectionT]):
         until: float,
     ) -> _ConnectionT | None:
         """Pool a connection up to ``until``. If there are too many, return the oldest to close."""
-        assumed = safe_idle_seconds(_ASSUMED_KEEP_ALIVE_SECONDS) if announced is None else announced
+        assumed = (
+            idle_seconds_safe_for_reuse(_ASSUMED_KEEP_ALIVE_SECONDS)
+            if announced is None
+            else announced
+        )
         self._idle[connection] = _IdleConnectionEntry(
-            host, now, min(now + idle_timeout_seconds(announced), until), assumed
+            host, now, min(now + max_seconds_in_pool(announced), until), assumed
         )
         self._by_host.setdefault(host, {})[connection] = None
         return next(iter(self._idle)) if len(self._idle) > MAX_IDLE_CONNECTIONS else None
 
     @property
-    def has_many_idle_connections(self) -> bool:
+    def is_nearly_full(self) -> bool:
         """Whether the pool is so full that new connections should be opened sparingly."""
         return len(self._idle) >= POOL_NEARLY_FULL_CONNECTIONS
 
@@ -96,7 +100,7 @@ class IdleConnectionPool(Generic[_ConnectionT]):
         if not (connections := self._by_host.get(host)):
             return None
         oldest = self._idle[next(iter(connections))]
-        survived_seconds = safe_idle_seconds(now - oldest.since)
+        survived_seconds = idle_seconds_safe_for_reuse(now - oldest.since)
         safe_seconds = max(survived_seconds, self._safe_pause.get(host, oldest.assumed_pause))
         cap, expires_at = self._pause_cap.get(host, (inf, 0))
         if now < expires_at:
@@ -117,7 +121,7 @@ class IdleConnectionPool(Generic[_ConnectionT]):
         del host_connections[connection]
         if not host_connections:
             del self._by_host[idle.host]
-        safe_seconds = safe_idle_seconds(now - idle.since)
+        safe_seconds = idle_seconds_safe_for_reuse(now - idle.since)
         if by_host or safe_seconds > self._safe_pause.get(idle.host, idle.assumed_pause):
             put_with_eviction(self._safe_pause, idle.host, safe_seconds, limit=_MAX_TRACKED_HOSTS)
 
@@ -130,9 +134,12 @@ class IdleConnectionPool(Generic[_ConnectionT]):
 
     def record_closed_by_host(self, host: Hashable, idle_seconds: float) -> None:
         """Set a host's safe idle time after the host closed a connection that was idle."""
-        if idle_seconds >= _MIN_KEEP_ALIVE_SECONDS:
+        if idle_seconds >= _MIN_HOST_IDLE_TIMEOUT_SECONDS:
             put_with_eviction(
-                self._safe_pause, host, safe_idle_seconds(idle_seconds), limit=_MAX_TRACKED_HOSTS
+                self._safe_pause,
+                host,
+                idle_seconds_safe_for_reuse(idle_seconds),
+                limit=_MAX_TRACKED_HOSTS,
             )
 
     def record_timeout_after_reuse(self, host: Hashable, idle_seconds: float, now: float) -> None:
@@ -141,7 +148,7 @@ class IdleConnectionPool(Generic[_ConnectionT]):
         A firewall may have dropped the connection silently, which watching a socket cannot detect.
         """
         if idle_seconds > _ASSUMED_KEEP_ALIVE_SECONDS:
-            cap = idle_seconds / 2, now + _REMEMBER_IDLE_TIME_CAP_SECONDS
+            cap = idle_seconds / 2, now + _HOST_IDLE_LIMIT_TTL_SECONDS
             put_with_eviction(self._pause_cap, host, cap, limit=_MAX_TRACKED_HOSTS)
 
     def expired_connections(self, now: float) -> list[_ConnectionT]:

@@ -13,7 +13,7 @@ from urllib.parse import unquote_to_bytes, urlsplit
 from fencepost.caches import put_with_eviction
 from fencepost.deliveries.retry import SUCCESS_STATUSES
 from fencepost.models import ErrorClass
-from fencepost.worker.transport.errors import LocalFaultError
+from fencepost.worker.transport.errors import WorkerSideError
 
 _MAX_TRACKED_TUNNEL_TARGETS: Final = 4096
 # The headers in which proxies explain a failed CONNECT. Proxy-Status is defined by RFC 9209.
@@ -61,13 +61,13 @@ class Proxy:
         return f"CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{login}\r\n".encode()
 
 
-def proxy_fault_error(problem: str) -> LocalFaultError:
+def proxy_fault_error(problem: str) -> WorkerSideError:
     """Create the error for a proxy that does not work. The endpoint is not to blame."""
-    return LocalFaultError(f"the proxy {problem}; check FENCEPOST_OUTGOING_PROXY")
+    return WorkerSideError(f"the proxy {problem}; check FENCEPOST_OUTGOING_PROXY")
 
 
 @dataclass(frozen=True, slots=True)
-class ConnectFailure:
+class UnreachableAddressReason:
     """Why one address could not be reached, directly or by the proxy."""
 
     reason: str
@@ -90,13 +90,13 @@ class ProxyResponseClassifier:
 
     def classify_connect_response(
         self, target: str, status: int | None, header: Callable[[str], str], raw: bytes
-    ) -> ConnectFailure | None:
+    ) -> UnreachableAddressReason | None:
         """Return None if the tunnel is open, or else why the target could not be reached.
 
         ``status`` is None if the proxy's response was not HTTP.
 
         Raises:
-            LocalFaultError: the proxy itself is at fault, and would fail for any target.
+            WorkerSideError: the proxy itself is at fault, and would fail for any target.
         """
         if status is None:
             return self._classify_ambiguous_response(
@@ -119,11 +119,11 @@ class ProxyResponseClassifier:
                 target, f"wants a valid user and password ({status})", status
             )
         if _DNS_FAILURE_PATTERN.search(error_text):
-            return ConnectFailure(
+            return UnreachableAddressReason(
                 f"the proxy could not resolve it ({status})", ErrorClass.DNS, error_text
             )
         verb = "could not reach" if status >= HTTPStatus.INTERNAL_SERVER_ERROR else "refuses"
-        return ConnectFailure(f"the proxy {verb} it ({status})", says=error_text)
+        return UnreachableAddressReason(f"the proxy {verb} it ({status})", says=error_text)
 
     def _requires_authentication(self, status: int, header: Callable[[str], str]) -> bool:
         if status != HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
@@ -134,7 +134,7 @@ class ProxyResponseClassifier:
 
     def _classify_ambiguous_response(
         self, target: str, proxy_problem: str, symptom: object
-    ) -> ConnectFailure:
+    ) -> UnreachableAddressReason:
         """Handle a response that may be the proxy's fault or a denial of this target.
 
         Squid can deny a target by asking for a password again, or by hanging up. The proxy is
@@ -149,4 +149,4 @@ class ProxyResponseClassifier:
         )
         if previous_count == self._tunnel_count:
             raise proxy_fault_error(proxy_problem)
-        return ConnectFailure(f"the proxy refuses it ({symptom})")
+        return UnreachableAddressReason(f"the proxy refuses it ({symptom})")

@@ -18,7 +18,7 @@ from requests.adapters import HTTPAdapter
 
 from fencepost.subscriptions.urls import Endpoint
 from fencepost.worker.transport import base, errors
-from fencepost.worker.transport.call import Call, Connection, RequestPhase, UploadProgress
+from fencepost.worker.transport.call import Connection, HttpExchange, RequestPhase, UploadProgress
 from fencepost.worker.transport.head import MAX_HEAD_LINE_BYTES
 
 
@@ -27,7 +27,7 @@ class RequestsTransport(base.Transport):
 
     name = "requests"
 
-    def _make_client_factory(self) -> partial[_SingleSocketAdapter]:
+    def _make_http_client_factory(self) -> partial[_SingleSocketAdapter]:
         # Silence urllib3, because the URL paths that it logs can contain secret tokens.
         logging.getLogger("urllib3").setLevel(logging.CRITICAL)
         self._jobs: SimpleQueue[_SingleSocketAdapter | None] = SimpleQueue()
@@ -48,7 +48,7 @@ class RequestsTransport(base.Transport):
         if len(self._threads) < min(len(self.busy) + 1, self.capacity):
             thread = base.start_thread(f"send {len(self._threads)}", self._send_queued_requests)
             if not thread:
-                raise errors.LocalFaultError("no thread could be started")
+                raise errors.WorkerSideError("no thread could be started")
             self._threads.append(thread)
         self.busy.add(adapter)
         self._jobs.put(adapter)
@@ -85,7 +85,7 @@ class RequestsTransport(base.Transport):
 class _SingleSocketAdapter(HTTPAdapter):
     """An adapter pinned to one socket. With no session, there are no redirects or cookies."""
 
-    call: Call
+    call: HttpExchange
 
     def __init__(
         self, transport: RequestsTransport, connection: Connection, endpoint: Endpoint
@@ -101,7 +101,7 @@ class _SingleSocketAdapter(HTTPAdapter):
     def get_connection_with_tls_context(self, *_: object, **__: object) -> Any:  # noqa: ANN401
         return self._pool
 
-    def start_request(self, call: Call) -> None:
+    def start_request(self, call: HttpExchange) -> None:
         self.call = call
         self._transport.set_socket_events(self._connection, 0)
         self._transport.submit_to_thread_pool(self)
@@ -124,7 +124,7 @@ class _SingleSocketAdapter(HTTPAdapter):
                 if not call.add_response_body(data):
                     break
 
-    def _do_tls_handshake(self, call: Call) -> None:
+    def _do_tls_handshake(self, call: HttpExchange) -> None:
         name = call.endpoint.host.removesuffix(".")
         tls = call.tls.wrap_socket(self.socket, server_hostname=name, do_handshake_on_connect=False)
         self.socket = tls
@@ -161,18 +161,18 @@ class _SingleSocketConnection(urllib3.connection.HTTPConnection):
 
     def putrequest(self, method: str, _url: str, *args: bool, **options: bool) -> None:  # type: ignore[override]
         call = self._adapter.call
-        self.response_class = partial(_ResponseWithOwnParser, call)  # type: ignore[assignment]
+        self.response_class = partial(_ResponseWithCustomHeadParser, call)  # type: ignore[assignment]
         # Send the URL's original path and query, because the requests library would normalize them.
         super().putrequest(method, call.target, *args, **options)
 
 
-class _ResponseWithOwnParser(http.client.HTTPResponse):
+class _ResponseWithCustomHeadParser(http.client.HTTPResponse):
     """A response that parses the head with our own parser.
 
     http.client treats a 103 as the final response, and drops the headers after a malformed line.
     """
 
-    def __init__(self, call: Call, *args: Any, **options: Any) -> None:  # noqa: ANN401
+    def __init__(self, call: HttpExchange, *args: Any, **options: Any) -> None:  # noqa: ANN401
         super().__init__(*args, **options)
         self._call = call
 
@@ -185,10 +185,10 @@ class _ResponseWithOwnParser(http.client.HTTPResponse):
             if not line.endswith(b"\n") and len(line) <= MAX_HEAD_LINE_BYTES:
                 raise errors.TransportError("the connection was closed without an answer")
             call.add_response_head_lines([line])
-        lengths = {length.strip() for length in call.header("content-length").split(",")}
+        lengths = {length.strip() for length in call.response_header("content-length").split(",")}
         if call.status in {101, 204, 304}:
             framing = "Content-Length: 0"
-        elif call.header("transfer-encoding") == "chunked":
+        elif call.response_header("transfer-encoding") == "chunked":
             framing = "Transfer-Encoding: chunked"
         elif len(lengths) == 1:
             framing = f"Content-Length: {lengths.pop()}"

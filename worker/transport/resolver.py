@@ -13,9 +13,9 @@ from typing import Final
 from fencepost.caches import put_with_eviction
 from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.urls import addresses_without_dns
+from fencepost.subscriptions.urls import resolve_ip_or_loopback_name
 from fencepost.worker.transport import errors
-from fencepost.worker.transport.errors import DnsLookupError, LocalFaultError, TransportError
+from fencepost.worker.transport.errors import DnsLookupError, TransportError, WorkerSideError
 
 SLOW_LOOKUP_SECONDS = 2.0
 """A lookup that takes longer has probably waited for an unresponsive name server."""
@@ -80,7 +80,7 @@ class Resolver:
 
         The callback is called when the lookup ends, and must not block.
         """
-        if addresses := addresses_without_dns(host, self.rules):
+        if addresses := resolve_ip_or_loopback_name(host, self.rules):
             lookup = DnsLookup(host, addresses)
             lookup.is_answered.set()
             return lookup
@@ -96,23 +96,23 @@ class Resolver:
                 self._try_start_lookup(lookup)
             return lookup
 
-    def finish_and_check_lookup(self, lookup: DnsLookup, port: int) -> tuple[str, ...]:
+    def collect_addresses_if_allowed(self, lookup: DnsLookup, port: int) -> tuple[str, ...]:
         """Stop waiting for a lookup. Return its addresses if allowed, or raise a TransportError."""
         # Reject the host if any of its addresses is forbidden: a mix is an attack or a mistake.
-        for ip in self.finish_unchecked_lookup(lookup):
-            if reason := self.rules.reason_refused(ip, port):
+        for ip in self.collect_addresses_unchecked(lookup):
+            if reason := self.rules.reason_ip_and_port_blocked(ip, port):
                 detailed_message = f"{lookup.host} leads to {escape_and_truncate(ip)}, {reason}"
                 raise errors.forbidden_address_error(self.rules, lookup.host, detailed_message)
         return lookup.addresses
 
-    def finish_unchecked_lookup(self, lookup: DnsLookup) -> tuple[str, ...]:
+    def collect_addresses_unchecked(self, lookup: DnsLookup) -> tuple[str, ...]:
         """Return a lookup's addresses without the egress check, for a trusted host like a proxy."""
         host = lookup.host
         if not lookup.is_answered.is_set():
             self.abandon_lookup(lookup)
             if lookup.started_at is None:
                 is_tenant_at_fault = self._is_at_lookup_quota(lookup.tenant)
-                error_class = DnsLookupError if is_tenant_at_fault else LocalFaultError
+                error_class = DnsLookupError if is_tenant_at_fault else WorkerSideError
                 raise error_class(f"{host} was not looked up: too many other names hang")
             with self._lock:
                 _cache_lookup(self._slow_hosts, lookup, _REMEMBER_SLOW_HOST_SECONDS)
@@ -151,8 +151,8 @@ class Resolver:
                 target=self._run_lookup, args=(lookup,), name="lookup", daemon=True
             ).start()
         except RuntimeError:
-            lookup.failure = LocalFaultError("no thread for a look-up could be started")
-            self._complete_lookup(lookup)
+            lookup.failure = WorkerSideError("no thread for a look-up could be started")
+            self._mark_answered_and_notify(lookup)
 
     def _run_lookup(self, lookup: DnsLookup) -> None:
         try:
@@ -172,11 +172,11 @@ class Resolver:
                 self._slow_hosts.pop(lookup.host, None)
             elif lookup.failure is None:
                 _cache_lookup(self._cached_lookups, lookup, self.keep)
-            self._complete_lookup(lookup)
+            self._mark_answered_and_notify(lookup)
             for queued in list(self._queued.values()):
                 self._try_start_lookup(queued)
 
-    def _complete_lookup(self, lookup: DnsLookup) -> None:
+    def _mark_answered_and_notify(self, lookup: DnsLookup) -> None:
         del self.running[lookup.host]
         self._lookups_by_tenant -= Counter([lookup.tenant])
         lookup.is_answered.set()
@@ -202,6 +202,6 @@ def _to_transport_error(host: str, error: Exception) -> TransportError:
     except OSError:
         is_local = True
     if is_local:
-        return LocalFaultError(f"{host} was not looked up: this machine is out of resources")
+        return WorkerSideError(f"{host} was not looked up: this machine is out of resources")
     reason = getattr(error, "strerror", None) or type(error).__name__
     return DnsLookupError(f"{host} could not be resolved: {escape_and_truncate(reason)}")

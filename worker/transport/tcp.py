@@ -12,7 +12,7 @@ from typing import Final
 _SO_NWRITE: Final = 0x1024  # macOS socket option: the number of bytes in the send queue
 # Extracts the fields state, unacked and notsent_bytes from Linux's struct tcp_info.
 _TCP_INFO_STRUCT: Final = struct.Struct("B23xI116xI")
-_ALL_ACKED_TCP_INFO: Final = (1, 0, 0)
+_TCP_INFO_WHEN_ALL_ACKED: Final = (1, 0, 0)
 
 
 def are_all_bytes_acknowledged(sock: socket.socket) -> bool:
@@ -25,7 +25,7 @@ def are_all_bytes_acknowledged(sock: socket.socket) -> bool:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_STRUCT.size)
         if (
             len(info) == _TCP_INFO_STRUCT.size
-            and _TCP_INFO_STRUCT.unpack(info) == _ALL_ACKED_TCP_INFO
+            and _TCP_INFO_STRUCT.unpack(info) == _TCP_INFO_WHEN_ALL_ACKED
         ):
             return True
         return not any(fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4)))

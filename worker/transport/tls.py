@@ -16,7 +16,11 @@ import certifi
 
 from fencepost import trust
 from fencepost.caches import put_with_eviction
-from fencepost.trust.pem import PEM_BLOCK_PATTERN, load_client_certificate, pipe_path_for_text
+from fencepost.trust.pem import (
+    PEM_BLOCK_PATTERN,
+    load_client_certificate,
+    text_as_readable_pipe_path,
+)
 from fencepost.worker.transport import errors
 
 MAX_CACHED_CONTEXTS: Final = 256
@@ -104,7 +108,7 @@ class ContextCache:
         try:
             return self._loader.submit(self._load_context, settings)
         except RuntimeError:
-            raise errors.LocalFaultError("no thread could be started") from None
+            raise errors.WorkerSideError("no thread could be started") from None
 
     def _load_context(self, settings: ContextSettings) -> ContextWithSessions:
         return ContextWithSessions(
@@ -150,14 +154,14 @@ def _load_default_authorities_lazily(context: ssl.SSLContext) -> None:
     directories = os.environ.get(paths.openssl_capath_env, paths.openssl_capath)
     if directories:
         context.load_verify_locations(capath=directories)
-    for pem in _certificates_not_in_directory(paths.capath, paths.cafile, certifi.where()):
+    for pem in _bundle_certs_not_in_ca_dir(paths.capath, paths.cafile, certifi.where()):
         # Skip PEM blocks that do not load: a CA bundle may also contain a private key.
-        with pipe_path_for_text(pem) as path, suppress(ssl.SSLError):
+        with text_as_readable_pipe_path(pem) as path, suppress(ssl.SSLError):
             context.load_verify_locations(path)
 
 
 @cache
-def _certificates_not_in_directory(directory: str | None, *bundles: str | None) -> list[str]:
+def _bundle_certs_not_in_ca_dir(directory: str | None, *bundles: str | None) -> list[str]:
     """Return the bundles' certificates that are not in OpenSSL's hashed certificate directory."""
     hashed = Path(directory).glob("????????.0") if directory else ()
     present = {pem for path in hashed for pem in _read_pem_blocks(path)[:1]}

@@ -17,8 +17,8 @@ from fencepost.catalogue.entries import (
 )
 from fencepost.catalogue.importing.files import MAX_FILE_BYTES, ReferencedFileLoader
 from fencepost.catalogue.importing.payloads import (
-    build_example,
-    constant_field_value,
+    build_example_payload,
+    const_value_of_property,
     declared_example,
 )
 from fencepost.catalogue.importing.references import DocumentNode, bundle_schema
@@ -34,21 +34,21 @@ FILE_TOO_LARGE_MESSAGE: Final = (
 _MAX_IMPORTED_TYPES: Final = 5000
 # The total for all imported types. It can exceed the file's size: shared schemas are copied.
 _MAX_BUNDLED_SCHEMA_BYTES: Final = 30_000_000
-_DEFAULT_TYPE_FIELDS: Final = {
+_EVENT_TYPE_FIELD_DEFAULTS: Final = {
     "description": "", "group": "", "example": None, "schema": None, "deprecated": False,
 }  # fmt: skip
 _BOOLEAN_BY_WORD: Final = {"yes": True, "on": True, "no": False, "off": False}
 _HTTP_METHODS: Final = ("post", "put", "patch", "get", "delete")
-_TYPE_NAME_PAYLOAD_KEYS: Final = ("type", "event_type", "eventType", "event")
+_PAYLOAD_KEYS_NAMING_EVENT_TYPE: Final = ("type", "event_type", "eventType", "event")
 _NO_TYPE_NAME_MESSAGE: Final = "has no name that an event type can have, such as order.paid"
 _JSON_SCHEMA_DRAFT_7_URI: Final = "http://json-schema.org/draft-07/schema#"
-_JSON_SCHEMA_FORMAT_PATTERN: Final = re.compile(r"^$|asyncapi|openapi|application/schema\+")
+_SUPPORTED_SCHEMA_FORMAT_REGEX: Final = re.compile(r"^$|asyncapi|openapi|application/schema\+")
 
 FoundEventTypes: TypeAlias = Iterator[tuple[DocumentNode, dict[str, Any]]]
 """For each event type, its node in the document and its unvalidated fields."""
 
 
-def read_event_types(
+def parse_event_types_file(
     data: bytes,
     *,
     validation: str | None = None,
@@ -79,7 +79,7 @@ def read_event_types(
         DocumentNode(document.value, document), names, contents.warnings
     ):
         try:
-            fields = _repair_and_check_fields(raw_fields, contents.warnings)
+            fields = _repair_schema_and_validate(raw_fields, contents.warnings)
         except InvalidInputError as error:
             raise node.make_error(error) from None
         name = fields["name"]
@@ -102,9 +102,9 @@ def read_event_types(
     return contents
 
 
-def _repair_and_check_fields(raw_fields: dict[str, Any], warnings: list[str]) -> dict[str, Any]:
+def _repair_schema_and_validate(raw_fields: dict[str, Any], warnings: list[str]) -> dict[str, Any]:
     dropped_patterns: list[str] = []
-    fields = _DEFAULT_TYPE_FIELDS | raw_fields
+    fields = _EVENT_TYPE_FIELD_DEFAULTS | raw_fields
     fields = check_event_type_fields(
         fields | {"schema": repair_schema(fields["schema"], dropped_patterns.append)}
     )
@@ -129,15 +129,15 @@ class _TypeNameChooser:
         self, node: DocumentNode, candidates: Sequence[str], schema: object
     ) -> str | None:
         """Return ``x-fencepost.name``, the name field's value, or the first valid candidate."""
-        if explicit_name := node["x-fencepost"]["name"].as_text():
+        if explicit_name := node["x-fencepost"]["name"].as_string_or_empty():
             return explicit_name
-        if self._field and (constant_name := constant_field_value(schema, self._field)):
+        if self._field and (constant_name := const_value_of_property(schema, self._field)):
             return constant_name
         field, payload_name = next(
             (
                 (each, value)
-                for each in _TYPE_NAME_PAYLOAD_KEYS
-                if (value := constant_field_value(schema, each))
+                for each in _PAYLOAD_KEYS_NAMING_EVENT_TYPE
+                if (value := const_value_of_property(schema, each))
             ),
             ("", ""),
         )
@@ -171,15 +171,15 @@ def _find_event_types(
     root: DocumentNode, names: _TypeNameChooser, warnings: list[str]
 ) -> FoundEventTypes:
     if isinstance(root.value, list):
-        yield from _read_fencepost_types(root)
+        yield from _read_native_format_types(root)
     elif isinstance(root.value, dict):
-        yield from _read_fencepost_types(root["event_types"])
+        yield from _read_native_format_types(root["event_types"])
         yield from _read_openapi_types(root, names, warnings)
         if root["asyncapi"]:
             yield from _read_asyncapi_types(root, names, warnings)
 
 
-def _read_fencepost_types(types: DocumentNode) -> FoundEventTypes:
+def _read_native_format_types(types: DocumentNode) -> FoundEventTypes:
     for node in types.children():
         name = node.path[-1] if isinstance(types.value, dict) else None
         fields = {key: value for key, value in node.as_mapping().items() if value is not None}
@@ -199,11 +199,11 @@ def _read_openapi_types(
 ) -> FoundEventTypes:
     fields_by_name = {}
     for link in (root["webhooks"] or root["x-webhooks"]).follow_refs().children():
-        for fields in _read_webhook_fields(link, names, warnings):
+        for fields in _openapi_webhook_to_types(link, names, warnings):
             fields_by_name[str(fields["name"])] = fields
             yield link, fields
     for link in _openapi_callbacks(root, warnings):
-        for fields in _read_webhook_fields(link, names, warnings):
+        for fields in _openapi_webhook_to_types(link, names, warnings):
             # Several operations may share a callback, so yield each name only once.
             first = fields_by_name.setdefault(str(fields["name"]), fields)
             if first is fields:
@@ -231,7 +231,7 @@ def _openapi_operations(item: DocumentNode) -> list[DocumentNode]:
     return [item[method].follow_refs() for method in _HTTP_METHODS if item[method]]
 
 
-def _read_webhook_fields(
+def _openapi_webhook_to_types(
     link: DocumentNode, names: _TypeNameChooser, warnings: list[str]
 ) -> Iterator[dict[str, Any]]:
     """Yield the fields of a path item, or of a callback, which has path items by their URLs."""
@@ -246,7 +246,7 @@ def _read_webhook_fields(
         if schema is None:
             why = "is not JSON" if content and not media else "has no schema in a requestBody"
             warnings.append(f"{link}: {why}, so it gets no schema")
-        keys = [link.name.strip("/"), operation["operationId"].as_text()]
+        keys = [link.key_or_file_stem.strip("/"), operation["operationId"].as_string_or_empty()]
         if len(items) > 1:  # the items share the callback's name, so prefer the operationId
             keys.reverse()
         if not (name := names.choose_name(operation, keys, schema)):
@@ -256,8 +256,8 @@ def _read_webhook_fields(
         example = media["example"] or media["examples"].first_child().follow_refs()["value"]
         yield {
             "name": name,
-            "description": _first_description(operation, item, body),
-            "group": operation["tags"].first_child().as_text(),
+            "description": _first_available_description(operation, item, body),
+            "group": operation["tags"].first_child().as_string_or_empty(),
             "example": _given_or_built_example(example, schema),
             "schema": schema,
             **_read_deprecated_field(operation),
@@ -306,20 +306,20 @@ def _read_asyncapi_types(
         if has_sending_operation and not operation.is_sending:
             warnings.append(f"{operation.node}: skipped, because it is received rather than sent")
             continue
-        for message, fields in _read_message_types(operation, names, warnings):
+        for message, fields in _asyncapi_operation_to_types(operation, names, warnings):
             if (fields["name"], message.path) not in seen_messages:
                 seen_messages.add((fields["name"], message.path))
                 yield message, fields
 
 
-def _read_message_types(
+def _asyncapi_operation_to_types(
     operation: _AsyncApiOperation, names: _TypeNameChooser, warnings: list[str]
 ) -> FoundEventTypes:
     """Yield an operation's messages. Unnamed ones become one type, named after the operation."""
     unnamed = []
     for link in operation.messages:
         message = _merge_message_traits(link.follow_refs())
-        fields = _message_fields(message, operation, warnings)
+        fields = _asyncapi_message_to_fields(message, operation, warnings)
         candidates = _message_name_candidates(link, message, operation)
         if name := names.choose_name(message, candidates, fields["schema"]):
             yield message, {"name": name, **fields}
@@ -328,7 +328,7 @@ def _read_message_types(
     if not unnamed:
         return
     (message, fields), *others = unnamed
-    keys = (operation.node["operationId"].as_text(), operation.channel_name.strip("/"))
+    keys = (operation.node["operationId"].as_string_or_empty(), operation.channel_name.strip("/"))
     name = next((key for key in keys if re.fullmatch(EVENT_TYPE_PATTERN, key)), None)
     if not name:
         raise message.make_error(f"{_NO_TYPE_NAME_MESSAGE}; give it a `name`")
@@ -336,7 +336,7 @@ def _read_message_types(
         warnings.append(
             f"{operation.node}: {len(unnamed)} messages have no `name`, so all become {name}"
         )
-        fields["description"] = _first_description(operation.node, operation.channel)
+        fields["description"] = _first_available_description(operation.node, operation.channel)
         schemas = [each["schema"] for _, each in unnamed]
         options = [_with_schema_id(schema, number) for number, schema in enumerate(schemas)]
         fields["schema"] = None if None in schemas else {"anyOf": options}
@@ -366,12 +366,17 @@ def _asyncapi_v3_operations(root: DocumentNode) -> Iterator[_AsyncApiOperation]:
     for node in operations or [each.follow_refs() for each in root["channels"].children()]:
         channel = node["channel"].follow_refs() or node
         messages = channel["messages"].children()
-        address = channel["address"].as_text() if len(messages) == 1 else ""
+        address = channel["address"].as_string_or_empty() if len(messages) == 1 else ""
         if operations and node["messages"]:
             links = node["messages"].children()
             messages = [link.ref_target() if link["$ref"] else link for link in links]
         yield _AsyncApiOperation(
-            node, channel, channel.name, address, messages, node["action"].as_text() == "send"
+            node,
+            channel,
+            channel.key_or_file_stem,
+            address,
+            messages,
+            node["action"].as_string_or_empty() == "send",
         )
 
 
@@ -387,27 +392,27 @@ def _message_name_candidates(
 ) -> list[str]:
     is_file = message.path == (message.document.name,)
     return [
-        message["name"].as_text(),
+        message["name"].as_string_or_empty(),
         operation.address,
-        message["messageId"].as_text(),
-        *(each.name for each in (link, message) if each.path[-2:-1] == ("messages",)),
+        message["messageId"].as_string_or_empty(),
+        *(each.key_or_file_stem for each in (link, message) if each.path[-2:-1] == ("messages",)),
         operation.address.strip("/"),
-        operation.node["operationId"].as_text() if len(operation.messages) == 1 else "",
-        message.name if is_file else "",
+        operation.node["operationId"].as_string_or_empty() if len(operation.messages) == 1 else "",
+        message.key_or_file_stem if is_file else "",
     ]
 
 
-def _message_fields(
+def _asyncapi_message_to_fields(
     message: DocumentNode, operation: _AsyncApiOperation, warnings: list[str]
 ) -> dict[str, Any]:
     payload = message["payload"]
-    language = message["schemaFormat"].as_text()
-    if _JSON_SCHEMA_FORMAT_PATTERN.search(language):
+    language = message["schemaFormat"].as_string_or_empty()
+    if _SUPPORTED_SCHEMA_FORMAT_REGEX.search(language):
         payload = payload.follow_refs(is_schema=True)
         if isinstance(payload.value, dict) and payload["schema"]:
-            payload, language = payload["schema"], payload["schemaFormat"].as_text()
+            payload, language = payload["schema"], payload["schemaFormat"].as_string_or_empty()
     schema = None
-    if _JSON_SCHEMA_FORMAT_PATTERN.search(language):
+    if _SUPPORTED_SCHEMA_FORMAT_REGEX.search(language):
         schema = bundle_schema(payload)
     else:
         warnings.append(f"{message}: {language[:100]} is not JSON Schema, so it gets no schema")
@@ -415,8 +420,8 @@ def _message_fields(
         schema = {"$schema": _JSON_SCHEMA_DRAFT_7_URI, **schema}
     tag = (message["tags"] or operation.node["tags"] or operation.channel["tags"]).first_child()
     return {
-        "description": _first_description(message, operation.node, operation.channel),
-        "group": tag.follow_refs()["name"].as_text(),
+        "description": _first_available_description(message, operation.node, operation.channel),
+        "group": tag.follow_refs()["name"].as_string_or_empty(),
         "example": _given_or_built_example(
             message["examples"].first_child().follow_refs()["payload"], schema
         ),
@@ -426,11 +431,11 @@ def _message_fields(
     }
 
 
-def _first_description(*nodes: DocumentNode) -> str:
+def _first_available_description(*nodes: DocumentNode) -> str:
     """Join the summary and the description of the first node that has any."""
     for node in nodes:
-        summary = node["summary"].as_text()
-        description = node["description"].as_text()
+        summary = node["summary"].as_string_or_empty()
+        description = node["description"].as_string_or_empty()
         if summary or description:
             return description if description.startswith(summary) else f"{summary}\n\n{description}"
     return ""
@@ -447,7 +452,7 @@ def _given_or_built_example(example_node: DocumentNode, schema: object) -> objec
         return example
     # An invalid schema is reported later, by check_event_type_fields.
     with suppress(InvalidInputError):
-        if (built_example := build_example(schema)) is not None:
+        if (built_example := build_example_payload(schema)) is not None:
             fields = check_event_type_fields(
                 {"example": built_example, "schema": repair_schema(schema, lambda _: None)}
             )

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from fencepost.catalogue.importing.parsing import decode_unicode, parse_json_or_yaml
+from fencepost.catalogue.importing.parsing import decode_utf_8_16_or_32, parse_json_or_yaml
 
 MAX_FILE_BYTES: Final = 16_000_000
 """The size limit for the imported file and all files that it refers to, together."""
@@ -33,7 +33,7 @@ class ReferencedFileLoader:
     """
 
     def __init__(self, data: bytes, path: Path | None) -> None:
-        self.root = ParsedFile(parse_json_or_yaml(decode_unicode(data)), "", self)
+        self.root = ParsedFile(parse_json_or_yaml(decode_utf_8_16_or_32(data)), "", self)
         self._path = path and path.resolve()
         self._bytes_left = MAX_FILE_BYTES - len(data)
         self._files_by_path = {self._path: self.root}
@@ -73,6 +73,6 @@ class ReferencedFileLoader:
             raise ValueError(f"makes the files larger than {MAX_FILE_BYTES // 10**6} MB together")
         self._bytes_left -= len(data)
         try:
-            return parse_json_or_yaml(decode_unicode(data))
+            return parse_json_or_yaml(decode_utf_8_16_or_32(data))
         except ValueError as error:
             raise ValueError(f"cannot be read: {error}") from None

@@ -17,7 +17,7 @@ import yaml
 _MAX_NESTING_DEPTH: Final = 100
 _TOO_DEEP_MESSAGE: Final = f"nested more than {_MAX_NESTING_DEPTH} levels deep"
 _MAX_ALIAS_EXPANSION_CHARS: Final = 5_000_000  # how much YAML aliases may add to a document
-_CHARS_PER_YAML_NODE: Final = 10
+_EXPANSION_CHARS_PER_NODE: Final = 10
 _YAML_CORE_TAG_PREFIX: Final = "tag:yaml.org,2002:"
 _NULL_AND_BOOL_LITERALS: Final = {
     spelling: value
@@ -62,7 +62,7 @@ class ScalarWithLine(str):
         return scalar
 
 
-def decode_unicode(data: bytes) -> str:
+def decode_utf_8_16_or_32(data: bytes) -> str:
     """Decode UTF-8, UTF-16 or UTF-32, with or without a byte order mark, or raise ValueError."""
     try:
         return data.decode(json.detect_encoding(data)).lstrip("\ufeff")
@@ -176,7 +176,7 @@ class _YamlValueBuilder:
         # YAML reads the leading ! of an unquoted filter expression as a tag, and drops the !.
         if tag == "!" and self._report:
             raise _parse_error_at(event.start_mark, "put quotes around a value that begins with !")
-        self._expanded_chars += _CHARS_PER_YAML_NODE
+        self._expanded_chars += _EXPANSION_CHARS_PER_NODE
         value: object
         if isinstance(event, yaml.ScalarEvent):
             self._expanded_chars += len(event.value)

@@ -12,9 +12,9 @@ _MAX_EXAMPLE_DEPTH: Final = 6
 _MAX_SCHEMA_VISITS: Final = 2000
 
 
-def constant_field_value(schema: object, field: str) -> str | None:
+def const_value_of_property(schema: object, field: str) -> str | None:
     """Return the text that a top-level field has in every payload, if there is one."""
-    reader = _SchemaReader(schema)
+    reader = _SchemaWalker(schema)
     for part in reader.iter_subschemas(reader.merged_properties(schema).get(field)):
         match part:
             case {"const": str(text)} | {"enum": [str(text)]}:
@@ -28,26 +28,26 @@ def declared_example(example: object, schema: object) -> object:
     """Return ``example`` or else the schema's example, parsing an object written as a string."""
     keywords = schema if isinstance(schema, dict) else {}
     if example is None:
-        example = _example_from_keywords(keywords)
+        example = _first_declared_example(keywords)
     if isinstance(example, str) and example.startswith("{") and keywords.get("type") != "string":
         with suppress(ValueError):
             return parse_json_or_yaml(example)
     return example
 
 
-def build_example(schema: object) -> object:
+def build_example_payload(schema: object) -> object:
     """Build a payload from the examples of a schema's properties, or None if there are none."""
-    reader = _SchemaReader(schema)
+    reader = _SchemaWalker(schema)
     example = reader.compose_example(schema, _MAX_EXAMPLE_DEPTH)
     return example if reader.has_examples else None
 
 
-def _example_from_keywords(keywords: dict[str, Any]) -> object:
+def _first_declared_example(keywords: dict[str, Any]) -> object:
     examples = keywords.get("examples")
     return examples[0] if examples and isinstance(examples, list) else keywords.get("example")
 
 
-class _SchemaReader:
+class _SchemaWalker:
     def __init__(self, root: object) -> None:
         definitions = root.get("$defs") if isinstance(root, dict) else None
         self._definitions = definitions if isinstance(definitions, dict) else {}
@@ -76,7 +76,7 @@ class _SchemaReader:
 
     def compose_example(self, schema: object, depth: int) -> object:
         for part in self.iter_subschemas(schema):
-            if (example := _example_from_keywords(part)) is not None:
+            if (example := _first_declared_example(part)) is not None:
                 self.has_examples = True
                 return example
             match part:

@@ -52,7 +52,7 @@ class DocumentNode:
             raise self.make_error("must be a mapping")
         return self.value or {}
 
-    def as_text(self) -> str:
+    def as_string_or_empty(self) -> str:
         """Return the value, which must be text or missing."""
         if isinstance(self.value, dict) and "$ref" in self.value:
             raise self.make_error(
@@ -89,7 +89,7 @@ class DocumentNode:
 
     def ref_target(self) -> DocumentNode:
         """Return what this node's ``$ref`` names, in its own file or another."""
-        ref = self["$ref"].as_text()
+        ref = self["$ref"].as_string_or_empty()
         address, _, fragment = ref.partition("#")
         document = self.document
         if address:
@@ -104,7 +104,7 @@ class DocumentNode:
         return target_node
 
     @property
-    def name(self) -> str:
+    def key_or_file_stem(self) -> str:
         """The node's key or, for a whole file, the file name without folder and extension."""
         key = self.path[-1] if self.path else ""
         return PurePath(key).stem if self.path == (self.document.name,) else key
@@ -137,7 +137,7 @@ class _SchemaBundler:
 
     def __init__(self, root: DocumentNode) -> None:
         self._root = root
-        self._is_draft_4 = "draft-04" in root["$schema"].as_text()
+        self._is_draft_4 = "draft-04" in root["$schema"].as_string_or_empty()
         self._refs = {(root.path, False): "#"}
         self._definition_names = set(root["$defs"].as_mapping())
         self._pending: deque[tuple[str, DocumentNode, DocumentNode]] = deque()
@@ -156,8 +156,8 @@ class _SchemaBundler:
         if not isinstance(node.value, dict):
             return node.value
         schema = dict(node.value)
-        self._record_schema_ids(node)
-        if node is not self._root and not node["$id"].as_text().startswith("#"):
+        self._index_nodes_by_schema_id(node)
+        if node is not self._root and not node["$id"].as_string_or_empty().startswith("#"):
             schema.pop("$schema", None)
             scope = node if schema.pop("$id", None) else scope
         for key, value in schema.items():
@@ -169,30 +169,34 @@ class _SchemaBundler:
                 schema[key] = {name: self._copy_schema(node[key][name], scope) for name in value}
         if self._is_draft_4:
             return schema
-        return _openapi_to_json_schema(self._apply_discriminator(node, schema, scope))
+        return _openapi_to_json_schema(self._discriminator_to_if_then(node, schema, scope))
 
-    def _record_schema_ids(self, node: DocumentNode) -> None:
+    def _index_nodes_by_schema_id(self, node: DocumentNode) -> None:
         """Record each ``$id``, so that references to it can be rewritten as JSON pointers."""
         for schema_node in (node, *node["$defs"].children(), *node["definitions"].children()):
             if isinstance(schema_node.value, dict) and schema_node["$id"]:
-                self._nodes_by_schema_id[schema_node["$id"].as_text().rstrip("#")] = schema_node
+                self._nodes_by_schema_id[schema_node["$id"].as_string_or_empty().rstrip("#")] = (
+                    schema_node
+                )
 
-    def _apply_discriminator(
+    def _discriminator_to_if_then(
         self, node: DocumentNode, schema: dict[str, Any], scope: DocumentNode
     ) -> dict[str, Any]:
         """Turn OpenAPI's ``discriminator`` into if/then rules, since alternatives often overlap."""
         if not (rule := node["discriminator"]):
             return schema
         is_name_only = isinstance(rule.value, str)  # AsyncAPI 2 gives only the property's name
-        field = rule.as_text() if is_name_only else rule["propertyName"].as_text()
+        field = (
+            rule.as_string_or_empty() if is_name_only else rule["propertyName"].as_string_or_empty()
+        )
         keyword = "oneOf" if node["oneOf"] else "anyOf"
         mapped = {} if is_name_only else self._discriminator_mapping(rule["mapping"], scope)
         options = zip(node[keyword].children(), _list_under_keyword(schema, keyword), strict=False)
-        choices, are_all_known = self._discriminator_choices(options, field, mapped, scope)
+        choices, are_all_known = self._schemas_by_discriminator(options, field, mapped, scope)
         if not (field and choices):
             return schema
 
-        def field_is_one_of(*values: str) -> dict[str, object]:
+        def schema_requiring_values(*values: str) -> dict[str, object]:
             return {
                 "type": "object",
                 "required": [field],
@@ -202,16 +206,18 @@ class _SchemaBundler:
         rules: list[object] = []
         for value, schemas in choices.items():
             then: object = schemas[0] if len(schemas) == 1 else {"anyOf": schemas}
-            rules.append({"if": field_is_one_of(value), "then": then})
+            rules.append({"if": schema_requiring_values(value), "then": then})
         if node[keyword]:
-            rules.append({"if": field_is_one_of(*choices), "else": {"anyOf": schema.pop(keyword)}})
+            rules.append(
+                {"if": schema_requiring_values(*choices), "else": {"anyOf": schema.pop(keyword)}}
+            )
         if node[keyword] and are_all_known:
             rules.append({"properties": {field: {"enum": [*choices]}}})
         schema["allOf"] = [*_list_under_keyword(schema, "allOf"), *rules]
         del schema["discriminator"]
         return schema
 
-    def _discriminator_choices(
+    def _schemas_by_discriminator(
         self,
         options: Iterable[tuple[DocumentNode, object]],
         field: str,
@@ -224,11 +230,13 @@ class _SchemaBundler:
         for option, copy in options:
             if not isinstance(copy, dict):
                 continue
-            target = option.follow_refs() if self._refers_to_document(option, scope) else option
+            target = (
+                option.follow_refs() if self._has_document_relative_ref(option, scope) else option
+            )
             values = _allowed_property_values(target, field)
             if not values and {"$ref": copy.get("$ref")} not in mapped.values():
                 are_all_known = False  # guess the discriminator value from the schema's name
-                values = [] if target is option else [target.name]
+                values = [] if target is option else [target.key_or_file_stem]
             for value in values:
                 if value not in mapped:
                     choices.setdefault(value, []).append(copy)
@@ -238,15 +246,21 @@ class _SchemaBundler:
         """Resolve a discriminator's ``mapping``, whose entries are ``$ref``s or schema names."""
         mapped = {}
         for link in links.children():
-            is_ref = re.search(r"#|/|\.(json|ya?ml)$", link.as_text())
-            ref = link.as_text() if is_ref else f"#/components/schemas/{link.as_text()}"
+            is_ref = re.search(r"#|/|\.(json|ya?ml)$", link.as_string_or_empty())
+            ref = (
+                link.as_string_or_empty()
+                if is_ref
+                else f"#/components/schemas/{link.as_string_or_empty()}"
+            )
             with suppress(InvalidInputError):  # skip a mapping entry that points to nothing
-                mapped[link.name] = self._copy_schema(replace(link, value={"$ref": ref}), scope)
+                mapped[link.key_or_file_stem] = self._copy_schema(
+                    replace(link, value={"$ref": ref}), scope
+                )
         return mapped
 
-    def _refers_to_document(self, node: DocumentNode, scope: DocumentNode) -> bool:
+    def _has_document_relative_ref(self, node: DocumentNode, scope: DocumentNode) -> bool:
         """Return whether a node has a ``$ref`` that is resolved against its document."""
-        ref = node["$ref"].as_text()
+        ref = node["$ref"].as_string_or_empty()
         is_inner = (
             ref.partition("#")[0] in self._nodes_by_schema_id
             or re.match(r"#[^/]", ref)
@@ -257,7 +271,7 @@ class _SchemaBundler:
         return bool(ref) and (not is_inner or is_scope_whole_file)
 
     def _rewrite_ref(self, node: DocumentNode, scope: DocumentNode) -> str:
-        ref = node["$ref"].as_text()
+        ref = node["$ref"].as_string_or_empty()
         id_, _, fragment = ref.partition("#")
         if id_ and id_ in self._nodes_by_schema_id:
             ref = f"#{fragment}"
@@ -277,7 +291,7 @@ class _SchemaBundler:
         if key not in self._refs:
             if len(self._refs) > _MAX_BUNDLED_SCHEMAS:
                 raise self._root.make_error(f"uses more than {_MAX_BUNDLED_SCHEMAS} other schemas")
-            name = re.sub(r"[^A-Za-z0-9_.-]", "_", target.name) or "_"
+            name = re.sub(r"[^A-Za-z0-9_.-]", "_", target.key_or_file_stem) or "_"
             while name in self._definition_names:
                 name += f"_{len(self._definition_names)}"
             self._definition_names.add(name)

@@ -12,17 +12,21 @@ from typing import Any, Final, TypeVar
 
 from fencepost.catalogue.entries import EventType, ImportFileContents, check_event_type_fields
 from fencepost.errors import FencepostError, InvalidInputError
-from fencepost.events import EVERY_TENANT, check_tenant
+from fencepost.events import TENANT_WILDCARD, check_tenant
 from fencepost.models import Subscription
 from fencepost.operations.configuration.reading import (
-    FIELD_KINDS_BY_SECTION,
+    FIELD_TYPES_BY_SECTION,
     ConfigFile,
     SectionEntry,
 )
 from fencepost.operations.context import Context
 from fencepost.operations.sources import parse_source_spec as read_source
-from fencepost.operations.subscriptions import insert_validated, save_change, set_secret
-from fencepost.relay.sources import Source, SourceSpec
+from fencepost.operations.subscriptions import (
+    add_in_transaction,
+    rotate_to_given_secret,
+    update_in_transaction,
+)
+from fencepost.relay.sources import Source, SourceSettings
 from fencepost.store.configuration import event_types, snapshot, subscriptions, tenants
 from fencepost.store.configuration.subscriptions import SubscriptionSecrets
 from fencepost.store.relay import sources
@@ -55,12 +59,12 @@ DEFAULT_TENANT_SETTINGS: Final[Mapping[str, object]] = {
 
 Stored contacts and features change only if the file lists them, as applications set them by API.
 """
-_SUBSCRIPTION_STATE_BY_FLAG: Final = {"paused": "paused", "turned_off": "off"}
+_STATE_BY_BOOLEAN_FIELD: Final = {"paused": "paused", "turned_off": "off"}
 """The subscription state that each flag in the file selects."""
-_TYPE_PRIVACY_FIELDS: Final = ("internal", "feature")
+_EVENT_TYPE_VISIBILITY_FIELDS: Final = ("internal", "feature")
 """The fields that make an event type private. Omitting them never makes a private type public."""
 # Stand-ins for a missing or invalid value, so that an entry's other fields are checked too.
-_INVALID_FIELD_FALLBACKS: Final = {
+_PLACEHOLDER_BY_INVALID_FIELD: Final = {
     "name": "unnamed",
     "id": "unnamed",
     "url": "https://example.com/",
@@ -68,12 +72,12 @@ _INVALID_FIELD_FALLBACKS: Final = {
 _SECRET_OVERLAP_NOTE: Final = (
     "the old secret signs for another day, unless you run `fencepost subscription revoke-secret`"  # noqa: S105
 )
-_MAX_PLAN_VALUE_LENGTH: Final = 300
+_MAX_SHOWN_VALUE_LENGTH: Final = 300
 _PRUNE_PRIVATE_TYPE_ERROR: Final = (
     "pruning the private type {name!r} would open its events to every tenant; add it to the file,"
     " or open it first"
 )
-_UNMATCHED_ID_NOTE: Final = (
+_UNKNOWN_SUBSCRIPTION_ID_NOTE: Final = (
     "id: matches none of this name; to change one instead, use its id from `export`"
 )
 
@@ -92,19 +96,19 @@ class PlannedChange:
 
 
 @dataclass(frozen=True, slots=True)
-class _MaskedSecret:
+class _SecretWithMask:
     """A secret that is compared by ``value``, but appears in the plan as ``shown``."""
 
     value: object = field(repr=False)
     shown: str = field(default=MASKED_VALUE, compare=False)
 
 
-def section_for_event_types(patterns: Iterable[str]) -> str:
+def section_for_subscription(patterns: Iterable[str]) -> str:
     """Return the file's section for a subscription with these event types."""
     return "alerts" if all(each.startswith("fencepost.") for each in patterns) else "subscriptions"
 
 
-def precheck_expressions(file: ConfigFile) -> None:
+def precheck_filters_and_transforms(file: ConfigFile) -> None:
     """Check filters and transforms before the transaction begins, because checking is slow.
 
     Errors are ignored here: ``Plan`` reports them later.
@@ -137,7 +141,7 @@ class Plan:
         self._file = file
         self._actor = ctx.caller.name
         self._keyring = ctx.endpoint_keyring
-        self._endpoint_rules = ctx.settings.endpoint_rules
+        self._endpoint_rules = ctx.settings.endpoint_url_rules
         self._line_by_entry_key: dict[tuple[str | None, ...], int] = {}
         entries = (*file.sections.get("subscriptions", ()), *file.sections.get("alerts", ()))
         self._ids_in_file = {entry.fields.get("id") for entry in entries}
@@ -152,13 +156,13 @@ class Plan:
             self._plan_sources(prune=prune and tenant is None)
         file.raise_if_problems()
 
-    def run(self) -> None:
+    def apply_changes(self) -> None:
         """Apply the planned changes. The caller commits, or rolls back on an error."""
         for change in self.changes:
             try:
                 change.run()
             except FencepostError as error:
-                self._file.report_problem(change.line, f"{change.name}: {error}")
+                self._file.record_problem(change.line, f"{change.name}: {error}")
                 self._file.raise_if_problems()
 
     def _validate_entry(
@@ -173,9 +177,9 @@ class Plan:
         for name in required_fields:
             is_null = name in fields and fields[name] is None
             if name not in entry.lines or is_null:
-                self._file.report_problem(entry.line, f"{name} is missing; add it")
+                self._file.record_problem(entry.line, f"{name} is missing; add it")
             if fields.get(name) is None:
-                fields[name] = _INVALID_FIELD_FALLBACKS[name]
+                fields[name] = _PLACEHOLDER_BY_INVALID_FIELD[name]
         while True:
             try:
                 return read(fields)
@@ -184,13 +188,13 @@ class Plan:
                 if name in invalid_fields:
                     return None
                 text = str(error) if str(error).startswith(name) else f"{name}: {error}"
-                self._file.report_problem(entry.lines.get(name, entry.line), text)
+                self._file.record_problem(entry.lines.get(name, entry.line), text)
                 invalid_fields.add(name)
                 fields.pop(name, None)
-                if name in _INVALID_FIELD_FALLBACKS:
-                    fields[name] = _INVALID_FIELD_FALLBACKS[name]
+                if name in _PLACEHOLDER_BY_INVALID_FIELD:
+                    fields[name] = _PLACEHOLDER_BY_INVALID_FIELD[name]
 
-    def _register_entry_name(
+    def _check_duplicate_or_removed(
         self,
         entry: SectionEntry,
         kind: str,
@@ -199,15 +203,15 @@ class Plan:
         id_: str | None = None,
     ) -> None:
         key = kind, name, tenant, id_
-        if key in self._line_by_entry_key and name != _INVALID_FIELD_FALLBACKS["name"]:
+        if key in self._line_by_entry_key and name != _PLACEHOLDER_BY_INVALID_FIELD["name"]:
             first_line = self._line_by_entry_key[key]
             problem = f"the {kind} {name!r} is also on line {first_line}; rename or remove one"
-            self._file.report_problem(entry.line, problem)
+            self._file.record_problem(entry.line, problem)
         self._line_by_entry_key.setdefault(key, entry.line)
         owner = name if kind == "tenant" else tenant
         if owner in self._removed_tenants:
             problem = f"tenant {owner!r} was removed; delete this, or run `fencepost tenant create`"
-            self._file.report_problem(entry.line, problem)
+            self._file.record_problem(entry.line, problem)
 
     def _add_change(self, change: PlannedChange) -> None:
         if change.action == "update" and not change.details:
@@ -226,7 +230,7 @@ class Plan:
 
         def fields_to_diff(event_type: EventType) -> dict[str, Any]:
             return {
-                name: getattr(event_type, name) for name in FIELD_KINDS_BY_SECTION["event_types"]
+                name: getattr(event_type, name) for name in FIELD_TYPES_BY_SECTION["event_types"]
             }
 
         conn = self._conn
@@ -235,12 +239,12 @@ class Plan:
         for entry in self._file.sections["event_types"]:
             if (new := self._validate_entry(entry, ["name"], parse_event_type)) is None:
                 continue
-            self._register_entry_name(entry, "event type", new.name)
+            self._check_duplicate_or_removed(entry, "event type", new.name)
             old = stored.pop(new.name, None)
-            if old and not new.is_private:
+            if old and not new.is_hidden_from_some_tenants:
                 privacy_fields = {
                     name: getattr(old, name)
-                    for name in _TYPE_PRIVACY_FIELDS
+                    for name in _EVENT_TYPE_VISIBILITY_FIELDS
                     if name not in entry.fields
                 }
                 new = replace(new, **privacy_fields)
@@ -257,8 +261,8 @@ class Plan:
         for name, event_type in to_remove.items():
             if (name, None) in self._file.not_imported:
                 continue
-            if event_type.is_private:
-                self._file.report_problem(1, _PRUNE_PRIVATE_TYPE_ERROR.format(name=name))
+            if event_type.is_hidden_from_some_tenants:
+                self._file.record_problem(1, _PRUNE_PRIVATE_TYPE_ERROR.format(name=name))
             remove = partial(event_types.remove_event_type, conn, name, actor=actor)
             self._add_change(PlannedChange("remove", "event type", name, None, [], 1, remove))
 
@@ -277,7 +281,7 @@ class Plan:
         wanted = []
         for entry in self._file.sections["tenants"]:
             if parsed_tenant := self._validate_entry(entry, ["id"], parse_tenant):
-                self._register_entry_name(entry, "tenant", parsed_tenant[0])
+                self._check_duplicate_or_removed(entry, "tenant", parsed_tenant[0])
                 wanted.append((*parsed_tenant, entry.line))
         if prune:
             unlisted = (
@@ -312,13 +316,13 @@ class Plan:
         try:
             before = sources.read_source_settings(self._conn, self._keyring, old) if old else None
         except FencepostError as error:
-            self._file.report_problem(entry.line, f"its stored URL cannot be compared: {error}")
+            self._file.record_problem(entry.line, f"its stored URL cannot be compared: {error}")
             return
 
         spec = self._validate_entry(entry, ["name", "url"], partial(_parse_source_entry, before))
         if spec is None:
             return
-        self._register_entry_name(entry, "source", spec.name)
+        self._check_duplicate_or_removed(entry, "source", spec.name)
         details = _format_field_diffs(
             _source_fields_to_diff(before), _source_fields_to_diff(spec), is_new=not old
         )
@@ -345,7 +349,7 @@ class Plan:
         stored = defaultdict(list)
         for sub in snapshot.all_subscriptions(self._conn):
             stored[sub.name, sub.tenant].append(sub)
-        owners: set[str | None] = {None, EVERY_TENANT}
+        owners: set[str | None] = {None, TENANT_WILDCARD}
         for section in ("subscriptions", "alerts"):
             for entry in self._file.sections.get(section, ()):
                 name = " ".join((entry.fields.get("name") or "").split())
@@ -360,7 +364,7 @@ class Plan:
             if (
                 prune
                 and is_covered
-                and section_for_event_types(sub.event_types) in self._file.sections
+                and section_for_subscription(sub.event_types) in self._file.sections
             ):
                 run = partial(
                     subscriptions.remove_subscription, self._conn, sub.id, actor=self._actor
@@ -399,7 +403,7 @@ class Plan:
                 sub for sub in unclaimed if urls.get(sub.id) == entry.fields.get("url")
             ]
         elif len(namesakes) > 1:
-            self._file.report_problem(
+            self._file.record_problem(
                 entry.line,
                 f"{len(namesakes)} stored subscriptions are named {namesakes[0].name!r}"
                 f" ({', '.join(str(each.id) for each in namesakes)}); add `id:` to choose one",
@@ -412,7 +416,7 @@ class Plan:
         try:
             secrets = subscriptions.read_secrets(self._conn, self._keyring, old.id) if old else None
         except FencepostError as error:
-            self._file.report_problem(entry.line, f"its stored secrets cannot be compared: {error}")
+            self._file.record_problem(entry.line, f"its stored secrets cannot be compared: {error}")
             return
         spec = self._validate_entry(
             entry, ["name", "url"], partial(self._parse_subscription_entry, section, old, secrets)
@@ -420,17 +424,19 @@ class Plan:
         if spec is None:
             return
         terms = spec.terms
-        self._register_entry_name(
+        self._check_duplicate_or_removed(
             entry, "subscription", terms.name, terms.tenant, entry.fields.get("id")
         )
-        new_fields = _subscription_diff_fields(terms, spec.endpoint.url, spec)
+        new_fields = _subscription_fields_to_diff(terms, spec.endpoint.url, spec)
         old_state = old.shown_state if old else "active"
         state = _wanted_subscription_state(old_state, entry.fields)
         run: Callable[[], object]
         if old is None or secrets is None:
-            details = _format_field_diffs(_default_options(terms), new_fields, is_new=True)
+            details = _format_field_diffs(
+                _default_subscription_options(terms), new_fields, is_new=True
+            )
             if has_namesake:
-                details.append(_UNMATCHED_ID_NOTE)
+                details.append(_UNKNOWN_SUBSCRIPTION_ID_NOTE)
             run = partial(self._insert_subscription, spec, state)
             self.generated_secret_count += spec.secret is None
             self._added_names[terms.tenant, spec.endpoint.url] = terms.name
@@ -461,7 +467,7 @@ class Plan:
         """Validate an entry as a new subscription, replacing masked values with the stored ones."""
         fields = {**entry_fields, "secret": entry_fields.get("secret") or None}
         fields.pop("id", None)
-        for flag in _SUBSCRIPTION_STATE_BY_FLAG:
+        for flag in _STATE_BY_BOOLEAN_FIELD:
             if not isinstance(fields.pop(flag, None), bool | None):
                 raise InvalidInputError(flag, f"{flag} must be true or false")
         if section == "alerts" and fields.get("event_types") is None:
@@ -471,18 +477,18 @@ class Plan:
             fields["headers"] = _unmask_headers(headers, secrets)
         if oauth2 := fields.get("oauth2"):
             fields["oauth2"] = _unmask_oauth2(oauth2, secrets)
-        stored_certificate = _pop_masked_certificate(fields, secrets)
+        stored_certificate = _pop_unchanged_certificate(fields, secrets)
         spec = parse_subscription_spec(
-            fields, self._endpoint_rules, self._defaults_for_entry(old, fields)
+            fields, self._endpoint_rules, self._defaults_for_subscription(old, fields)
         )
         if stored_certificate and spec.endpoint.scheme != "https":
             raise InvalidInputError("client_certificate", "client_certificate needs an https URL")
-        if section == "alerts" and section_for_event_types(spec.terms.event_types) != section:
+        if section == "alerts" and section_for_subscription(spec.terms.event_types) != section:
             problem = "event_types of alerts begin with fencepost.; move this to subscriptions"
             raise InvalidInputError("event_types", problem)
         return replace(spec, client_certificate=stored_certificate or spec.client_certificate)
 
-    def _defaults_for_entry(
+    def _defaults_for_subscription(
         self, old: Subscription | None, fields: Mapping[str, Any]
     ) -> Conventions:
         """Return the defaults for the fields that a subscription's entry omits.
@@ -502,11 +508,14 @@ class Plan:
             )
             with suppress(InvalidInputError):
                 signature_fields = {
-                    name: OPTIONS[name].validate_or_default(fields[name])
+                    name: OPTIONS[name].validate_or_default_if_none(fields[name])
                     for name in signing.SIGNATURE_FIELDS
                     if fields.get(name) is not None
                 }
-                if check_signature_fields(signature_fields, old.header_templates) == old.signature:
+                if (
+                    check_signature_fields(signature_fields, old.header_templates)
+                    == old.signature_format
+                ):
                     inherited_fields = (
                         "retry_preset",
                         "header_templates",
@@ -520,7 +529,7 @@ class Plan:
         return conventions
 
     def _insert_subscription(self, spec: SubscriptionSpec, state: str) -> None:
-        added, _ = insert_validated(self._ctx, spec)
+        added, _ = add_in_transaction(self._ctx, spec)
         self._set_subscription_state(added, state, is_new=True)
 
     def _set_subscription_state(
@@ -549,16 +558,16 @@ class Plan:
             client_certificate=... if certificate == secrets.client_certificate else certificate,
         )
         if change != SubscriptionChange(terms=old.options, endpoint=None, headers=None):
-            save_change(self._ctx, old, change)
+            update_in_transaction(self._ctx, old, change)
         if spec.secret is not None and spec.secret != secrets.secret:
-            set_secret(self._ctx, old.id, spec.secret)
+            rotate_to_given_secret(self._ctx, old.id, spec.secret)
         self._set_subscription_state(old, state)
 
 
 def _wanted_subscription_state(state: str, fields: Mapping[str, Any]) -> str:
     """Return the state that an entry asks for. An omitted flag is unchanged; off beats paused."""
     is_wanted: dict[str, bool] = {}
-    for flag, name in _SUBSCRIPTION_STATE_BY_FLAG.items():
+    for flag, name in _STATE_BY_BOOLEAN_FIELD.items():
         if fields.get(flag) is None:
             is_wanted[name] = state == name
         else:
@@ -566,22 +575,22 @@ def _wanted_subscription_state(state: str, fields: Mapping[str, Any]) -> str:
     return next((name for name in ("off", "paused") if is_wanted[name]), "active")
 
 
-def _parse_source_entry(stored: SourceSpec | None, fields: Mapping[str, Any]) -> SourceSpec:
+def _parse_source_entry(stored: SourceSettings | None, fields: Mapping[str, Any]) -> SourceSettings:
     """Validate a source's entry, replacing a masked URL with the stored URL."""
     if not isinstance(fields.get("paused"), bool | None):
         raise InvalidInputError("paused", "paused must be true or false")
     url = fields["url"]
-    if url is _INVALID_FIELD_FALLBACKS["url"]:
+    if url is _PLACEHOLDER_BY_INVALID_FIELD["url"]:
         url = "postgresql://placeholder"
     stored_url = stored.url if stored and url == MASKED_VALUE else None
     url = _restore_masked_value("url", url, stored_url)
     return read_source({**fields, "url": url})
 
 
-def _source_fields_to_diff(spec: SourceSpec | None) -> dict[str, Any]:
+def _source_fields_to_diff(spec: SourceSettings | None) -> dict[str, Any]:
     if spec is None:
         return {"schema": "public", "keep_seconds": 0}
-    url = _MaskedSecret(spec.url, sources.database_address_of(spec.url))
+    url = _SecretWithMask(spec.url, sources.host_port_and_database(spec.url))
     return {"url": url, "schema": spec.schema, "keep_seconds": spec.keep_seconds}
 
 
@@ -628,7 +637,7 @@ def _unmask_oauth2(oauth2: dict[str, Any], secrets: SubscriptionSecrets | None) 
     client = secrets and secrets.oauth2
     url = oauth2.get("token_url")
     secret = oauth2.get("client_secret")
-    if client and url in (client.token_url, client.masked_fields["token_url"]):
+    if client and url in (client.token_url, client.as_masked_json["token_url"]):
         url = client.token_url
         if secret == MASKED_VALUE:
             secret = client.client_secret
@@ -638,7 +647,7 @@ def _unmask_oauth2(oauth2: dict[str, Any], secrets: SubscriptionSecrets | None) 
     }
 
 
-def _pop_masked_certificate(
+def _pop_unchanged_certificate(
     fields: dict[str, Any], secrets: SubscriptionSecrets | None
 ) -> ClientCertificate | None:
     """Remove a masked client certificate from ``fields``, and return the stored certificate.
@@ -654,7 +663,7 @@ def _pop_masked_certificate(
     return certificate
 
 
-def _default_options(terms: SubscriptionOptions) -> dict[str, Any]:
+def _default_subscription_options(terms: SubscriptionOptions) -> dict[str, Any]:
     """Return a new subscription's default options, which the plan does not list."""
     blank = SubscriptionOptions(name=terms.name, tenant=terms.tenant, event_types=())
     if terms.retry_preset:
@@ -668,7 +677,7 @@ def _describe_changes(
     """Return the plan's lines that describe the changes to an existing subscription."""
     compared = secrets if spec.secret else replace(secrets, secret="")
     details = _format_field_diffs(
-        _subscription_diff_fields(old.options, secrets.url, compared), new
+        _subscription_fields_to_diff(old.options, secrets.url, compared), new
     )
     if spec.secret not in (None, secrets.secret) and spec.terms.signs_with_one_secret:
         details.append(_SECRET_OVERLAP_NOTE)
@@ -678,29 +687,29 @@ def _describe_changes(
 def _describe_state_changes(old_state: str, new_state: str) -> list[str]:
     return [
         f"{flag}: {json.dumps(new_state == state)}"
-        for flag, state in _SUBSCRIPTION_STATE_BY_FLAG.items()
+        for flag, state in _STATE_BY_BOOLEAN_FIELD.items()
         if (new_state == state) != (old_state == state)
     ]
 
 
-def _subscription_diff_fields(
+def _subscription_fields_to_diff(
     terms: SubscriptionOptions, url: str, secrets: SubscriptionSecrets | SubscriptionSpec
 ) -> dict[str, Any]:
-    fields: dict[str, Any] = {"url": _MaskedSecret(url, mask_url(url))}
+    fields: dict[str, Any] = {"url": _SecretWithMask(url, mask_url(url))}
     fields |= {name: getattr(terms, name) for name in OPTIONS}
-    fields |= {f"headers.{name}": _MaskedSecret(text) for name, text in secrets.headers.items()}
+    fields |= {f"headers.{name}": _SecretWithMask(text) for name, text in secrets.headers.items()}
     if secrets.secret:
-        fields["secret"] = _MaskedSecret(secrets.secret)
+        fields["secret"] = _SecretWithMask(secrets.secret)
     if client := secrets.oauth2:
         for name, value in client.as_json().items():
             if name != "parameters":
-                fields[f"oauth2.{name}"] = value and _MaskedSecret(
-                    value, client.masked_fields[name]
+                fields[f"oauth2.{name}"] = value and _SecretWithMask(
+                    value, client.as_masked_json[name]
                 )
         fields |= {f"oauth2.parameters.{name}": text for name, text in client.parameters}
     if certificate := secrets.client_certificate:
         shown = f"{certificate.subject}, expires {certificate.expires_at:%Y-%m-%d}"
-        fields["client_certificate"] = _MaskedSecret(certificate, shown)
+        fields["client_certificate"] = _SecretWithMask(certificate, shown)
     return fields
 
 
@@ -729,11 +738,11 @@ def _format_field_diffs(
 
 
 def _format_plan_value(value: object) -> str:
-    if isinstance(value, _MaskedSecret):
+    if isinstance(value, _SecretWithMask):
         return value.shown
     if value in (None, "", (), []):
         return "(none)"
     if isinstance(value, tuple | list):
         return ", ".join(map(str, value))
     text = value if isinstance(value, str) else json.dumps(value).removesuffix(".0")
-    return text if len(text) <= _MAX_PLAN_VALUE_LENGTH else f"{text[:_MAX_PLAN_VALUE_LENGTH]}…"
+    return text if len(text) <= _MAX_SHOWN_VALUE_LENGTH else f"{text[:_MAX_SHOWN_VALUE_LENGTH]}…"

@@ -16,14 +16,14 @@ from fencepost.models import Subscription
 from fencepost.operations.configuration.applying import (
     ALERT_EVENT_TYPE_GLOB,
     DEFAULT_TENANT_SETTINGS,
-    section_for_event_types,
+    section_for_subscription,
 )
-from fencepost.operations.configuration.reading import FIELD_KINDS_BY_SECTION
+from fencepost.operations.configuration.reading import FIELD_TYPES_BY_SECTION
 from fencepost.operations.context import Context
 from fencepost.relay.sources import Source
 from fencepost.store.configuration import snapshot
 from fencepost.store.configuration.subscriptions import SubscriptionSecrets, read_secrets
-from fencepost.store.history.audit import log_change
+from fencepost.store.history.audit import log_single_object_action
 from fencepost.store.relay import sources
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, Conventions
@@ -35,7 +35,7 @@ def export_sections(
     ctx: Context, tenant: str | None, recipient: RecipientPublicKey | None
 ) -> dict[str, list[dict[str, Any]]]:
     """Return the file's sections, without default values. Only a ``recipient`` gets secrets."""
-    sections: dict[str, list[dict[str, Any]]] = {name: [] for name in FIELD_KINDS_BY_SECTION}
+    sections: dict[str, list[dict[str, Any]]] = {name: [] for name in FIELD_TYPES_BY_SECTION}
     for section, fields in _export_subscriptions(ctx, tenant, recipient):
         sections[section].append(fields)
     for id_, limits in snapshot.all_tenant_settings(ctx.conn).items():
@@ -73,10 +73,10 @@ def _export_subscriptions(
                 sub.signature_scheme
             )
             _seal_secret_fields(fields, secrets, recipient.seal)
-            log_change(
+            log_single_object_action(
                 ctx.conn, ctx.caller.name, "subscription.export", sub.id, {"for": str(recipient)}
             )
-        yield section_for_event_types(sub.event_types), fields
+        yield section_for_subscription(sub.event_types), fields
 
 
 def _export_source(
@@ -101,7 +101,7 @@ def _export_subscription(
     sub: Subscription, conventions: Conventions, *, is_moving: bool
 ) -> dict[str, Any]:
     defaults = asdict(SubscriptionOptions(name=""))
-    if section_for_event_types(sub.event_types) == "alerts":
+    if section_for_subscription(sub.event_types) == "alerts":
         defaults["event_types"] = (ALERT_EVENT_TYPE_GLOB,)
     if sub.retry_preset:
         defaults["max_attempts"] = sub.max_attempts
@@ -122,7 +122,7 @@ def _export_subscription(
         implied_presets = {DEFAULT_CONVENTIONS.retry_preset, conventions.retry_preset}
     if {sub.retry_preset} != implied_presets:
         fields["retry_preset"] = sub.retry_preset
-    fields |= _overrides_of_defaults(sub, fields, conventions, is_moving=is_moving)
+    fields |= _fields_overriding_defaults(sub, fields, conventions, is_moving=is_moving)
     if is_moving and sub.state == "paused":
         flag = "turned_off" if sub.off_at else "paused"
         fields[flag] = True
@@ -130,7 +130,7 @@ def _export_subscription(
         fields["headers"] = dict.fromkeys(sub.header_names, MASKED_VALUE)
     if sub.oauth2:
         client = {
-            name: sub.oauth2.get(name) for name in FIELD_KINDS_BY_SECTION["subscriptions"]["oauth2"]
+            name: sub.oauth2.get(name) for name in FIELD_TYPES_BY_SECTION["subscriptions"]["oauth2"]
         }
         client["parameters"] = _without_defaults(client["parameters"] or {}, {}) or None
         fields["oauth2"] = _without_defaults(client, {"client_auth": "basic"})
@@ -139,20 +139,20 @@ def _export_subscription(
     return fields
 
 
-def _overrides_of_defaults(
+def _fields_overriding_defaults(
     sub: Subscription, fields: Mapping[str, Any], conventions: Conventions, *, is_moving: bool
 ) -> dict[str, Any]:
     """Return the fields to write out so that ``apply`` does not use the installation's defaults."""
     overrides: dict[str, Any] = {}
     signature_fields = {name: fields[name] for name in signing.SIGNATURE_FIELDS if name in fields}
     if (
-        signing.signature_from_fields(conventions.fill_signature_defaults(signature_fields))
-        != sub.signature
+        signing.signature_format_from_fields(conventions.fill_signature_defaults(signature_fields))
+        != sub.signature_format
     ):
         overrides["signature_scheme"] = sub.signature_scheme
         has_header = signing.option_applies_to_scheme("signature_header", sub.signature_scheme)
-        if is_moving and has_header and sub.signature.header:
-            overrides["signature_header"] = sub.signature.header
+        if is_moving and has_header and sub.signature_format.header:
+            overrides["signature_header"] = sub.signature_format.header
     if conventions.header_templates and not sub.header_templates:
         overrides["header_templates"] = []
     if sub.http_method != conventions.http_method:
@@ -165,24 +165,24 @@ def _overrides_of_defaults(
 def _seal_secret_fields(
     fields: dict[str, Any], secrets: SubscriptionSecrets, seal: Callable[[str], str]
 ) -> None:
-    def seal_unless_public(text: str, shown: object = None) -> object:
+    def seal_if_sensitive(text: str, shown: object = None) -> object:
         return text if text == shown else {"sealed": seal(text)}
 
-    fields["url"] = seal_unless_public(secrets.url, fields["url"])
-    fields["secret"] = seal_unless_public(secrets.secret)
+    fields["url"] = seal_if_sensitive(secrets.url, fields["url"])
+    fields["secret"] = seal_if_sensitive(secrets.secret)
     if secrets.headers:
         fields["headers"] = {
-            name: seal_unless_public(text) for name, text in secrets.headers.items()
+            name: seal_if_sensitive(text) for name, text in secrets.headers.items()
         }
     if client := secrets.oauth2:
         fields["oauth2"] |= {
-            "token_url": seal_unless_public(client.token_url, fields["oauth2"]["token_url"]),
-            "client_secret": seal_unless_public(client.client_secret),
+            "token_url": seal_if_sensitive(client.token_url, fields["oauth2"]["token_url"]),
+            "client_secret": seal_if_sensitive(client.client_secret),
         }
     if certificate := secrets.client_certificate:
         fields["client_certificate"] = {
             "certificate": certificate.certificate,
-            "key": seal_unless_public(certificate.key),
+            "key": seal_if_sensitive(certificate.key),
         }
 
 

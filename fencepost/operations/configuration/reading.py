@@ -13,7 +13,7 @@ from typing import Any, Final, NoReturn
 from fencepost.catalogue.importing.parsing import (
     ParseError,
     ScalarWithLine,
-    decode_unicode,
+    decode_utf_8_16_or_32,
     parse_with_line_numbers,
     strip_line_numbers,
 )
@@ -29,7 +29,7 @@ MAX_CONFIG_FILE_BYTES: Final = 64_000_000
 
 # The kind of value in each field of a subscription. A "text" field is taken as written, so
 # `tenant: 007` is not read as a number, nor `name: no` as a boolean.
-_SUBSCRIPTION_FIELD_KINDS: Final[Mapping[str, Any]] = dict.fromkeys(WRITABLE_FIELDS, "text") | {
+_SUBSCRIPTION_FIELD_TYPES: Final[Mapping[str, Any]] = dict.fromkeys(WRITABLE_FIELDS, "text") | {
     "id": "text",
     "paused": "flag",
     "turned_off": "flag",
@@ -42,9 +42,9 @@ _SUBSCRIPTION_FIELD_KINDS: Final[Mapping[str, Any]] = dict.fromkeys(WRITABLE_FIE
     | {"parameters": "headers"},
     "client_certificate": {"certificate": "secret", "key": "secret"},
 }
-FIELD_KINDS_BY_SECTION: Final[Mapping[str, Mapping[str, Any]]] = {
-    "subscriptions": _SUBSCRIPTION_FIELD_KINDS,
-    "alerts": _SUBSCRIPTION_FIELD_KINDS,
+FIELD_TYPES_BY_SECTION: Final[Mapping[str, Mapping[str, Any]]] = {
+    "subscriptions": _SUBSCRIPTION_FIELD_TYPES,
+    "alerts": _SUBSCRIPTION_FIELD_TYPES,
     "event_types": dict.fromkeys(("name", "description", "group", "label", "validation"), "text")
     | {"example": "json", "schema": "json", "deprecated": "flag"}
     | {"internal": "flag", "feature": "text"},
@@ -64,8 +64,8 @@ _BOOLEAN_BY_WORD: Final = {
     "off": False,
 }
 _ENV_VARIABLE_PATTERN: Final = re.compile(r"\$\$\{|\$\{(?:(\w+)(?::-([^{}]*))?\})?", re.ASCII)
-_EXPRESSION_LINE_PATTERN: Final = re.compile(r"([ -]*)(filter|transform): +([^|>\s].*?)\s*$")
-_NEEDS_QUOTES_PATTERN: Final = re.compile(
+_FILTER_OR_TRANSFORM_PATTERN: Final = re.compile(r"([ -]*)(filter|transform): +([^|>\s].*?)\s*$")
+_UNQUOTED_GLOB_OR_ENV_PATTERN: Final = re.compile(
     r"""(?<!\S)\#.*|"[^"]*"|'[^']*'"""  # comments and quoted text, which stay unchanged
     r"""|(?P<value>(?<![^\s\[,])(?:\*(?:\.[\w.*-]*)?(?![\w-])|[^\s\[\]{},"']*\$\{[^{}]*\}[^\s\]},]*))"""
 )
@@ -111,16 +111,16 @@ class ConfigFile:
         self._lines: list[str] = []
         self._read_sections(self._parse_yaml(data))
 
-    def report_problem(self, line: int, problem: object) -> None:
+    def record_problem(self, line: int, problem: object) -> None:
         """Record a problem on a line of the file, to be raised later with all other problems."""
         self._problems.add((line, escape_to_one_line(str(problem))))
 
     def raise_if_problems(self) -> None:
         """Raise a SettingsError with every problem so far, if there is any."""
         if self._problems:
-            raise self._error_listing_problems()
+            raise self._problems_as_error()
 
-    def _error_listing_problems(self) -> SettingsError:
+    def _problems_as_error(self) -> SettingsError:
         count = len(self._problems)
         shown = sorted(self._problems)[:_MAX_PROBLEMS_SHOWN]
         lines = [f"{self._name}:{line}: {problem}" for line, problem in shown]
@@ -129,11 +129,11 @@ class ConfigFile:
         return SettingsError("\n".join([*lines, summary]))
 
     def _raise_fatal_problem(self, line: int, problem: str) -> NoReturn:
-        self.report_problem(line, problem)
-        raise self._error_listing_problems() from None
+        self.record_problem(line, problem)
+        raise self._problems_as_error() from None
 
     def _report_invalid_value(self, line: int, problem: object) -> _AlreadyReportedError:
-        self.report_problem(line, problem)
+        self.record_problem(line, problem)
         return _AlreadyReportedError()
 
     def _parse_yaml(self, data: bytes) -> object:
@@ -141,13 +141,13 @@ class ConfigFile:
         if len(data) > MAX_CONFIG_FILE_BYTES:
             self._raise_fatal_problem(1, "the file is larger than 64 MB; split it into several")
         try:
-            self._lines = re.split(r"\r\n?|\n", decode_unicode(data))
+            self._lines = re.split(r"\r\n?|\n", decode_utf_8_16_or_32(data))
         except ParseError as error:
             self._raise_fatal_problem(error.line, error.problem)
         repairs: dict[int, str] = {}
         while True:
             try:
-                document = parse_with_line_numbers("\n".join(self._lines), self.report_problem)
+                document = parse_with_line_numbers("\n".join(self._lines), self.record_problem)
             except ParseError as error:
                 line = min(error.line, len(self._lines))
                 is_hopeless = line in repairs or len(repairs) == _MAX_YAML_REPAIRS
@@ -164,7 +164,7 @@ class ConfigFile:
     def _add_missing_quotes(self, line: int) -> str | None:
         """Add the quotes that YAML needs on a line, and return advice for the user, or None."""
         text = self._lines[line - 1]
-        match = _EXPRESSION_LINE_PATTERN.match(text)
+        match = _FILTER_OR_TRANSFORM_PATTERN.match(text)
         if match and not re.fullmatch(r"'.*'( +#.*)?", match[3]):
             indent, name, expression = match.groups()
             opening_brackets = sum(map(expression.count, "{[("))
@@ -176,7 +176,7 @@ class ConfigFile:
             fixed = "{}: '{}'".format(name, expression.replace("'", "''"))
             self._lines[line - 1] = indent + fixed
             return f"YAML needs quotes around this expression; write {fixed}"
-        self._lines[line - 1] = _NEEDS_QUOTES_PATTERN.sub(
+        self._lines[line - 1] = _UNQUOTED_GLOB_OR_ENV_PATTERN.sub(
             lambda m: f"'{m[0]}'" if m["value"] else m[0], text
         )
         if self._lines[line - 1] == text:
@@ -195,21 +195,21 @@ class ConfigFile:
     def _read_sections(self, document: object) -> None:
         if not isinstance(document, dict):
             example = "subscriptions: [{name: billing, url: https://example.com/hooks}]"
-            self.report_problem(1, f"expected sections such as {example}")
+            self.record_problem(1, f"expected sections such as {example}")
             return
         for key, items in document.items():
             if key == NOT_IMPORTED_SECTION and isinstance(items, list):
                 self.not_imported = {
-                    _name_and_tenant(item) for item in items if isinstance(item, dict)
+                    _entry_name_and_tenant(item) for item in items if isinstance(item, dict)
                 }
             if key.startswith("x-"):  # x- sections are ignored, so they can hold YAML anchors
                 continue
-            if key not in FIELD_KINDS_BY_SECTION:
-                self.report_problem(
-                    key.line, _unknown_key_message("section", key, FIELD_KINDS_BY_SECTION)
+            if key not in FIELD_TYPES_BY_SECTION:
+                self.record_problem(
+                    key.line, _unknown_key_message("section", key, FIELD_TYPES_BY_SECTION)
                 )
             elif not isinstance(items, list):
-                self.report_problem(
+                self.record_problem(
                     key.line, f"{key} must be a list: begin each item with -, or write []"
                 )
             else:
@@ -217,11 +217,11 @@ class ConfigFile:
                 self.sections[str(key)] = [entry for entry in entries if entry]
 
     def _parse_entry(self, section: ScalarWithLine, item: object) -> SectionEntry | None:
-        kinds = FIELD_KINDS_BY_SECTION[section]
+        kinds = FIELD_TYPES_BY_SECTION[section]
         identifying_field = next(iter(kinds))
         if not isinstance(item, dict) or not item:
             line = getattr(item, "line", section.line)
-            self.report_problem(
+            self.record_problem(
                 line, f"each item of {section} needs fields, such as `{identifying_field}: …`"
             )
             return None
@@ -236,9 +236,9 @@ class ConfigFile:
         for key, value in raw_fields.items():
             try:
                 if key not in kinds:
-                    self.report_problem(key.line, _unknown_key_message("field", key, kinds))
+                    self.record_problem(key.line, _unknown_key_message("field", key, kinds))
                 elif _is_left_blank(key, self._expand_env_if_scalar(value, kinds[key]), kinds[key]):
-                    self.report_problem(
+                    self.record_problem(
                         key.line, f"{key} is blank; give it a value, or remove the field"
                     )
                 else:
@@ -266,7 +266,7 @@ class ConfigFile:
         if kind in {"texts", "numbers"}:
             items = value if isinstance(value, list) else [value]
             return [self._parse_value(key, item, kind.removesuffix("s")) for item in items]
-        if reference := _parse_value_reference(value, kind):
+        if reference := _parse_secret_or_file_ref(value, kind):
             return self._read_from_env_or_file(*reference)
         if not isinstance(value, ScalarWithLine):
             raise self._not_scalar_error(key, kind)
@@ -298,7 +298,7 @@ class ConfigFile:
                 key.line, f"{key}: expected a single value, not a list or mapping"
             )
         advice = None
-        if _EXPRESSION_LINE_PATTERN.match(self._lines[key.line - 1]):
+        if _FILTER_OR_TRANSFORM_PATTERN.match(self._lines[key.line - 1]):
             advice = self._add_missing_quotes(key.line)
         return self._report_invalid_value(
             key.line, advice or f"{key} must be text: put it in single quotes"
@@ -365,7 +365,7 @@ def read_referenced_file(path: Path) -> str:
     return text
 
 
-def _name_and_tenant(item: Mapping[str, object]) -> tuple[str, str | None]:
+def _entry_name_and_tenant(item: Mapping[str, object]) -> tuple[str, str | None]:
     name, tenant = (
         str(text).replace("$${", "${")
         for text in (item.get("name", item.get("id")), item.get("tenant", ""))
@@ -379,7 +379,7 @@ def _unknown_key_message(noun: str, key: str, known_keys: Iterable[str]) -> str:
     return f"there is no {noun} {key[:40]!r}; {fix}"
 
 
-def _parse_value_reference(value: object, kind: str) -> tuple[str, ScalarWithLine] | None:
+def _parse_secret_or_file_ref(value: object, kind: str) -> tuple[str, ScalarWithLine] | None:
     """Return the key and value of a reference such as ``{file: PATH}``, if ``kind`` allows one."""
     if kind not in {"secret", "expression", "document"} or not isinstance(value, dict):
         return None

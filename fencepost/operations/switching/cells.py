@@ -48,13 +48,13 @@ def parse_event_types(text: str) -> list[str]:
     """Return the event types in a list, an array, or a mapping of types to true or false."""
     if not _LIST_OR_MAP_SYNTAX_PATTERN.search(text):
         return _split_delimited_text(text)
-    match _parse_cell(text):
+    match _parse_structured_cell(text):
         case list(items) if all(item is None for item in items):
             return []  # aggregating an outer join without a match gives [null]
         case list(items) if all(isinstance(item, str) for item in items):
             return [item.removeprefix(":") for item in items]
         case dict(switches) if None not in switches:
-            return _enabled_event_types(switches)
+            return _event_types_set_to_true(switches)
         case _:
             raise AmbiguousCellError("its event types are no list, nor names with true or false")
 
@@ -63,7 +63,7 @@ def parse_headers(text: str) -> dict[str, str]:
     """Return the headers in a mapping of names to values."""
     if not text:
         return {}
-    match _parse_cell(text):
+    match _parse_structured_cell(text):
         case [] | None:
             return {}
         case dict(headers) if None not in headers and all(
@@ -88,7 +88,7 @@ def _split_delimited_text(text: str) -> list[str]:
     return words
 
 
-def _enabled_event_types(switches: dict[str, object]) -> list[str]:
+def _event_types_set_to_true(switches: dict[str, object]) -> list[str]:
     flags = {name.removeprefix(":"): parse_boolean(str(value)) for name, value in switches.items()}
     if None in flags.values():
         raise AmbiguousCellError("not each of its event types has true or false")
@@ -101,7 +101,7 @@ def _parse_list_item(text: str) -> str | None:
     return None if text in _NULL_SPELLINGS else text.removeprefix(":").strip("\"'")
 
 
-def _parse_cell(text: str) -> object:
+def _parse_structured_cell(text: str) -> object:
     """Parse a cell as JSON, hstore, an array or YAML. If none fits, return the text unchanged."""
     with suppress(ValueError, RecursionError):
         return json.loads(text)

@@ -28,7 +28,7 @@ _FILE_HEADER_COMMENT: Final = """\
 # `apply` neither adds nor prunes what is under x-left-out. To move such an entry, correct it,
 # delete `from` and `why`, and put it in its section.
 """
-_INACTIVE_STATE_FIELDS: Final = ("paused", "turned_off")
+_PAUSED_AND_OFF_FIELDS: Final = ("paused", "turned_off")
 _IMPORTED_AS_PAUSED_NOTE: Final = (
     "disabled endpoints, now paused (a pause keeps events, and sends them on resuming; to keep"
     " none, pass --disabled-as-off)"
@@ -53,7 +53,7 @@ class ConfigFileDraft:
         self.sections: dict[str, list[ConfigEntry]] = {name: [] for name in names}
         self.notes: Counter[str] = Counter()
         self.signatures: Counter[SignatureFormat] = Counter()
-        self._endpoint_rules = settings.endpoint_rules
+        self._endpoint_rules = settings.endpoint_url_rules
         self._conventions = settings.conventions
         self._name_counts: Counter[tuple[str | None, str]] = Counter()
 
@@ -63,13 +63,15 @@ class ConfigFileDraft:
 
     def add_event_type(self, source: str, fields: ConfigEntry) -> None:
         """Add an event type's description."""
-        self._add_if_valid("event_types", source, fields, lambda: check_event_type_fields(fields))
+        self._add_entry_if_valid(
+            "event_types", source, fields, lambda: check_event_type_fields(fields)
+        )
 
     def add_endpoint(
         self, source: str, fields: ConfigEntry, *, obstacle: str | None = None
     ) -> None:
         """Add a subscription, or list it as left out if it is invalid or ``obstacle`` is given."""
-        set_fields = _move_to_dedicated_fields(
+        set_fields = _relocate_auth_and_headers(
             {name: value for name, value in fields.items() if value is not None}
         )
         if self._disabled_as_off and "paused" in set_fields:
@@ -83,21 +85,21 @@ class ConfigFileDraft:
             if "tenant" in entry:
                 check_tenant(entry["tenant"])  # refuses "*", which would get all tenants' events
             spec_fields = {
-                name: value for name, value in entry.items() if name not in _INACTIVE_STATE_FIELDS
+                name: value for name, value in entry.items() if name not in _PAUSED_AND_OFF_FIELDS
             }
             self.signatures[
                 parse_subscription_spec(
                     spec_fields, self._endpoint_rules, self._conventions
-                ).terms.signature
+                ).terms.signature_format
             ] += 1
 
         if obstacle:
             self.record_not_imported(source, obstacle, entry)
-        elif not self._add_if_valid("subscriptions", source, entry, validate_entry):
+        elif not self._add_entry_if_valid("subscriptions", source, entry, validate_entry):
             self.notes["disabled endpoints, now turned off"] += bool(entry.get("turned_off"))
             self.notes[_IMPORTED_AS_PAUSED_NOTE] += bool(entry.get("paused"))
 
-    def _add_if_valid(
+    def _add_entry_if_valid(
         self, section: str, source: str, fields: ConfigEntry, check: Callable[[], object]
     ) -> str | None:
         try:
@@ -143,7 +145,7 @@ class ConfigFileDraft:
                 yield textwrap.indent(dump_yaml(batch).decode(), "  ").encode()
 
 
-def _move_to_dedicated_fields(fields: ConfigEntry) -> ConfigEntry:
+def _relocate_auth_and_headers(fields: ConfigEntry) -> ConfigEntry:
     """Move a URL's credentials and reserved headers to the fields that Fencepost has for them."""
     headers = dict(fields.pop("headers", {}))
     with suppress(ValueError):  # an invalid URL is reported later, by validation

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from itertools import zip_longest
 from typing import Final
 
-from fencepost.catalogue.importing.parsing import ParseError, decode_unicode
+from fencepost.catalogue.importing.parsing import ParseError, decode_utf_8_16_or_32
 from fencepost.errors import SettingsError
 
 _NULL_SPELLINGS: Final = frozenset({"\\N", "NULL"})
@@ -22,7 +22,7 @@ _BACKSLASH_ESCAPE_PATTERN: Final = re.compile(r"\\(.)", re.DOTALL)
 def decode_table_file(data: bytes) -> str:
     """Return a file's text, or raise SettingsError."""
     try:
-        return decode_unicode(data)
+        return decode_utf_8_16_or_32(data)
     except ParseError as error:
         if data.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
             raise SettingsError("this is a workbook; save it as CSV UTF-8") from None
@@ -76,7 +76,7 @@ def split_lines(text: str) -> list[str]:
     return re.split(r"\r\n?|\n", text)
 
 
-def clean_cell(cell: str) -> str:
+def cell_value_or_empty(cell: str) -> str:
     """Return a cell's value, or an empty string for NULL."""
     cell = cell.strip()
     # Spreadsheets write ="007" to keep leading zeros.
@@ -105,7 +105,7 @@ def convert_mariadb_to_csv(text: str, delimiter: str) -> str | None:
     return None if has_doubled_quotes else _QUOTED_CELL_PATTERN.sub(quote_as_csv, text)
 
 
-def has_literal_quotes(text: str) -> bool:
+def quotes_are_part_of_values(text: str) -> bool:
     """Return whether the quotes in tab-separated text belong to the values.
 
     ``COPY`` and the ``mysql`` client quote nothing. A spreadsheet quotes either the cells that need

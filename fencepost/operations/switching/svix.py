@@ -16,7 +16,7 @@ from fencepost.subscriptions.credentials import MASKED_VALUE
 
 _JsonObject = dict[str, Any]
 
-_SVIX_COMPATIBLE_OPTIONS: Final = {
+_SVIX_LIKE_SUBSCRIPTION_OPTIONS: Final = {
     "signature_scheme": "svix",
     "standard_signature": True,  # some Svix plans use the Standard Webhooks headers
     "retry_preset": "standard-webhooks",  # this preset retries 4xx, as Svix does
@@ -29,13 +29,13 @@ _NO_SUCH_ROUTE_STATUSES: Final = (
     HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED,
 )  # fmt: skip
 _ACCESS_DENIED_STATUSES: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
-_HIDDEN_BY_SVIX_TEMPLATE: Final = (
+_HIDDEN_DATA_WARNING_TEMPLATE: Final = (
     "warning: unless this is Svix's open source server, which has none, check in Svix the {}"
 )
-_HIDDEN_CREDENTIALS_WARNING: Final = _HIDDEN_BY_SVIX_TEMPLATE.format(
+_HIDDEN_CREDENTIALS_WARNING: Final = _HIDDEN_DATA_WARNING_TEMPLATE.format(
     "endpoints of which it hides any OAuth, mTLS or CA"
 )
-_HIDDEN_SINKS_WARNING: Final = _HIDDEN_BY_SVIX_TEMPLATE.format(
+_HIDDEN_SINKS_WARNING: Final = _HIDDEN_DATA_WARNING_TEMPLATE.format(
     "applications of which it hides any FIFO or polling endpoint"
 )
 _SKIP_REASON_BY_SINK_TYPE: Final = {
@@ -43,11 +43,11 @@ _SKIP_REASON_BY_SINK_TYPE: Final = {
     " event in each request",
     "pollingEndpoint": "it is a polling endpoint; its customer needs a URL to send to",
 }
-_COMMON_KNOWN_FIELDS: Final = frozenset(
+_FIELDS_OF_APP_AND_ENDPOINT: Final = frozenset(
     {"id", "uid", "metadata", "createdAt", "updatedAt", "throttleRate", "rateLimit"}
 )
-_KNOWN_APP_FIELDS: Final = _COMMON_KNOWN_FIELDS | {"name"}
-_KNOWN_ENDPOINT_FIELDS: Final = _COMMON_KNOWN_FIELDS | {
+_KNOWN_APP_FIELDS: Final = _FIELDS_OF_APP_AND_ENDPOINT | {"name"}
+_KNOWN_ENDPOINT_FIELDS: Final = _FIELDS_OF_APP_AND_ENDPOINT | {
     "url", "description", "disabled", "eventTypes", "filterTypes", "channels", "version",
 }  # fmt: skip
 """The Svix fields that the import understands. Any other field makes it leave an endpoint out."""
@@ -99,10 +99,10 @@ def import_from_svix(
     try:
         types = svix.iter_list_pages("event-type", with_content="true", include_archived="true")
         for event_type in chain.from_iterable(types):
-            _add_event_type(draft, event_type)
+            _add_event_type_to_draft(draft, event_type)
         for apps in svix.iter_list_pages("app"):
             for endpoint in _read_endpoints(svix, pool, apps):
-                _add_endpoint(draft, endpoint, options)
+                _add_endpoint_to_draft(draft, endpoint, options)
                 count += 1
                 on_progress(count)
             for app, sinks in zip(apps, pool.map(partial(_read_sinks, svix), apps), strict=True):
@@ -126,7 +126,7 @@ def _read_endpoints(
                 for one in page
             ]
         except SvixError as error:
-            _raise_unless_deleted(error)
+            _raise_unless_not_found(error)
             return []
 
     def read_endpoint_details(pair: tuple[_JsonObject, _JsonObject]) -> _Endpoint | None:
@@ -141,7 +141,7 @@ def _read_endpoints(
             secret = svix.get(*path, "secret")["key"]
             headers = svix.get(*path, "headers")
         except SvixError as error:
-            _raise_unless_deleted(error)
+            _raise_unless_not_found(error)
             return None
         return _Endpoint(*pair, secret, headers, has_code, credentials)
 
@@ -188,7 +188,7 @@ def _record_skipped_sinks(
         draft.record_not_imported(f"destination {sink['id']}", why, {"tenant": _tenant_of_app(app)})
 
 
-def _raise_unless_deleted(error: SvixError) -> None:
+def _raise_unless_not_found(error: SvixError) -> None:
     """Raise the error, unless it says that the object was deleted after it was listed."""
     if (error.status, error.code) != (HTTPStatus.NOT_FOUND, "not_found"):
         raise error
@@ -205,7 +205,7 @@ def _has_transformation(svix: SvixClient, path: tuple[str, ...]) -> bool:
     return bool(response.get("enabled") and response.get("code"))
 
 
-def _add_event_type(draft: ConfigFileDraft, svix_type: _JsonObject) -> None:
+def _add_event_type_to_draft(draft: ConfigFileDraft, svix_type: _JsonObject) -> None:
     versions = svix_type.get("schemas") or {}
     newest = max(versions, key=lambda version: (len(version), version), default=None)
     fields = {
@@ -250,7 +250,9 @@ def _unknown_fields(endpoint: _Endpoint, ignored: Collection[str]) -> list[str]:
     ]
 
 
-def _add_endpoint(draft: ConfigFileDraft, endpoint: _Endpoint, options: ImportOptions) -> None:
+def _add_endpoint_to_draft(
+    draft: ConfigFileDraft, endpoint: _Endpoint, options: ImportOptions
+) -> None:
     endpoint_fields = endpoint.listed
     hidden_headers = endpoint.headers["sensitive"]
     # The field is eventTypes in Svix's SDK 2.x, and filterTypes in 1.x.
@@ -271,7 +273,7 @@ def _add_endpoint(draft: ConfigFileDraft, endpoint: _Endpoint, options: ImportOp
         or _rate_limit_of(endpoint.app)
         or None,
         "paused": bool(endpoint_fields.get("disabled")),
-        **_SVIX_COMPATIBLE_OPTIONS,
+        **_SVIX_LIKE_SUBSCRIPTION_OPTIONS,
     }
     obstacles = {
         "it has channels; publish them as references, and pass --channels-as-refs": (

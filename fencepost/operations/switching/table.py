@@ -12,12 +12,12 @@ from fencepost.errors import SettingsError
 from fencepost.operations.switching import cells as structured
 from fencepost.operations.switching.draft import ConfigFileDraft
 from fencepost.operations.switching.rows import (
-    clean_cell,
+    cell_value_or_empty,
     convert_mariadb_to_csv,
     decode_table_file,
     escape_literal_quotes,
-    has_literal_quotes,
     is_psql_aligned,
+    quotes_are_part_of_values,
     read_delimited_rows,
     read_psql_aligned_rows,
     split_lines,
@@ -44,16 +44,16 @@ _IGNORABLE_COLUMN_PATTERN: Final = re.compile(
     r"|last[a-z]+(at|on)"
 )
 """Headings of columns that cannot affect which events an endpoint gets."""
-_STATUS_COLUMN_PATTERN: Final = re.compile(
+_STATUS_HEADING_PATTERN: Final = re.compile(
     r"status|state|(is)?(deleted|removed|discarded|archived|revoked|disabled|paused|suspended)(at|on)?"
 )
 """Status columns, which are ignored if the user has named the active or disabled column."""
-_ACTIVATION_COLUMN_PATTERN: Final = re.compile(
+_ACTIVATED_AT_HEADING_PATTERN: Final = re.compile(
     r"(verified|confirmed|activated|approved|enabled)(at|on)"
 )
 
 _DELIMITERS: Final = ",;\t|"
-_HEADING_SEARCH_ROWS: Final = 20
+_MAX_ROWS_SEARCHED_FOR_HEADINGS: Final = 20
 # Matches psql's line of dashes under the headings, and its footer such as "(3 rows)".
 _DIVIDER_OR_FOOTER_PATTERN: Final = re.compile(r"[-+]*|\(\d+ rows?\)")
 _TRIMMED_SECRETS_WARNING: Final = (
@@ -83,7 +83,7 @@ class ImportOptions(NamedTuple):
     ignored: Collection[str] = ()
 
 
-class _EscapeSequenceWarning(NamedTuple):
+class _EscapePatternWithWarning(NamedTuple):
     """A pattern for escape sequences that the exporting program may have added, and a warning."""
 
     pattern: str
@@ -104,7 +104,7 @@ class _Endpoint:
 def import_from_table(data: bytes, draft: ConfigFileDraft, options: ImportOptions) -> None:
     """Add each row to the draft, or raise SettingsError if the file cannot be understood."""
     text = decode_table_file(data)
-    delimiter, start, headings = _find_headings(text, options)
+    delimiter, start, headings = _find_heading_row(text, options)
     column_by_field = _column_index_by_field(headings, options)
     other_columns = {
         at: each for at, each in enumerate(headings) if at not in column_by_field.values()
@@ -138,25 +138,25 @@ def _merge_rows_into_endpoints(
             heading or f"number {column + 1}": None
             for column, heading in unknown.items()
             if cells[column] not in {"", "{}", "[]"}
-            or _ACTIVATION_COLUMN_PATTERN.fullmatch(_normalize_heading(heading))
+            or _ACTIVATED_AT_HEADING_PATTERN.fullmatch(_normalize_heading(heading))
         }
     return list(endpoints.values())
 
 
-def _convert_to_csv(text: str, delimiter: str) -> tuple[str, list[_EscapeSequenceWarning]]:
+def _convert_to_csv(text: str, delimiter: str) -> tuple[str, list[_EscapePatternWithWarning]]:
     """Return the text with CSV's quoting, and the warnings for values that stay ambiguous."""
     if converted := convert_mariadb_to_csv(text, delimiter):
         return converted, []
     if is_psql_aligned(text):
         why = "psql may have rewritten it to align it; export with --csv"
-        return text, [_EscapeSequenceWarning(r"\\[rx]|\S {2,}\S", why)]
+        return text, [_EscapePatternWithWarning(r"\\[rx]|\S {2,}\S", why)]
     why = "its backslash may be an escape of COPY or INTO OUTFILE; if the file is CSV, it is right"
     if delimiter != "\t":
-        return text, [_EscapeSequenceWarning(r"\\\\", why)]
-    warnings = [_EscapeSequenceWarning(r"\\", why)]
-    if has_literal_quotes(text):
+        return text, [_EscapePatternWithWarning(r"\\\\", why)]
+    warnings = [_EscapePatternWithWarning(r"\\", why)]
+    if quotes_are_part_of_values(text):
         why = "its quotes may or may not belong to the value; export as CSV"
-        warnings.append(_EscapeSequenceWarning(r'^"([^"]|"")*"$', why))
+        warnings.append(_EscapePatternWithWarning(r'^"([^"]|"")*"$', why))
         text = escape_literal_quotes(text)
     return text, warnings
 
@@ -174,7 +174,7 @@ def _read_data_rows(
         else read_delimited_rows(text, delimiter, is_strict=True)
     )
     for line, raw in rows:
-        cells = list(map(clean_cell, raw))
+        cells = list(map(cell_value_or_empty, raw))
         if (
             line <= start
             or cells == headings
@@ -217,7 +217,7 @@ def _normalize_heading(heading: str) -> str:
     return re.sub(r"[\W_]", "", heading.lower())
 
 
-def _find_matching_columns(field: str, headings: list[str], options: ImportOptions) -> list[int]:
+def _find_columns_for_field(field: str, headings: list[str], options: ImportOptions) -> list[int]:
     chosen_heading = options.columns.get(field)
     if chosen_heading == "":
         return []
@@ -233,12 +233,12 @@ def _find_matching_columns(field: str, headings: list[str], options: ImportOptio
     ]
 
 
-def _find_headings(text: str, options: ImportOptions) -> tuple[str, int, list[str]]:
+def _find_heading_row(text: str, options: ImportOptions) -> tuple[str, int, list[str]]:
     """Find the row with the most known headings. Return its delimiter, line number and cells."""
     candidates = [
         (
             sum(
-                bool(_find_matching_columns(field, cells, options))
+                bool(_find_columns_for_field(field, cells, options))
                 for field in HEADING_PATTERN_BY_FIELD
             ),
             -line,
@@ -247,9 +247,9 @@ def _find_headings(text: str, options: ImportOptions) -> tuple[str, int, list[st
         )
         for delimiter in _DELIMITERS
         for line, cells in islice(
-            read_delimited_rows(text[:100_000], delimiter), _HEADING_SEARCH_ROWS
+            read_delimited_rows(text[:100_000], delimiter), _MAX_ROWS_SEARCHED_FOR_HEADINGS
         )
-        if _find_matching_columns("url", cells, options)
+        if _find_columns_for_field("url", cells, options)
     ]
     if not candidates:
         raise SettingsError(
@@ -258,14 +258,14 @@ def _find_headings(text: str, options: ImportOptions) -> tuple[str, int, list[st
             " --column url=HEADING"
         )
     _, line, delimiter, cells = max(candidates, key=lambda each: each[:2])
-    return delimiter, -line, list(map(clean_cell, cells))
+    return delimiter, -line, list(map(cell_value_or_empty, cells))
 
 
 def _column_index_by_field(headings: list[str], options: ImportOptions) -> dict[str, int]:
     """Return each field's column index. Raise if a column is ambiguous, or needed and missing."""
     column_by_field = {}
     for name in HEADING_PATTERN_BY_FIELD:
-        columns = _find_matching_columns(name, headings, options)
+        columns = _find_columns_for_field(name, headings, options)
         chosen_heading = options.columns.get(name)
         if len(columns) > 1 and name != "name":
             candidates = " and ".join(repr(headings[place]) for place in columns)
@@ -300,7 +300,7 @@ def _find_unknown_columns(
     ]
     ignored += [re.escape(_normalize_heading(heading)) for heading in options.ignored]
     if {"active", "disabled"} & options.columns.keys():
-        ignored.append(_STATUS_COLUMN_PATTERN.pattern)
+        ignored.append(_STATUS_HEADING_PATTERN.pattern)
     return {
         place: heading
         for place, heading in other_columns.items()
@@ -308,7 +308,7 @@ def _find_unknown_columns(
     }
 
 
-def _adapt_fields_to_scheme(fields: Mapping[str, Any], scheme: str) -> Mapping[str, Any]:
+def _fields_for_signature_scheme(fields: Mapping[str, Any], scheme: str) -> Mapping[str, Any]:
     """Return the settings shared by all rows, adapted to one row's signature scheme."""
     if scheme in {"", fields.get("signature_scheme")}:
         return fields
@@ -325,7 +325,7 @@ def _add_endpoint_to_draft(
     endpoint: _Endpoint,
     options: ImportOptions,
     *,
-    escapes: Sequence[_EscapeSequenceWarning],
+    escapes: Sequence[_EscapePatternWithWarning],
 ) -> None:
     row = endpoint.cells
     fields = {
@@ -333,7 +333,7 @@ def _add_endpoint_to_draft(
         "tenant": row.get("tenant"),
         "url": row["url"],
         "event_types": None,
-        **_adapt_fields_to_scheme(options.fields, row.get("signature_scheme", "").lower()),
+        **_fields_for_signature_scheme(options.fields, row.get("signature_scheme", "").lower()),
         "secret": row.get("secret") or options.fields.get("secret"),
         "http_method": row.get("http_method", "").upper() or options.fields.get("http_method"),
     }
@@ -379,7 +379,7 @@ def _read_is_disabled(row: Mapping[str, str]) -> bool | None:
 
 
 def _reasons_to_distrust_row(
-    endpoint: _Endpoint, escapes: Sequence[_EscapeSequenceWarning]
+    endpoint: _Endpoint, escapes: Sequence[_EscapePatternWithWarning]
 ) -> Iterator[str]:
     """Yield the reasons to doubt that a row matches what the old sender really uses."""
     for heading in endpoint.unread:

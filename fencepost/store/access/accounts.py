@@ -22,14 +22,14 @@ from psycopg import Connection, sql
 from fencepost.access.accounts import (
     CUSTOMER_ROLE,
     CUSTOMER_SCOPES,
-    DEFAULT_PORTAL_LINK_SECONDS,
-    MAX_NAME_LENGTH,
-    MAX_PORTAL_NAME_LENGTH,
+    DEFAULT_PORTAL_LINK_TTL_SECONDS,
+    MAX_ACCOUNT_NAME_LENGTH,
+    MAX_PORTAL_DISPLAY_NAME_LENGTH,
     MAX_TOKEN_LIFETIME_DAYS,
-    ROLES,
     SESSION_LIFETIME_SECONDS,
     TOKEN_ROLES,
     TOKEN_SCOPES,
+    USER_ROLES,
     check_user_name,
     normalize_user_name,
 )
@@ -43,17 +43,17 @@ from fencepost.store.access.logins import (
     hash_session_token,
     make_login_link,
 )
-from fencepost.store.history.audit import log_action, log_change, require_transaction
+from fencepost.store.history.audit import log_action, log_single_object_action, require_transaction
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, read_database_time
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 from fencepost.text import check_single_line_text
 
-_SQL = load_sql_file("access/accounts.sql")
+_SQL = load_named_statements("access/accounts.sql")
 _USER_COLUMNS = sql.SQL(_SQL.user_columns)
 _UNBOUND_TOKENS_TABLE = "webhook_api_tokens"
 _BOUND_TOKENS_TABLE = "webhook_tenant_tokens"
 
-_SSO_ACTOR: Final = "single sign-on"  # the audit log's actor for changes from SSO logins
+_SSO_AUDIT_ACTOR_NAME: Final = "single sign-on"  # the audit log's actor for changes from SSO logins
 
 INVITATION_LIFETIME: Final = timedelta(days=1)
 
@@ -61,7 +61,7 @@ _TOKEN_PATTERN: Final = re.compile(r"fp_([0-9a-f]{32})_([A-Za-z0-9_-]{43})")
 _MAX_TOKEN_LIFETIME: Final = timedelta(days=MAX_TOKEN_LIFETIME_DAYS)
 
 
-def check_role(role: object, allowed_roles: Collection[str] = ROLES) -> str:
+def validate_role_name(role: object, allowed_roles: Collection[str] = USER_ROLES) -> str:
     """Validate a role name."""
     if not isinstance(role, str) or role not in allowed_roles:
         raise InvalidInputError("role", f"role must be one of {', '.join(allowed_roles)}")
@@ -78,12 +78,12 @@ def add_user(
     """
     require_transaction(conn)
     name = check_user_name(name)
-    role = check_role(role)
+    role = validate_role_name(role)
     params = {"name": name, "name_key": normalize_user_name(name), "password_hash": password_hash}
     added = _fetch_user(conn, _SQL.add_user, params | {"role": role})
     if added is None:
         raise ConflictError(f"There is a user named {name!r} already.")
-    _audit_user(conn, added, actor, "user.add", role=role)
+    _log_user_change(conn, added, actor, "user.add", role=role)
     return added
 
 
@@ -95,7 +95,7 @@ def list_users(conn: Connection[Any]) -> list[User]:
 
 def get_user(conn: Connection[Any], user_id: UUID) -> User:
     """Return the user with this id."""
-    return _require_user(_fetch_user(conn, _SQL.get_user, {"id": user_id}), user_id)
+    return _user_or_not_found(_fetch_user(conn, _SQL.get_user, {"id": user_id}), user_id)
 
 
 def find_user(conn: Connection[Any], name: str) -> User:
@@ -108,7 +108,7 @@ def find_user(conn: Connection[Any], name: str) -> User:
 
 def set_role(conn: Connection[Any], user_id: UUID, role: str, *, actor: str) -> User:
     """Change a user's role, if it differs. Raise ConflictError on demoting the last admin."""
-    role = check_role(role)
+    role = validate_role_name(role)
     previous = _lock_user(conn, user_id, removes_admin=role != "admin")
     if previous.role == role:
         return previous
@@ -131,7 +131,7 @@ def issue_login_link(
     _refuse_if_sso_user(user)
     if user.disabled_at is not None:
         raise ConflictError(f"{user.name} is disabled; enable them first.")
-    _audit_user(conn, user, actor, "user.make_link")
+    _log_user_change(conn, user, actor, "user.make_link")
     return make_login_link(conn, user_id, life=life)
 
 
@@ -168,28 +168,30 @@ def sync_sso_user(
     """
     require_transaction(conn)
     identity = {"issuer": issuer, "subject": subject}
-    names = _candidate_user_names(name)
+    names = _numbered_user_name_variants(name)
     while (user := _fetch_user(conn, _SQL.lock_identity, identity)) is None:
         if role is None:
             return None
         name = next(names)
         params = identity | {"name": name, "name_key": normalize_user_name(name), "role": role}
         if added := _fetch_user(conn, _SQL.add_identity, params):
-            _audit_user(conn, added, _SSO_ACTOR, "user.add", role=role, **identity)
+            _log_user_change(conn, added, _SSO_AUDIT_ACTOR_NAME, "user.add", role=role, **identity)
     if role is None:
         delete_sessions_and_links(conn, user.id)
     elif role != user.role and user.disabled_at is None:
         details = {"role": role, "was": user.role}
-        return _update_user(conn, user.id, _SSO_ACTOR, "user.set_role", {"role": role}, **details)
+        return _update_user(
+            conn, user.id, _SSO_AUDIT_ACTOR_NAME, "user.set_role", {"role": role}, **details
+        )
     return user
 
 
-def _candidate_user_names(name: str) -> Iterator[str]:
+def _numbered_user_name_variants(name: str) -> Iterator[str]:
     """Yield valid user names for any text: ``dana``, ``dana (2)``, ``dana (3)`` and so on."""
     line = " ".join(unicodedata.normalize("NFKC", name).split()) or "user"
     for number in count(1):
         suffix = f" ({number})" if number > 1 else ""
-        yield escape_and_truncate(line, limit=MAX_NAME_LENGTH - len(suffix)) + suffix
+        yield escape_and_truncate(line, limit=MAX_ACCOUNT_NAME_LENGTH - len(suffix)) + suffix
 
 
 def _refuse_if_sso_user(
@@ -204,7 +206,7 @@ def _lock_user(conn: Connection[Any], user_id: UUID, *, removes_admin: bool = Fa
     require_transaction(conn)
     if removes_admin and fetch_column(conn, _SQL.lock_admins) == [user_id]:
         raise ConflictError("They are the last admin; make another user an admin first.")
-    return _require_user(_fetch_user(conn, _SQL.lock_user, {"id": user_id}), user_id)
+    return _user_or_not_found(_fetch_user(conn, _SQL.lock_user, {"id": user_id}), user_id)
 
 
 def _update_user(
@@ -217,9 +219,9 @@ def _update_user(
     **details: str,
 ) -> User:
     params = {"id": user_id, "role": None, "password_hash": None, "disabled": None, **changes}
-    changed = _require_user(_fetch_user(conn, _SQL.change_user, params), user_id)
+    changed = _user_or_not_found(_fetch_user(conn, _SQL.change_user, params), user_id)
     delete_sessions_and_links(conn, user_id)
-    _audit_user(conn, changed, actor, action, **details)
+    _log_user_change(conn, changed, actor, action, **details)
     return changed
 
 
@@ -227,14 +229,16 @@ def _fetch_user(conn: Connection[Any], query: str, params: dict[str, Any]) -> Us
     return fetch_one(conn, User, sql.SQL(query).format(columns=_USER_COLUMNS), params)
 
 
-def _require_user(user: User | None, user_id: UUID) -> User:
+def _user_or_not_found(user: User | None, user_id: UUID) -> User:
     if user is None:
         raise NotFoundError(f"There is no user {user_id}.")
     return user
 
 
-def _audit_user(conn: Connection[Any], user: User, actor: str, action: str, **details: str) -> None:
-    log_change(conn, actor, action, user.id, {"name": user.name, **details})
+def _log_user_change(
+    conn: Connection[Any], user: User, actor: str, action: str, **details: str
+) -> None:
+    log_single_object_action(conn, actor, action, user.id, {"name": user.name, **details})
 
 
 # API tokens. A token's text is ``fp_``, its id, and a secret of 256 random bits.
@@ -261,17 +265,17 @@ def create_token(
     _check_token_lifetime(life)
     if role == CUSTOMER_ROLE and tenant is None:
         raise InvalidInputError("tenant", f"the role {CUSTOMER_ROLE} needs a tenant")
-    scopes = _check_scopes(scopes, parent)
+    scopes = _resolve_new_token_scopes(scopes, parent)
     if role == CUSTOMER_ROLE and scopes is not None:
         _check_customer_scopes(scopes)
     if life and parent and parent.expires_at:
         _check_lifetime_within_parent(life, parent.expires_at - read_database_time(conn))
     secret = secrets.token_urlsafe(32)
     params = {
-        "name": check_single_line_text(name, field="name", max_length=MAX_NAME_LENGTH),
-        "role": check_role(role, TOKEN_ROLES),
+        "name": check_single_line_text(name, field="name", max_length=MAX_ACCOUNT_NAME_LENGTH),
+        "role": validate_role_name(role, TOKEN_ROLES),
         "scopes": scopes,
-        "secret_hash": _hash_secret(secret, role),
+        "secret_hash": _hash_api_token_secret(secret, role),
         "life": life,
         "tenant": None if tenant is None else check_tenant(tenant),
         "actor": actor,
@@ -285,7 +289,7 @@ def create_token(
     token = fetch_one(conn, ApiToken, query, params)
     if token is None:
         raise _tenant_removed_error(tenant)
-    _audit_token(conn, token, actor, "token.create", {})
+    _log_token_change(conn, token, actor, "token.create", {})
     return token, f"fp_{token.id.hex}_{secret}"
 
 
@@ -329,10 +333,10 @@ def authenticate_token(conn: Connection[Any], text: str) -> ApiToken | None:
 
 def token_hash_of(text: str, role: str) -> bytes:
     """Return the hash under which a valid token is stored."""
-    return _hash_secret(text.split("_", 2)[2], role)
+    return _hash_api_token_secret(text.split("_", 2)[2], role)
 
 
-def _hash_secret(secret: str, role: str) -> bytes:
+def _hash_api_token_secret(secret: str, role: str) -> bytes:
     """Hash a token's secret. A customer's secret gets a prefix, which stored hashes rely on."""
     if role == CUSTOMER_ROLE:
         return hash_session_token(f"{CUSTOMER_ROLE} {secret}")
@@ -364,7 +368,7 @@ def revoke_token(conn: Connection[Any], token_id: UUID, *, actor: str) -> ApiTok
         raise NotFoundError(f"There is no token {token_id} to revoke.")
     children = [str(child.id) for child in list_descendant_tokens(conn, token_id)]
     details = {"children": children} if children else {}
-    _audit_token(conn, token, actor, "token.revoke", details)
+    _log_token_change(conn, token, actor, "token.revoke", details)
     return token
 
 
@@ -385,7 +389,9 @@ def _find_token(conn: Connection[Any], query: str, params: dict[str, Any]) -> Ap
     )
 
 
-def _check_scopes(scopes: Collection[str] | None, parent: ApiToken | None) -> list[str] | None:
+def _resolve_new_token_scopes(
+    scopes: Collection[str] | None, parent: ApiToken | None
+) -> list[str] | None:
     parent_scopes = parent.scopes if parent else None
     if scopes is None:
         return None if parent_scopes is None else list(parent_scopes)
@@ -398,7 +404,7 @@ def _check_scopes(scopes: Collection[str] | None, parent: ApiToken | None) -> li
     return [each for each in TOKEN_SCOPES if each in scopes]
 
 
-def _audit_token(
+def _log_token_change(
     conn: Connection[Any], token: ApiToken, actor: str, action: str, details: Mapping[str, object]
 ) -> None:
     params: dict[str, object] = {"name": token.name, "role": token.role, **details}
@@ -406,7 +412,7 @@ def _audit_token(
         params["scopes"] = list(token.scopes)
     if token.tenant is not None:
         params["tenant"] = token.tenant
-    log_change(conn, actor, action, token.id, params)
+    log_single_object_action(conn, actor, action, token.id, params)
 
 
 # Portal links and sessions
@@ -426,7 +432,7 @@ def make_portal_link(
     *,
     base_url: str,
     read_only: bool = False,
-    expires_in: int = DEFAULT_PORTAL_LINK_SECONDS,
+    expires_in: int = DEFAULT_PORTAL_LINK_TTL_SECONDS,
     session_expires_in: int = SESSION_LIFETIME_SECONDS,
     user: str | None = None,
     user_name: str | None = None,
@@ -443,7 +449,7 @@ def make_portal_link(
     """
     require_transaction(conn)
     token = secrets.token_urlsafe(32)
-    names = _check_portal_link_names(user=user, user_name=user_name, tenant_name=tenant_name)
+    names = _validate_user_and_tenant_names(user=user, user_name=user_name, tenant_name=tenant_name)
     if user_name is not None and user is None:
         raise InvalidInputError("user", "user_name needs user, your id for that person")
     if return_url is not None and not is_url_in_origins(return_url, origins):
@@ -480,7 +486,7 @@ def end_portal_sessions(
 ) -> int:
     """End the sessions and unused links of a tenant or one of its users. Return their number."""
     require_transaction(conn)
-    user_params = _check_portal_link_names(user=user)
+    user_params = _validate_user_and_tenant_names(user=user)
     ended_count = conn.execute(
         _SQL.end_portal_sessions, {"tenant": check_tenant(tenant), **user_params}
     ).rowcount
@@ -492,12 +498,12 @@ def end_portal_sessions(
     return ended_count
 
 
-def _check_portal_link_names(**names: str | None) -> dict[str, str | None]:
+def _validate_user_and_tenant_names(**names: str | None) -> dict[str, str | None]:
     checked = dict(names)
     for field_name, text in names.items():
         if text is not None:
             checked[field_name] = check_single_line_text(
-                text, field=field_name, max_length=MAX_PORTAL_NAME_LENGTH
+                text, field=field_name, max_length=MAX_PORTAL_DISPLAY_NAME_LENGTH
             )
     return checked
 

@@ -12,15 +12,21 @@ from fencepost.models import ApiToken
 from fencepost.store.access.accounts import list_tokens
 
 # An identical token created within this time is an accident. Later, it counts as a replacement.
-_DUPLICATE_WINDOW: Final = timedelta(hours=1)
+_DUPLICATE_DETECTION_PERIOD: Final = timedelta(hours=1)
 
 
 def refuse_duplicate_token(conn: Connection[Any], new: ApiToken) -> None:
     """Raise InvalidInputError if a token identical to the uncommitted ``new`` was just created."""
     conn.execute("SELECT pg_advisory_xact_lock(hashtextextended(%s, 0))", (f"token {new.name}",))
     for old in list_tokens(conn, tenant=new.tenant):
-        is_recent = old.revoked_at is None and new.created_at - old.created_at < _DUPLICATE_WINDOW
-        if old.id != new.id and is_recent and _duplicate_key(old) == _duplicate_key(new):
+        is_recent = (
+            old.revoked_at is None and new.created_at - old.created_at < _DUPLICATE_DETECTION_PERIOD
+        )
+        if (
+            old.id != new.id
+            and is_recent
+            and _token_comparison_key(old) == _token_comparison_key(new)
+        ):
             raise InvalidInputError(
                 "name",
                 f"a token {new.name!r} with these rights was created within the last hour;"
@@ -28,5 +34,5 @@ def refuse_duplicate_token(conn: Connection[Any], new: ApiToken) -> None:
             )
 
 
-def _duplicate_key(token: ApiToken) -> tuple[object, ...]:
+def _token_comparison_key(token: ApiToken) -> tuple[object, ...]:
     return token.name, token.tenant, token.role, token.scopes

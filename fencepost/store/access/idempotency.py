@@ -11,11 +11,11 @@ from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.store.history.audit import require_transaction
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
 KEY_LIFETIME: Final = timedelta(hours=24)
 
-_SQL: Final = load_sql_file("access/idempotency.sql")
+_SQL: Final = load_named_statements("access/idempotency.sql")
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,10 +31,10 @@ from fencepost.errors import NotFoundError
 from fencepost.models import Session, User
 from fencepost.store.history.audit import log_action, require_transaction
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
-_SQL = load_sql_file("access/logins.sql")
-_USER_COLUMNS = sql.SQL(load_sql_file("access/accounts.sql").user_columns)
+_SQL = load_named_statements("access/logins.sql")
+_USER_COLUMNS = sql.SQL(load_named_statements("access/accounts.sql").user_columns)
 _SESSION_SQL_FRAGMENTS: Final = {"columns": _USER_COLUMNS, "is_open": sql.SQL(_SQL.is_open)}
 
 SESSION_IDLE_TIMEOUT: Final = timedelta(minutes=30)
@@ -163,7 +163,7 @@ def log_out(conn: Connection[Any], token: str) -> None:
     elif guest := fetch_one(
         conn, PortalGuest, _compose_guest_query(_SQL.end_guest_session), params
     ):
-        _audit_guest(conn, guest, "guest.logout")
+        _log_portal_guest_action(conn, guest, "guest.logout")
 
 
 def end_session(conn: Connection[Any], user_id: UUID, session_id: UUID, *, actor: str) -> None:
@@ -203,7 +203,7 @@ def delete_sessions_and_links(
 
 
 @dataclass(frozen=True, slots=True)
-class KnownBrowser:
+class RememberedDevice:
     """A browser that a user has logged in from before, identified by a cookie.
 
     Source: OWASP, "Slow down online guessing attacks with device cookies".
@@ -240,10 +240,10 @@ def log_in(
     password: str,
     *,
     client: ClientInfo = UNKNOWN_CLIENT,
-    device: KnownBrowser | None = None,
+    device: RememberedDevice | None = None,
 ) -> LoginResult:
-    """Check credentials with ``check_login`` and open a session."""
-    result = check_login(transactions, name, password, client=client, device=device)
+    """Check credentials with ``check_name_and_password`` and open a session."""
+    result = check_name_and_password(transactions, name, password, client=client, device=device)
     if result.user is None:
         return LoginResult(wait_seconds=result.wait_seconds)
     with transactions() as conn:
@@ -255,13 +255,13 @@ def log_in(
         return open_audited_session(conn, user, client, by="password")
 
 
-def check_login(
+def check_name_and_password(
     transactions: TransactionFactory,
     name: str,
     password: str,
     *,
     client: ClientInfo = UNKNOWN_CLIENT,
-    device: KnownBrowser | None = None,
+    device: RememberedDevice | None = None,
 ) -> PasswordCheckResult:
     """Check a name and password. No transaction is open during the slow password hash.
 
@@ -273,7 +273,7 @@ def check_login(
     """
     with transactions() as conn:
         require_transaction(conn)
-        user, password_hash = _find_account(conn, name)
+        user, password_hash = _find_user_and_password_hash(conn, name)
         if device is not None and user is not None and device.user_id == user.id:
             limits = [
                 (f"device {device.id[:64]}", _UNTHROTTLED_TRIES_PER_NAME, _MAX_NAME_LOCKOUT_SECONDS)
@@ -338,7 +338,7 @@ def redeem_portal_link(conn: Connection[Any], token: str) -> LoginResult:
     guest = fetch_one(conn, PortalGuest, _compose_guest_query(_SQL.use_portal_link), params)
     if guest is None:
         return LoginResult()
-    _audit_guest(conn, guest, "guest.login")
+    _log_portal_guest_action(conn, guest, "guest.login")
     return LoginResult(
         session=session, tenant=guest.tenant, role=guest.role, return_url=guest.return_url
     )
@@ -348,7 +348,7 @@ def _compose_guest_query(query: str) -> sql.Composed:
     return sql.SQL(query).format(guest=sql.SQL(_SQL.guest))
 
 
-def _audit_guest(conn: Connection[Any], guest: PortalGuest, action: str) -> None:
+def _log_portal_guest_action(conn: Connection[Any], guest: PortalGuest, action: str) -> None:
     log_action(conn, actor=f"guest {guest.name}", action=action, target=str(guest.id))
 
 
@@ -364,7 +364,9 @@ def open_audited_session(
     return LoginResult(user, open_session(conn, user.id, client=client, by_link=by == "link"))
 
 
-def _find_account(conn: Connection[Any], name: str) -> tuple[User | None, str | None]:
+def _find_user_and_password_hash(
+    conn: Connection[Any], name: str
+) -> tuple[User | None, str | None]:
     query = sql.SQL(_SQL.find_account).format(columns=_USER_COLUMNS)
     with conn.cursor(row_factory=dict_row) as cur:
         row = cur.execute(query, {"name_key": normalize_user_name(name)}).fetchone()

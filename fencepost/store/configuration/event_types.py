@@ -32,10 +32,10 @@ from fencepost.store.each_node import (
     sum_capped_counts,
 )
 from fencepost.store.history.audit import log_action, require_transaction
-from fencepost.store.history.events import list_schema_findings
-from fencepost.store.queries import load_sql_file, text_array
+from fencepost.store.history.events import list_payload_check_failures
+from fencepost.store.queries import load_named_statements, text_array
 
-_SQL = load_sql_file("configuration/event_types.sql")
+_SQL = load_named_statements("configuration/event_types.sql")
 _MAX_SCHEMA_MISMATCHES_LISTED: Final = 10
 
 
@@ -59,7 +59,7 @@ def get_event_type(conn: Connection[Any], name: str) -> EventType:
     return matches[0]
 
 
-def read_type_labels(conn: Connection[Any], names: Iterable[str]) -> dict[str, str]:
+def read_display_labels(conn: Connection[Any], names: Iterable[str]) -> dict[str, str]:
     """Return the labels of the named types that are in the catalogue."""
     return dict(conn.execute(_SQL.read_labels, {"names": text_array(names)}).fetchall())
 
@@ -83,7 +83,7 @@ def merge_catalogue_entries(
     """Merge the nodes' ``list_catalogue_entries``. Descriptions come from the first node."""
     described = {entry.name for entry in parts[0] if entry.described}
     entries = merge_by_key(
-        _merge_node_entries, ({entry.name: entry for entry in part} for part in parts)
+        _merge_usage_across_nodes, ({entry.name: entry for entry in part} for part in parts)
     )
     uncatalogued = [
         EventTypeWithUsage(name, described=False, last_published_at=entry.last_published_at)
@@ -97,7 +97,7 @@ def merge_catalogue_entries(
     return catalogued + sorted(newest, key=attrgetter("name"))
 
 
-def _merge_node_entries(node_entries: Sequence[EventTypeWithUsage]) -> EventTypeWithUsage:
+def _merge_usage_across_nodes(node_entries: Sequence[EventTypeWithUsage]) -> EventTypeWithUsage:
     return replace(
         node_entries[0],
         last_published_at=latest_time(each.last_published_at for each in node_entries),
@@ -119,7 +119,7 @@ def get_catalogue_entry(
     parts = (nodes or sequential_node_reader(conn))(
         lambda node: (
             list_catalogue_entries(node, name),
-            list_schema_findings(node, name, limit=_MAX_SCHEMA_MISMATCHES_LISTED),
+            list_payload_check_failures(node, name, limit=_MAX_SCHEMA_MISMATCHES_LISTED),
         )
     )
     if not (merged := merge_catalogue_entries([entries for entries, _ in parts])):
@@ -159,7 +159,7 @@ def update_event_type(
 
 def check_removable(event_type: EventType) -> None:
     """Raise ConflictError for a private type: removing it would open its events to all tenants."""
-    if event_type.is_private:
+    if event_type.is_hidden_from_some_tenants:
         raise ConflictError(
             f"{event_type.name} is private, and removing it would show its events to every tenant,"
             " past ones too. If you want that, first clear its internal or feature."
@@ -218,9 +218,9 @@ def _save_type_if_changed(
             "validation",
             f"{new.name}: validation {new.validation} needs a schema; give one, or set it to off",
         )
-    _refuse_feature_if_internal(new)
-    before = _column_values(old or EventType(""))
-    row = _column_values(new)
+    _forbid_internal_with_feature(new)
+    before = _event_type_as_row(old or EventType(""))
+    row = _event_type_as_row(new)
     changed = [field for field in row if row[field] != before[field]]
     if not changed:
         return False
@@ -238,14 +238,14 @@ def _save_type_if_changed(
     return True
 
 
-def _refuse_feature_if_internal(new: EventType) -> None:
+def _forbid_internal_with_feature(new: EventType) -> None:
     if new.internal and new.feature:
         raise InvalidInputError(
             "feature", f"{new.name}: an internal type is open to no tenant, so it takes no feature"
         )
 
 
-def _column_values(event_type: EventType) -> dict[str, object]:
+def _event_type_as_row(event_type: EventType) -> dict[str, object]:
     """Return a type's column values. JSON is escaped to ASCII, so any encoding can store it."""
     plain = ("name", "description", "group", "validation", "deprecated", "internal", "feature")
     row = {field: getattr(event_type, field) for field in (*plain, "label")}

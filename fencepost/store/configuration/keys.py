@@ -15,7 +15,7 @@ from psycopg import Connection
 from psycopg.rows import class_row
 
 from fencepost.encryption import sealing
-from fencepost.encryption.keyring import Keyring, mac_key_id
+from fencepost.encryption.keyring import Keyring, key_id_of_mac
 from fencepost.encryption.kms import KeyPurpose, WrappedKey
 from fencepost.errors import DatabaseUnavailableError, KeyUnavailableError, UndecryptableError
 from fencepost.relay.rows import refused_row_seal_context
@@ -23,18 +23,18 @@ from fencepost.settings import Settings
 from fencepost.store.connections import DatabaseRole, connect, translate_database_errors
 from fencepost.store.fleet import Node, read_fleet, wait_for_replication, write_replication_mark
 from fencepost.store.lists import fetch_value
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 from fencepost.store.relay.sources import url_encryption_context
 from fencepost.store.sending.refused_rows import first_line_of_error, write_batch_bisecting
 
-_SQL = load_sql_file("configuration/keys.sql")
+_SQL = load_named_statements("configuration/keys.sql")
 
-_KEYS_ENV_VAR: Final = "FENCEPOST_KEYS"
+_PAYLOAD_KEYS_ENV_VAR: Final = "FENCEPOST_KEYS"
 _ENDPOINT_KEYS_ENV_VAR: Final = "FENCEPOST_ENDPOINT_KEYS"
 _LOWEST_UUID: Final = UUID(int=0)
 _REWRAP_BATCH_SIZE: Final = 200
-_ROW_COUNT_BATCH_SIZE: Final = 5_000
-_REPLICATION_WAIT_SECONDS: Final = 5.0
+_KEY_USAGE_SCAN_BATCH_SIZE: Final = 5_000
+_REPLICATION_TIMEOUT_SECONDS: Final = 5.0
 
 
 def is_rotation_complete(conn: Connection[Any], key_id: str) -> bool:
@@ -84,7 +84,7 @@ class DatabaseKeyStore:
             with self._open_connection(fleet.owner) as owner:
                 is_added = _add_wrapped_key(owner, purpose, key)
                 mark = write_replication_mark(owner) or 0
-            if not wait_for_replication(conn, mark, seconds=_REPLICATION_WAIT_SECONDS):
+            if not wait_for_replication(conn, mark, seconds=_REPLICATION_TIMEOUT_SECONDS):
                 raise DatabaseUnavailableError("the owner's new key has not reached this node yet")
             return is_added
 
@@ -116,7 +116,7 @@ def _add_wrapped_key(conn: Connection[Any], purpose: KeyPurpose, key: WrappedKey
 
 
 @dataclass(frozen=True, slots=True)
-class SealedValueHeader:
+class SealedHeaderWithRowId:
     """The first bytes of a sealed value, and the primary key of its row.
 
     ``part`` is the row's second identifier, if any: a signing secret's subscription, a response's
@@ -137,7 +137,7 @@ class SealedDataKind:
         read: the statement that reads a batch.
         write: the statement that replaces a batch of headers, if they can be rewrapped.
         context: returns a row's encryption context. None for payloads.
-        key_id_of: overrides ``Keyring.key_id_of``.
+        key_id_of: overrides ``Keyring.key_id_of_blob``.
         first: a value that sorts before every id, where reading in batches starts.
         is_optional: reports omit this kind if it has no rows.
         is_copied: the table is replicated in a fleet, so only the owner may change it.
@@ -148,7 +148,7 @@ class SealedDataKind:
     setting: str
     read: LiteralString
     write: LiteralString | None = None
-    context: Callable[[SealedValueHeader], tuple[str, ...]] | None = None
+    context: Callable[[SealedHeaderWithRowId], tuple[str, ...]] | None = None
     key_id_of: Callable[[bytes], str] | None = None
     first: UUID | str = _LOWEST_UUID
     is_optional: bool = False
@@ -169,35 +169,39 @@ def _read_and_rewrap_sql(
 
 
 IDEMPOTENCY_MAC_DATA_KIND: Final = SealedDataKind(
-    "idempotency keys", _KEYS_ENV_VAR, _SQL.read_fingerprints, key_id_of=mac_key_id, first=""
+    "idempotency keys",
+    _PAYLOAD_KEYS_ENV_VAR,
+    _SQL.read_fingerprints,
+    key_id_of=key_id_of_mac,
+    first="",
 )
 
 REWRAPPABLE_DATA_KINDS: Final = (
-    SealedDataKind("payloads", _KEYS_ENV_VAR, _SQL.read_payloads, _SQL.rewrap_payloads),
+    SealedDataKind("payloads", _PAYLOAD_KEYS_ENV_VAR, _SQL.read_payloads, _SQL.rewrap_payloads),
     SealedDataKind(
         "references",
-        _KEYS_ENV_VAR,
+        _PAYLOAD_KEYS_ENV_VAR,
         *_read_and_rewrap_sql("webhook_references", "sealed", id_="event_id"),
         lambda row: ("references", str(row.id)),
         is_optional=True,
     ),
     SealedDataKind(
         "reference hash keys",
-        _KEYS_ENV_VAR,
+        _PAYLOAD_KEYS_ENV_VAR,
         *_read_and_rewrap_sql("webhook_reference_keys", "sealed"),
         lambda row: ("reference-key", str(row.id)),
         is_optional=True,
     ),
     SealedDataKind(
         "transformed bodies",
-        _KEYS_ENV_VAR,
+        _PAYLOAD_KEYS_ENV_VAR,
         *_read_and_rewrap_sql("webhook_bodies", "sealed", id_="delivery_id"),
         lambda row: ("body", str(row.id)),
         is_optional=True,
     ),
     SealedDataKind(
         "refused rows",
-        _KEYS_ENV_VAR,
+        _PAYLOAD_KEYS_ENV_VAR,
         *_read_and_rewrap_sql("webhook_source_refusals", "sealed"),
         lambda row: refused_row_seal_context(row.id),
         is_optional=True,
@@ -280,7 +284,7 @@ def count_rows_by_key(
 ) -> Counter[str | None]:
     """Count all rows by key id. Damaged rows and unknown formats count under None."""
     counts: Counter[str | None] = Counter()
-    for rows in _read_sealed_batches(conn, kind, _ROW_COUNT_BATCH_SIZE):
+    for rows in _read_sealed_batches(conn, kind, _KEY_USAGE_SCAN_BATCH_SIZE):
         counts.update(_key_id_of_row(kind, ring, row) for row in rows)
     return counts
 
@@ -289,7 +293,7 @@ def count_newest_payloads_by_key(
     conn: Connection[Any], ring: Keyring, maximum: int
 ) -> Counter[str | None]:
     """Like ``count_rows_by_key``, for the newest payloads only."""
-    with conn.cursor(row_factory=class_row(SealedValueHeader), binary=True) as cur:
+    with conn.cursor(row_factory=class_row(SealedHeaderWithRowId), binary=True) as cur:
         rows = cur.execute(_SQL.read_newest_payloads, {"maximum": maximum}).fetchall()
     return Counter(_key_id_of_row(REWRAPPABLE_DATA_KINDS[0], ring, row) for row in rows)
 
@@ -309,7 +313,7 @@ def rewrap_in_batches(
     write = partial(_write_rewrapped_headers, conn, kind.write)
     for rows in _read_sealed_batches(conn, kind, batch):
         failures: Counter[str] = Counter()
-        rewrapped: list[tuple[SealedValueHeader, bytes]] = []
+        rewrapped: list[tuple[SealedHeaderWithRowId, bytes]] = []
         for row in rows:
             if _key_id_of_row(kind, ring, row) == current_id:
                 continue
@@ -325,10 +329,12 @@ def rewrap_in_batches(
 
 
 def _write_rewrapped_headers(
-    conn: Connection[Any], statement: LiteralString, rows: Sequence[tuple[SealedValueHeader, bytes]]
+    conn: Connection[Any],
+    statement: LiteralString,
+    rows: Sequence[tuple[SealedHeaderWithRowId, bytes]],
 ) -> list[int]:
     params = {
-        "key_ids": [sealing.key_id_of(head) for _, head in rows],
+        "key_ids": [sealing.key_id_of_blob(head) for _, head in rows],
         "ids": [row.id for row, _ in rows],
         "parts": [row.part for row, _ in rows],
         "was": [row.head for row, _ in rows],
@@ -339,10 +345,10 @@ def _write_rewrapped_headers(
 
 def _read_sealed_batches(
     conn: Connection[Any], kind: SealedDataKind, batch_size: int
-) -> Iterator[list[SealedValueHeader]]:
+) -> Iterator[list[SealedHeaderWithRowId]]:
     after: dict[str, object] = {"id": kind.first, "part": kind.first_part}
     while True:
-        with conn.cursor(row_factory=class_row(SealedValueHeader), binary=True) as cur:
+        with conn.cursor(row_factory=class_row(SealedHeaderWithRowId), binary=True) as cur:
             rows = cur.execute(kind.read, {**after, "maximum": batch_size}).fetchall()
         if not rows:
             return
@@ -350,20 +356,20 @@ def _read_sealed_batches(
         after = {"id": rows[-1].id, "part": rows[-1].part}
 
 
-def _rewrap_row(ring: Keyring, kind: SealedDataKind, row: SealedValueHeader) -> bytes:
+def _rewrap_row(ring: Keyring, kind: SealedDataKind, row: SealedHeaderWithRowId) -> bytes:
     if kind.context is not None:
         return ring.rewrap(row.head, context=kind.context(row))
     return ring.rewrap_payload(row.head, event_id=UUID(str(row.id)))[1]
 
 
-def _key_id_of_row(kind: SealedDataKind, ring: Keyring, row: SealedValueHeader) -> str | None:
+def _key_id_of_row(kind: SealedDataKind, ring: Keyring, row: SealedHeaderWithRowId) -> str | None:
     try:
         if kind.key_id_of:
             return kind.key_id_of(row.head)
-        if ring.may_have_wrong_key(row.head) and ring.can_seal:
+        if ring.may_have_wrong_key_for_blob(row.head) and ring.can_seal:
             _rewrap_row(ring, kind, row)
-        return ring.key_id_of(row.head)
+        return ring.key_id_of_blob(row.head)
     except sealing.WrongKeyError:
-        return f"{sealing.key_id_of(row.head)} (not this one)"
+        return f"{sealing.key_id_of_blob(row.head)} (not this one)"
     except (KeyUnavailableError, UndecryptableError):
         return None

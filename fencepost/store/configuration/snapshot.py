@@ -12,9 +12,9 @@ from fencepost.models import Subscription
 from fencepost.store.configuration.event_types import get_event_types, list_event_types
 from fencepost.store.configuration.subscriptions import list_subscriptions
 from fencepost.store.history.audit import require_transaction
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
-_SQL = load_sql_file("configuration/snapshot.sql")
+_SQL = load_named_statements("configuration/snapshot.sql")
 
 
 def take_apply_lock(conn: Connection[Any]) -> None:

@@ -29,13 +29,13 @@ from fencepost.errors import (
     NotFoundError,
     UndecryptableError,
 )
-from fencepost.events import EVERY_TENANT, glob_to_sql_like
+from fencepost.events import TENANT_WILDCARD, glob_to_sql_like
 from fencepost.models import Subscription
-from fencepost.store.history.audit import log_change, require_transaction
+from fencepost.store.history.audit import log_single_object_action, require_transaction
 from fencepost.store.lists import fetch_column, fetch_page, fetch_value
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 from fencepost.store.schema import head_revision
-from fencepost.store.sending.workers import keyring_with_shared_key
+from fencepost.store.sending.workers import keyring_workers_can_decrypt
 from fencepost.subscriptions import signing, templates
 from fencepost.subscriptions.credentials import MASKED_VALUE, ClientCertificate, OAuth2Client
 from fencepost.subscriptions.headers import check_headers
@@ -51,19 +51,21 @@ from fencepost.subscriptions.spec import (
 )
 from fencepost.subscriptions.urls import Endpoint
 from fencepost.text import (
-    MAX_REASON_TEXT_LENGTH,
+    MAX_AUDIT_REASON_LENGTH,
     check_single_line_text,
     escape_to_one_line,
     format_timestamp,
 )
 
-_SQL = load_sql_file("configuration/subscriptions.sql")
+_SQL = load_named_statements("configuration/subscriptions.sql")
 _OPTION_FIELD_NAMES = [each.name for each in fields(SubscriptionOptions)]
 _OPTION_COLUMNS_SQL = sql.SQL(", ").join(map(sql.Identifier, _OPTION_FIELD_NAMES))
 _OPTION_PLACEHOLDERS_SQL = sql.SQL(", ").join(map(sql.Placeholder, _OPTION_FIELD_NAMES))
 _COLUMNS = sql.SQL(_SQL.columns).format(terms=_OPTION_COLUMNS_SQL)
 _MAX_NAME_MATCHES_SHOWN = 5
-_CONFLICT_ERROR_CONSTRAINTS = frozenset({"tenant_is_not_removed", "earlier_deliveries_keep_url"})
+_CONSTRAINTS_RAISED_AS_CONFLICT = frozenset(
+    {"tenant_is_not_removed", "earlier_deliveries_keep_url"}
+)
 
 
 def add_subscription(
@@ -71,7 +73,7 @@ def add_subscription(
 ) -> tuple[Subscription, str]:
     """Add a subscription, which gets future events. Return it and its secret or public key."""
     require_transaction(conn)
-    endpoint_keyring = keyring_with_shared_key(conn, endpoint_keyring, "endpoints")
+    endpoint_keyring = keyring_workers_can_decrypt(conn, endpoint_keyring, "endpoints")
     with conn.cursor(row_factory=dict_row) as cur:
         ids = cur.execute(_SQL.make_ids).fetchone() or {}
     scheme = spec.terms.signature_scheme
@@ -83,11 +85,11 @@ def add_subscription(
         **seal_url(endpoint_keyring, ids["id"], spec.endpoint),
         **seal_headers(endpoint_keyring, ids["id"], spec.headers),
         **_seal_oauth2(endpoint_keyring, ids["id"], spec.oauth2),
-        **_seal_certificate(endpoint_keyring, ids["id"], spec.client_certificate),
+        **_seal_client_certificate(endpoint_keyring, ids["id"], spec.client_certificate),
         "secret_sealed": seal_signing_secret(endpoint_keyring, ids["id"], ids["secret_id"], secret),
-        "public_key": signing.public_key(secret) if scheme == "ed25519" else None,
+        "public_key": signing.derive_public_key(secret) if scheme == "ed25519" else None,
     }
-    added = _require_subscription(
+    added = _subscription_or_not_found(
         _fetch_subscription(conn, _SQL.add_subscription, params), ids["id"]
     )
     _audit_change(conn, "add", added, actor, name=added.name, url=added.endpoint_masked)
@@ -121,13 +123,13 @@ def list_ids_by_name(conn: Connection[Any], name: str, tenant: str | None) -> li
     return fetch_column(conn, _SQL.list_named, {"name": name, "tenant": tenant})
 
 
-def lock_tenant_quota(conn: Connection[Any], tenant: str) -> None:
+def serialize_tenant_limit_checks(conn: Connection[Any], tenant: str) -> None:
     """Serialize the checks of a tenant's endpoint and test limits, until this transaction ends."""
     require_transaction(conn)
     conn.execute(_SQL.lock_allowance, {"tenant": tenant})
 
 
-def count_endpoints(conn: Connection[Any], tenant: str) -> int:
+def count_tenant_subscriptions(conn: Connection[Any], tenant: str) -> int:
     """Count a tenant's subscriptions, except removed ones."""
     return cast("int", fetch_value(conn, _SQL.count_endpoints, {"tenant": tenant}))
 
@@ -155,7 +157,7 @@ def get_subscription(
     conn: Connection[Any], subscription_id: UUID, *, with_removed: bool = False
 ) -> Subscription:
     """Return the subscription with this id."""
-    sub = _require_subscription(
+    sub = _subscription_or_not_found(
         _fetch_subscription(conn, _SQL.get_subscription, {"id": subscription_id}), subscription_id
     )
     if sub.removed_at is not None and not with_removed:
@@ -194,7 +196,7 @@ def find_subscription(conn: Connection[Any], text: str, *tenants: str | None) ->
         raise NotFoundError(f"There is no subscription named {text!r}.")
     # Prefer the operator's own subscriptions, so that a customer cannot make a name ambiguous.
     if not tenant_ids:
-        matches = [match for match in matches if match.tenant in (None, EVERY_TENANT)] or matches
+        matches = [match for match in matches if match.tenant in (None, TENANT_WILDCARD)] or matches
     if len(matches) > 1:
         raise _ambiguous_name_error(text, matches)
     return matches[0]
@@ -239,7 +241,7 @@ def list_subscriptions(
 def lock_subscription(conn: Connection[Any], subscription_id: UUID) -> Subscription:
     """Lock and return a subscription. Do this before ``parse_subscription_change``."""
     require_transaction(conn)
-    return _require_subscription(
+    return _subscription_or_not_found(
         _fetch_subscription(conn, _SQL.lock_subscription, {"id": subscription_id}), subscription_id
     )
 
@@ -268,7 +270,7 @@ def update_subscription(
     certificate = change.client_certificate
     changes_sealed_value = (change.endpoint, headers, oauth2, certificate) != (None, None, ..., ...)
     if changes_sealed_value:
-        endpoint_keyring = keyring_with_shared_key(conn, endpoint_keyring, "endpoints")
+        endpoint_keyring = keyring_workers_can_decrypt(conn, endpoint_keyring, "endpoints")
     old_scheme = previous.signature_scheme
     scheme = change.terms.signature_scheme
     needs_new_secret = scheme != old_scheme and "ed25519" in (scheme, old_scheme)
@@ -276,7 +278,7 @@ def update_subscription(
         _check_secrets_fit_scheme(
             _unseal_signing_secrets(conn, endpoint_keyring, previous.id), previous, scheme
         )
-    _check_secrets_fit_headers(conn, endpoint_keyring, previous.id, change.terms)
+    _check_secrets_valid_in_headers(conn, endpoint_keyring, previous.id, change.terms)
     if headers and MASKED_VALUE in headers.values():
         ((_, stored, _, _),) = conn.execute(_SQL.get_sealed, {"id": subscription_id})
         headers = restore_masked_headers(endpoint_keyring, subscription_id, headers, stored)
@@ -288,25 +290,27 @@ def update_subscription(
     params = {
         "id": subscription_id,
         "revision": head_revision(),
-        "former_signatures": _former_signature_settings(previous, scheme),
+        "former_signatures": _updated_signature_history(previous, scheme),
         "needs_revision": required_worker_revision(change.terms),
         **_options_as_sql_params(change.terms),
         **seal_url(endpoint_keyring, subscription_id, change.endpoint),
         **seal_headers(endpoint_keyring, subscription_id, headers),
         **_seal_oauth2(endpoint_keyring, subscription_id, oauth2),
-        **_seal_certificate(endpoint_keyring, subscription_id, certificate),
+        **_seal_client_certificate(endpoint_keyring, subscription_id, certificate),
     }
-    updated = _require_subscription(
+    updated = _subscription_or_not_found(
         _fetch_subscription(conn, _SQL.update_subscription, params), subscription_id
     )
-    _audit_change(conn, "update", updated, actor, **_changes_to_log(previous, updated, change))
+    _audit_change(
+        conn, "update", updated, actor, **_changed_fields_for_audit(previous, updated, change)
+    )
     if needs_new_secret:
         overlap = signing.DEFAULT_ROTATION_OVERLAP if old_scheme == "standard" else timedelta(0)
         rotate_secret(conn, endpoint_keyring, subscription_id, overlap=overlap, actor=actor)
     return updated
 
 
-def _changes_to_log(
+def _changed_fields_for_audit(
     previous: Subscription, updated: Subscription, change: SubscriptionChange
 ) -> dict[str, Any]:
     """Return the new value of each field that has changed, without secrets."""
@@ -319,11 +323,11 @@ def _changes_to_log(
     if changed.get("certificate_expires_at"):
         changed["certificate_expires_at"] = format_timestamp(after["certificate_expires_at"])
     if change.oauth2 is not ...:
-        changed["oauth2"] = updated.oauth2 and _without_masked_secret(updated.oauth2)
+        changed["oauth2"] = updated.oauth2 and _without_client_secret(updated.oauth2)
     return changed
 
 
-def _former_signature_settings(previous: Subscription, scheme: str) -> Jsonb | None:
+def _updated_signature_history(previous: Subscription, scheme: str) -> Jsonb | None:
     former = dict(previous.former_signatures or {})
     if scheme != previous.signature_scheme:
         former[previous.signature_scheme] = {
@@ -346,7 +350,7 @@ def pause_subscription(
     """
     previous = lock_subscription(conn, subscription_id)
     why = check_single_line_text(
-        reason or f"paused by {actor}", field="reason", max_length=MAX_REASON_TEXT_LENGTH
+        reason or f"paused by {actor}", field="reason", max_length=MAX_AUDIT_REASON_LENGTH
     )
     paused = _fetch_subscription(
         conn, _SQL.pause_subscription, {"id": subscription_id, "reason": why, "is_new": is_new}
@@ -372,7 +376,7 @@ def turn_off_subscription(
     """
     previous = lock_subscription(conn, subscription_id)
     why = check_single_line_text(
-        reason or f"turned off by {actor}", field="reason", max_length=MAX_REASON_TEXT_LENGTH
+        reason or f"turned off by {actor}", field="reason", max_length=MAX_AUDIT_REASON_LENGTH
     )
     turned_off = _fetch_subscription(
         conn, _SQL.turn_off, {"id": subscription_id, "reason": why, "is_quiet": is_quiet}
@@ -401,7 +405,7 @@ def remove_subscription(
     """Remove a subscription but keep its history. Workers dead-letter its pending deliveries."""
     lock_subscription(conn, subscription_id)
     query = _SQL.remove_subscription
-    removed = _require_subscription(
+    removed = _subscription_or_not_found(
         _fetch_subscription(conn, query, {"id": subscription_id}), subscription_id
     )
     _audit_change(conn, "remove", removed, actor, name=removed.name)
@@ -420,7 +424,7 @@ def _subscription_from_row(**columns: Any) -> Subscription:  # noqa: ANN401 - a 
     return Subscription(**columns)
 
 
-def _without_masked_secret(oauth2: Mapping[str, Any]) -> dict[str, Any]:
+def _without_client_secret(oauth2: Mapping[str, Any]) -> dict[str, Any]:
     """Drop the masked secret, because the database's encoding may lack the mask's characters."""
     return {name: value for name, value in oauth2.items() if name != "client_secret"}
 
@@ -435,12 +439,12 @@ def _fetch_subscription(
         try:
             return cur.execute(composed, params).fetchone()
         except CheckViolation as error:
-            if error.diag.constraint_name in _CONFLICT_ERROR_CONSTRAINTS:
+            if error.diag.constraint_name in _CONSTRAINTS_RAISED_AS_CONFLICT:
                 raise ConflictError(error.diag.message_primary) from None
             raise
 
 
-def _require_subscription(sub: Subscription | None, subscription_id: UUID) -> Subscription:
+def _subscription_or_not_found(sub: Subscription | None, subscription_id: UUID) -> Subscription:
     if sub is None:
         raise NotFoundError(f"There is no subscription {subscription_id}.")
     return sub
@@ -449,7 +453,7 @@ def _require_subscription(sub: Subscription | None, subscription_id: UUID) -> Su
 def _audit_change(
     conn: Connection[Any], verb: str, sub: Subscription, actor: str, /, **params: object
 ) -> None:
-    log_change(conn, actor, f"subscription.{verb}", sub.id, params)
+    log_single_object_action(conn, actor, f"subscription.{verb}", sub.id, params)
 
 
 # Sealed columns. The encryption context binds each value to its row.
@@ -504,12 +508,12 @@ def _seal_oauth2(
     text = json.dumps(client.as_json()).encode()
     return {
         "keeps_oauth2": False,
-        "oauth2": Jsonb(_without_masked_secret(client.masked_fields)),
+        "oauth2": Jsonb(_without_client_secret(client.as_masked_json)),
         "oauth2_sealed": keyring.seal(text, context=("oauth2", str(subscription_id))),
     }
 
 
-def _seal_certificate(
+def _seal_client_certificate(
     keyring: Keyring, subscription_id: UUID, certificate: ClientCertificate | EllipsisType | None
 ) -> dict[str, Any]:
     if not isinstance(certificate, ClientCertificate):
@@ -598,7 +602,7 @@ def _unseal_signing_secrets(conn: Connection[Any], keyring: Keyring, id_: UUID) 
     ]
 
 
-def _check_secrets_fit_headers(
+def _check_secrets_valid_in_headers(
     conn: Connection[Any], keyring: Keyring, id_: UUID, terms: SubscriptionOptions
 ) -> None:
     if templates.sends_plain_secret(terms.header_templates):
@@ -611,8 +615,8 @@ def _check_secrets_fit_scheme(secrets: Iterable[str], sub: Subscription, scheme:
 
     Secrets are never rewritten, so that going back to the old scheme restores its signature.
     """
-    uses_text_key = not replace(sub.signature, scheme=scheme).has_key_in_base64
-    receiver_has_key = sub.standard_signature or sub.signature.has_key_in_base64
+    uses_text_key = not replace(sub.signature_format, scheme=scheme).has_key_in_base64
+    receiver_has_key = sub.standard_signature or sub.signature_format.has_key_in_base64
     if uses_text_key or receiver_has_key:
         return
     if all(
@@ -650,7 +654,7 @@ def rotate_secret(
         raise InvalidInputError(
             "overlap_seconds", f"overlap_seconds must be from 0 to {max_seconds}"
         )
-    endpoint_keyring = keyring_with_shared_key(conn, endpoint_keyring, "endpoints")
+    endpoint_keyring = keyring_workers_can_decrypt(conn, endpoint_keyring, "endpoints")
     sub = lock_subscription(conn, subscription_id)
     ((_, secret_id),) = conn.execute(_SQL.make_ids)
     scheme = sub.signature_scheme
@@ -661,7 +665,7 @@ def rotate_secret(
         "id": subscription_id,
         "secret_id": secret_id,
         "secret_sealed": seal_signing_secret(endpoint_keyring, subscription_id, secret_id, secret),
-        "public_key": signing.public_key(secret) if scheme == "ed25519" else None,
+        "public_key": signing.derive_public_key(secret) if scheme == "ed25519" else None,
         "overlap": overlap,
     }
     conn.execute(sql.SQL(_SQL.rotate_secret).format(columns=sql.SQL("id")), params)
@@ -679,7 +683,7 @@ def reveal_secret(
         secret = endpoint_keyring.unseal(sealed, context=_secret_seal_context(sub.id, secret_id))
     except (KeyUnavailableError, UndecryptableError) as error:
         raise ConflictError("The secret cannot be decrypted. Try later, or rotate it.") from error
-    log_change(conn, actor, "subscription.reveal_secret", sub.id, {})
+    log_single_object_action(conn, actor, "subscription.reveal_secret", sub.id, {})
     return sub, signing.verification_key(secret.decode(), sub.signature_scheme)
 
 

@@ -14,7 +14,7 @@ import psycopg
 from psycopg import Connection, sql
 from psycopg.rows import class_row
 
-from fencepost.catalogue.entries import check_feature_name
+from fencepost.catalogue.entries import check_feature_flag_name
 from fencepost.deliveries.filters import KeysetPosition, Page
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import check_tenant
@@ -23,20 +23,20 @@ from fencepost.models import (
     MAX_TENANT_CONTACTS,
     MAX_TENANT_FEATURES,
     Tenant,
-    TenantActivity,
+    TenantHealthStats,
 )
 from fencepost.store.access import accounts
 from fencepost.store.fleet import read_fleet
 from fencepost.store.history.audit import log_action, require_transaction, validate_action_reason
 from fencepost.store.lists import fetch_all, fetch_one, fetch_page, fetch_value
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 from fencepost.store.relay import refusals
 from fencepost.store.sending.refused_rows import is_transient_error
 from fencepost.store.statistics.backlog import Backlog, read_backlog
 from fencepost.subscriptions.spec import parse_tenant_limits
 from fencepost.text import check_email_address
 
-_SQL = load_sql_file("configuration/tenants.sql")
+_SQL = load_named_statements("configuration/tenants.sql")
 _COLUMNS = sql.SQL(_SQL.columns)
 
 ERASE_BATCH_SIZE: Final = 500
@@ -46,7 +46,7 @@ def validate_settings(settings: Mapping[str, object]) -> dict[str, Any]:
     """Validate those of a tenant's limits, contacts and features that are given."""
     list_rules = {
         "contacts": (check_email_address, MAX_TENANT_CONTACTS),
-        "features": (check_feature_name, MAX_TENANT_FEATURES),
+        "features": (check_feature_flag_name, MAX_TENANT_FEATURES),
     }
     checked: dict[str, Any] = parse_tenant_limits(
         {k: v for k, v in settings.items() if k not in list_rules}
@@ -103,16 +103,16 @@ def search_tenants_by_id(
     )
 
 
-def read_activity(
+def read_health_and_erasure(
     conn: Connection[Any], tenant: Tenant, backlog: Backlog | None = None
-) -> TenantActivity:
+) -> TenantHealthStats:
     """Return a tenant's endpoint health and erasure progress. Pass ``backlog`` if already read."""
     params = {"id": tenant.id, "maximum": MAX_ROWS_COUNTED + 1}
     ((endpoints, failing_since, last_success_at),) = conn.execute(_SQL.read_activity, params)
     backlog = backlog or read_backlog(conn, tenant=tenant.id)
     to_erase = fetch_value(conn, _SQL.count_to_erase, params) if tenant.removed_at else None
     unfinished = min(backlog.waiting + backlog.sleeping + backlog.in_flight, MAX_ROWS_COUNTED + 1)
-    return TenantActivity(
+    return TenantHealthStats(
         endpoints, unfinished, backlog.dead, failing_since, last_success_at, to_erase
     )
 
@@ -145,7 +145,7 @@ def create_tenant(
         if fetch_value(conn, _SQL.is_moving, {"id": tenant}):
             raise ConflictError(f"Tenant {tenant!r} is being moved. Try again after that.")
         conn.execute(_SQL.restore, {"id": tenant})
-    _set_limits(conn, current, limits)
+    _save_tenant_settings(conn, current, limits)
     details = {**limits, "node": node} if node else limits
     return _audit_and_reload_tenant(conn, "create", tenant, actor, details)
 
@@ -178,7 +178,7 @@ def update_tenant(
     limits = validate_settings(limits)
     if limits:  # an empty change must not create the tenant
         _register_and_lock_tenant(conn, check_tenant(tenant))
-    _set_limits(conn, _lock_unremoved_tenant(conn, tenant), limits)
+    _save_tenant_settings(conn, _lock_unremoved_tenant(conn, tenant), limits)
     return _audit_and_reload_tenant(conn, "update", tenant, actor, limits)
 
 
@@ -290,7 +290,9 @@ def _lock_unremoved_tenant(conn: Connection[Any], tenant: str) -> Tenant:
     return current
 
 
-def _set_limits(conn: Connection[Any], current: Tenant, limits: Mapping[str, object]) -> None:
+def _save_tenant_settings(
+    conn: Connection[Any], current: Tenant, limits: Mapping[str, object]
+) -> None:
     conn.execute(_SQL.set_limits, {**asdict(current), **limits})
 
 

@@ -12,7 +12,7 @@ from psycopg import Connection
 from fencepost.store.configuration.event_types import list_catalogue_entries
 
 # Limit the "Did you mean" hints, because each compares a pattern with every known event type.
-_MAX_SUGGESTIONS: Final = 3
+_MAX_TYPOS_WITH_SUGGESTION: Final = 3
 
 
 def unknown_type_warnings(conn: Connection[Any], patterns: Iterable[str]) -> dict[str, str]:
@@ -30,7 +30,7 @@ def unknown_type_warnings(conn: Connection[Any], patterns: Iterable[str]) -> dic
     names = [entry.name for entry in entries]
     unknown = [pattern for pattern in checked_patterns if not fnmatch.filter(names, pattern)]
     warnings = {pattern: f"{pattern} matches no known event type." for pattern in unknown}
-    for pattern in unknown[:_MAX_SUGGESTIONS]:
+    for pattern in unknown[:_MAX_TYPOS_WITH_SUGGESTION]:
         warnings[pattern] += _suggest_nearest_type(pattern, names)
     return warnings
 

@@ -19,14 +19,14 @@ from psycopg.rows import dict_row
 
 from fencepost.errors import DatabaseUnavailableError, NotFoundError, WrongNodeError
 from fencepost.store.lists import fetch_all, fetch_value
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
-_SQL: Final = load_sql_file("fleet/fleet.sql")
+_SQL: Final = load_named_statements("fleet/fleet.sql")
 _ADDRESS_CONNINFO_KEYS: Final = ("host", "hostaddr", "port", "dbname", "target_session_attrs")
 _REPLICATION_POLL_SECONDS: Final = 0.005
-REPLICATION_WAIT_SECONDS: Final = 2.0
+REPLICATION_TIMEOUT_SECONDS: Final = 2.0
 """How long an edit waits to be replicated to the other nodes."""
-MAX_REPORTS_PER_BATCH: Final = 200
+MAX_ROW_CHANGES_PER_REPORT: Final = 200
 REPLICATION_MARK_INTERVAL: Final = timedelta(seconds=10)
 
 
@@ -42,7 +42,7 @@ class Node:
 
     def url(self, own_url: str) -> str:
         """Return a connection string for this node, with the login and options of ``own_url``."""
-        return url_with_address(own_url, self.address)
+        return replace_database_address(own_url, self.address)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +83,7 @@ def read_fleet(conn: Connection[Any]) -> Fleet:
     return Fleet(tuple(fetch_all(conn, Node, _SQL.list_nodes)))
 
 
-def nodes_of_tenant(conn: Connection[Any], fleet: Fleet, tenant: str) -> list[Node]:
+def tenant_home_and_former_nodes(conn: Connection[Any], fleet: Fleet, tenant: str) -> list[Node]:
     """Return the node where a tenant lives, followed by those where it lived before."""
     name, former = conn.execute(_SQL.read_place, {"tenant": tenant}).fetchone() or (None, [])
     home = fleet.get_node(name)
@@ -103,7 +103,7 @@ def database_address_of(url: str) -> str:
     )
 
 
-def url_with_address(url: str, address: str) -> str:
+def replace_database_address(url: str, address: str) -> str:
     """Return ``url`` pointed at another database. What ``address`` sets takes precedence."""
     other_options = {
         key: str(value)
@@ -141,7 +141,7 @@ def is_report_to_owner_due(conn: Connection[Any]) -> bool:
     return bool(fetch_value(conn, _SQL.is_report_due, {"interval": REPLICATION_MARK_INTERVAL}))
 
 
-def report_changes_to_owner(conn: Connection[Any], owner: Connection[Any]) -> int:
+def report_row_changes_to_owner(conn: Connection[Any], owner: Connection[Any]) -> int:
     """Tell the owner what this node changed in its copied rows, and return the number of reports.
 
     This also writes a new replication mark. Both connections are in autocommit mode. A report that
@@ -151,7 +151,7 @@ def report_changes_to_owner(conn: Connection[Any], owner: Connection[Any]) -> in
     if write_replication_mark(owner) is None:
         raise DatabaseUnavailableError("its address leads to another database")
     with conn.cursor(row_factory=dict_row) as cur:
-        reports = cur.execute(_SQL.list_reports, {"maximum": MAX_REPORTS_PER_BATCH}).fetchall()
+        reports = cur.execute(_SQL.list_reports, {"maximum": MAX_ROW_CHANGES_PER_REPORT}).fetchall()
     for report in reports:
         owner.execute(_SQL.take_report, report)
         conn.execute(_SQL.forget_report, report)

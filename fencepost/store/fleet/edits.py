@@ -23,11 +23,11 @@ from psycopg import Connection
 
 from fencepost.store.fleet import Fleet, Node, read_replication_mark, wait_for_replication
 from fencepost.store.lists import fetch_column, fetch_value
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
 log = logging.getLogger(__name__)
 
-_SQL: Final = load_sql_file("fleet/edits.sql")
+_SQL: Final = load_named_statements("fleet/edits.sql")
 _WAIT_BEFORE_HOLD_SECONDS: Final = 0.1
 """How long to wait for an edit to replicate before the node is told to hold the affected work."""
 
@@ -66,19 +66,19 @@ class EditPropagationResult:
 
 
 @dataclass(frozen=True, slots=True)
-class _NodeLag:
+class _LaggingNodeState:
     """A lagging node's latest replication mark, and the kinds of edit it ignores while it lags."""
 
     mark: int = 0
     ignores: Collection[EditKind] = frozenset(EditKind) - {EditKind.GRANT}
 
 
-def list_edited_ids(conn: Connection[Any]) -> list[str]:
+def list_ids_edited_in_transaction(conn: Connection[Any]) -> list[str]:
     """Return the ids of what this transaction edited. Call it before writing a replication mark."""
     return fetch_column(conn, _SQL.list_own)
 
 
-def enforce_edits_on_nodes(
+def replicate_edits_or_hold_work(
     fleet: Fleet, connect: NodeConnector, *, mark: int, subjects: Sequence[str], seconds: float
 ) -> EditPropagationResult:
     """Make nodes that lack an edit hold the affected work, and wait ``seconds`` for replication.
@@ -98,14 +98,14 @@ def enforce_edits_on_nodes(
     not_in_force = [
         node.name
         for node in lags
-        if _node_ignores_edits(connect, fleet.owner, node, lags[node], subjects)
+        if _has_unenforced_edits(connect, fleet.owner, node, lags[node], subjects)
     ]
     return EditPropagationResult(behind, not_in_force)
 
 
 def _send_missing_edits(
     connect: NodeConnector, owner: Node, node: Node, *, mark: int, seconds: float
-) -> _NodeLag | None:
+) -> _LaggingNodeState | None:
     """Tell a node which edits it lacks. Return its lag, or None once it has durably caught up.
 
     This never borrows two connections at once.
@@ -123,8 +123,8 @@ def _send_missing_edits(
                 return None
     except Exception as error:  # noqa: BLE001 - the edit is committed, so it must not fail now
         log.info("copies.not_told node=%s error=%r", node.name, " ".join(str(error).split()))
-        return _NodeLag()
-    return _NodeLag(node_mark, {EditKind.OTHER})
+        return _LaggingNodeState()
+    return _LaggingNodeState(node_mark, {EditKind.OTHER})
 
 
 def _is_durably_replicated(conn: Connection[Any], mark: int, seconds: float) -> bool:
@@ -133,8 +133,8 @@ def _is_durably_replicated(conn: Connection[Any], mark: int, seconds: float) -> 
     return is_replicated
 
 
-def _node_ignores_edits(
-    connect: NodeConnector, owner: Node, node: Node, lag: _NodeLag, subjects: Sequence[str]
+def _has_unenforced_edits(
+    connect: NodeConnector, owner: Node, node: Node, lag: _LaggingNodeState, subjects: Sequence[str]
 ) -> bool:
     params = {"after": lag.mark, "subjects": list(subjects) or None, "node": node.name}
     try:
@@ -164,6 +164,6 @@ def lacks_token_or_session_edit(conn: Connection[Any], *subjects: str) -> bool:
     return bool(fetch_value(conn, _SQL.is_access_held, {"subjects": list(subjects)}))
 
 
-def are_events_held(conn: Connection[Any], tenant: str | None) -> bool:
+def are_events_held_for_edit(conn: Connection[Any], tenant: str | None) -> bool:
     """Return whether a tenant's events are held until a subscription edit reaches this node."""
     return bool(fetch_value(conn, _SQL.are_events_held, {"tenant": tenant or ""}))

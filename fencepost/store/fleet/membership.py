@@ -37,14 +37,14 @@ from fencepost.store.history.audit import log_action
 from fencepost.store.installation import ddl
 from fencepost.store.installation.checks import has_no_wal_retention_limit
 from fencepost.store.lists import fetch_column, fetch_value
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
-_SQL: Final = load_sql_file("fleet/membership.sql")
+_SQL: Final = load_named_statements("fleet/membership.sql")
 _NODE_NAME_PATTERN: Final = re.compile(r"[a-z][a-z0-9-]{0,29}")
 # The advisory lock for joining and leaving; "fleet" in ASCII.
 _MEMBERSHIP_LOCK_KEY: Final = 0x666C656574
-_REPLICATION_WAIT_SECONDS: Final = 30
-_DEFAULT_URL_PG_COMMENT: Final = "Made by fencepost node join, without --replication-url"
+_REPLICATION_TIMEOUT_SECONDS: Final = 30
+_NO_REPLICATION_URL_COMMENT: Final = "Made by fencepost node join, without --replication-url"
 DEFAULT_OWNER_NODE_NAME: Final = "main"
 
 REPLICATED_TABLES: Final[Mapping[str, tuple[str, ...]]] = {
@@ -118,7 +118,7 @@ def join_fleet(new: JoiningNode, *, in_schema: str, actor: str) -> bool:
             raise ConflictError("both addresses lead to the same database")
         _check_can_join(new, owner, node)
         was_member = any(each.name == new.name for each in read_fleet(owner))
-        ddl.run_with_lock_retries(owner, partial(_register_node, new, owner))
+        ddl.run_transaction_with_retries(owner, partial(_register_node, new, owner))
         fleet = read_fleet(owner)
         try:
             _start_replication(new, owner, node, fleet, in_schema)
@@ -128,7 +128,7 @@ def join_fleet(new: JoiningNode, *, in_schema: str, actor: str) -> bool:
             raise
         log_action(owner, actor=actor, action="node.join", target=new.name, affected=1)
         mark = write_replication_mark(owner) or 0
-        if not wait_for_replication(node, mark, seconds=_REPLICATION_WAIT_SECONDS):
+        if not wait_for_replication(node, mark, seconds=_REPLICATION_TIMEOUT_SECONDS):
             raise DatabaseUnavailableError(
                 f"node {new.name} has joined, but changes do not reach it. Its server's log says"
                 " why, such as too few max_logical_replication_workers or max_worker_processes."
@@ -146,7 +146,7 @@ def _undo_join(
     with _reconnected_if_needed(owner, new.owner_url, in_schema, is_owner=True) as conn:
         _take_membership_lock(conn)
         _unregister_node(conn, read_fleet(conn).get_node(new.name))
-        ddl.run_with_lock_retries(conn, partial(_end_fleet_if_alone, conn))
+        ddl.run_transaction_with_retries(conn, partial(_dissolve_single_node_fleet, conn))
 
 
 @contextmanager
@@ -178,11 +178,11 @@ def leave_fleet(
         _take_membership_lock(owner)
         fleet = read_fleet(owner)
         leaving = fleet.get_node(name)
-        _require_owner_node(fleet)
+        _require_connected_to_owner(fleet)
         # If only the owner is left, the last node's leave was interrupted. Finish dissolving the
         # fleet.
         if leaving.is_owner and len(fleet) == 1:
-            ddl.run_with_lock_retries(owner, partial(_end_fleet_if_alone, owner))
+            ddl.run_transaction_with_retries(owner, partial(_dissolve_single_node_fleet, owner))
             return []
         if leaving.is_owner:
             raise ConflictError("the owner cannot leave; the fleet ends when the last other does")
@@ -207,13 +207,13 @@ def leave_fleet(
             if not is_lost:
                 node_url = url or leaving.url(owner_url)
                 with _connect_as_admin(node_url, in_schema, is_owner=False) as node:
-                    ddl.run_with_lock_retries(
-                        node, partial(_close_leaving_node, node, fleet, leaving)
+                    ddl.run_transaction_with_retries(
+                        node, partial(_detach_leaving_node, node, fleet, leaving)
                     )
             _unregister_node(owner, leaving)
             params = {"lost": is_lost}
             log_action(owner, actor=actor, action="node.leave", target=name, params=params)
-        ddl.run_with_lock_retries(owner, partial(_end_fleet_if_alone, owner))
+        ddl.run_transaction_with_retries(owner, partial(_dissolve_single_node_fleet, owner))
     return tenants
 
 
@@ -228,7 +228,7 @@ def replication_slot_name(node: Node) -> str:
     return f"fencepost_{node.name.replace('-', '_')}_{node.id.hex[:8]}"
 
 
-def list_columns(conn: Connection[Any], table: str) -> list[str]:
+def list_column_names(conn: Connection[Any], table: str) -> list[str]:
     """Return the names of a table's columns, in order."""
     return fetch_column(conn, _SQL.list_columns, {"table": table})
 
@@ -247,15 +247,15 @@ def _connect_as_admin(url: str, in_schema: str, *, is_owner: bool) -> Iterator[C
             raise SettingsError(
                 f"{database_address_of(url)} is a pooler; this needs the server's address"
             )
-        connections.prepare_for_migration(conn)
+        connections.configure_migration_session(conn)
         _format_and_execute_sql(
-            conn, "SET search_path = {}, pg_temp; SET lock_timeout = 0", _identifier(in_schema)
+            conn, "SET search_path = {}, pg_temp; SET lock_timeout = 0", _sql_identifier(in_schema)
         )
         with _explain_missing_rights(conn, url, is_owner=is_owner):
-            # Read the revision only to raise InsufficientPrivilege, which check_revision does not.
+            # Read the revision only to raise InsufficientPrivilege, which the schema check hides.
             schema.current_revision(conn)
             try:
-                schema.check_revision(conn)
+                schema.check_schema_compatible(conn)
             except FencepostError as error:
                 raise type(error)(f"{database_address_of(url)}: {error}") from None
             yield conn
@@ -292,7 +292,7 @@ def _take_membership_lock(owner: Connection[Any]) -> None:
         raise ConflictError("another node is joining or leaving; try again when it has finished")
 
 
-def _require_owner_node(fleet: Fleet) -> None:
+def _require_connected_to_owner(fleet: Fleet) -> None:
     if fleet and not fleet.this_node.is_owner:
         raise ConflictError(
             f"FENCEPOST_DATABASE_URL is node {fleet.this_node.name}; set it to the owner,"
@@ -318,7 +318,7 @@ def _check_login_privileges(owner_url: str, owner: Connection[Any], node: Connec
 def _check_can_join(new: JoiningNode, owner: Connection[Any], node: Connection[Any]) -> None:
     """Raise unless the two databases can be joined. Nothing is changed."""
     fleet = read_fleet(owner)
-    _require_owner_node(fleet)
+    _require_connected_to_owner(fleet)
     if fetch_value(owner, "SHOW wal_level") != "logical":
         raise SettingsError(
             "the owner needs logical replication; run there: ALTER SYSTEM SET wal_level = logical,"
@@ -368,13 +368,13 @@ def _register_node(new: JoiningNode, owner: Connection[Any]) -> None:
         _drop_fleet_triggers(owner)
     owner.execute(_SQL.on_every_node)
     for table in EDIT_TRACKED_TABLES:
-        _format_and_execute_sql(owner, _SQL.note, table=_identifier(table))
+        _format_and_execute_sql(owner, _SQL.note, table=_sql_identifier(table))
     owner.execute(_SQL.settle_tenants, {"name": name, "owner": name})
     _insert_node_row(owner, new.name, new.address or new.url, is_owner=False)
     _format_and_execute_sql(
         owner,
         statement,
-        _identifier(_publication_name(read_fleet(owner))),
+        _sql_identifier(_publication_name(read_fleet(owner))),
         _sql_identifier_list(REPLICATED_TABLES),
     )
 
@@ -399,15 +399,15 @@ def _start_replication(
         _format_and_execute_sql,
         node,
         _SQL.subscribe,
-        slot=_identifier(slot),
+        slot=_sql_identifier(slot),
         source=source_url,
-        of=_identifier(publication),
+        of=_sql_identifier(publication),
     )
     node.execute(_SQL.stop_logging)
     try:
         # Try subscribing and roll back, to find any error before the old slot is dropped.
         with node.transaction(force_rollback=True):
-            subscribe(name=_identifier(f"{slot}_trial"))
+            subscribe(name=_sql_identifier(f"{slot}_trial"))
     except psycopg.errors.ConnectionFailure as error:
         raise SettingsError(
             f"the server of node {new.name} cannot reach the owner; give it a login with"
@@ -421,7 +421,7 @@ def _start_replication(
     is_member = bool(read_fleet(node))
     if is_member:
         # Commit the triggers now, so that their table locks do not block producers during the copy.
-        ddl.run_with_lock_retries(node, partial(_add_fleet_triggers, node))
+        ddl.run_transaction_with_retries(node, partial(_add_fleet_triggers, node))
     _stop_replication(node, fleet, _SQL.disable)
     _drop_slot(owner, slot)
     with _create_slot_with_snapshot(new.owner_url, slot) as source, node.transaction():
@@ -438,13 +438,13 @@ def _start_replication(
         if not is_member:
             node.execute(_SQL.forget_lateness)
         node.execute(_SQL.settle_tenants, {"name": new.name, "owner": fleet.owner.name})
-        subscribe(name=_identifier(slot))
+        subscribe(name=_sql_identifier(slot))
         if url == new.owner_url:
             _format_and_execute_sql(
                 node,
                 _SQL.describe,
-                name=_identifier(slot),
-                comment=sql.Literal(_DEFAULT_URL_PG_COMMENT),
+                name=_sql_identifier(slot),
+                comment=sql.Literal(_NO_REPLICATION_URL_COMMENT),
             )
 
 
@@ -454,7 +454,7 @@ def _current_replication_url(node: Connection[Any], fleet: Fleet) -> str | None:
         try:
             return fetch_value(node, _SQL.read_source, {"name": name})
         except psycopg.errors.InsufficientPrivilege:
-            if comment != _DEFAULT_URL_PG_COMMENT:
+            if comment != _NO_REPLICATION_URL_COMMENT:
                 raise SettingsError(
                     "give --replication-url again: only a superuser can read the earlier one"
                 ) from None
@@ -473,7 +473,7 @@ def _create_slot_with_snapshot(owner_url: str, slot: str) -> Iterator[Connection
     with _replication_connection(owner_url) as source:
         source.execute(_SQL.prepare_source)
         source.execute("BEGIN READ ONLY ISOLATION LEVEL REPEATABLE READ")
-        _format_and_execute_sql(source, _SQL.create_slot, _identifier(slot))
+        _format_and_execute_sql(source, _SQL.create_slot, _sql_identifier(slot))
         yield source
 
 
@@ -482,31 +482,34 @@ def _add_fleet_triggers(node: Connection[Any]) -> None:
     node.execute(_SQL.on_copies)
     for table, reported_columns in REPLICATED_TABLES.items():
         arguments = sql.SQL(", ").join(map(sql.Literal, reported_columns))
-        _format_and_execute_sql(node, _SQL.guard, table=_identifier(table), learned=arguments)
+        _format_and_execute_sql(node, _SQL.guard, table=_sql_identifier(table), learned=arguments)
 
 
 def _copy_table_from_owner(
     source: Connection[Any], node: Connection[Any], in_schema: str, table: str
 ) -> None:
-    names = list_columns(node, table)
+    names = list_column_names(node, table)
     columns = _sql_identifier_list(names)
     if table in _TABLES_COPIED_BY_UPSERT:
-        target = _identifier(f"copied_{table}")
+        target = _sql_identifier(f"copied_{table}")
         _format_and_execute_sql(
-            node, "CREATE TEMPORARY TABLE {} (LIKE {}) ON COMMIT DROP", target, _identifier(table)
+            node,
+            "CREATE TEMPORARY TABLE {} (LIKE {}) ON COMMIT DROP",
+            target,
+            _sql_identifier(table),
         )
     else:
-        target = _identifier(table)
+        target = _sql_identifier(table)
         _format_and_execute_sql(node, "DELETE FROM {}", target)
-    copy_out = sql.SQL("COPY {} ({}) TO STDOUT").format(_identifier(in_schema, table), columns)
+    copy_out = sql.SQL("COPY {} ({}) TO STDOUT").format(_sql_identifier(in_schema, table), columns)
     copy_in = sql.SQL("COPY {} ({}) FROM STDIN").format(target, columns)
     with source.cursor().copy(copy_out) as reader, node.cursor().copy(copy_in) as writer:
         for rows in reader:
             writer.write(rows)
     if table in _TABLES_COPIED_BY_UPSERT:
-        excluded = sql.SQL(", ").join(_identifier("excluded", name) for name in names)
+        excluded = sql.SQL(", ").join(_sql_identifier("excluded", name) for name in names)
         parts = {
-            "table": _identifier(table),
+            "table": _sql_identifier(table),
             "copied": target,
             "columns": columns,
             "excluded": excluded,
@@ -514,7 +517,7 @@ def _copy_table_from_owner(
         _format_and_execute_sql(node, _SQL.merge_rows, **parts)
 
 
-def _close_leaving_node(node: Connection[Any], fleet: Fleet, leaving: Node) -> None:
+def _detach_leaving_node(node: Connection[Any], fleet: Fleet, leaving: Node) -> None:
     """Make a node refuse events and forget the fleet, unless it has something left to send."""
     node_fleet = read_fleet(node)
     if not node_fleet and fetch_value(node, _SQL.read_name) == leaving.name:
@@ -529,14 +532,16 @@ def _close_leaving_node(node: Connection[Any], fleet: Fleet, leaving: Node) -> N
     address = sql.Literal(fleet.owner.address)
     # Add the triggers that refuse new events. Creating them waits for producers' open transactions.
     _format_and_execute_sql(node, _SQL.after_leaving, name=name, address=address)
-    while missed.create_missed_deliveries(node):
+    while missed.backfill_late_subscription(node):
         pass
     if unfinished := fetch_column(node, _SQL.find_unfinished):
         raise ConflictError(f"node {leaving.name} still has {' and '.join(unfinished)}")
     _stop_replication(node, fleet)
     # Erase the tenants' endpoints now, because removing a tenant later would not reach this node.
     for tenant in fetch_column(node, _SQL.list_subscribed_tenants):
-        node.execute(load_sql_file("configuration/tenants.sql").erase_endpoints, {"id": tenant})
+        node.execute(
+            load_named_statements("configuration/tenants.sql").erase_endpoints, {"id": tenant}
+        )
     node.execute(_SQL.forget_access)
     node.execute(_SQL.forget_fleet)
 
@@ -548,10 +553,12 @@ def _unregister_node(owner: Connection[Any], node: Node) -> None:
             owner.execute(statement, {"name": node.name})
 
 
-def _end_fleet_if_alone(owner: Connection[Any]) -> None:
+def _dissolve_single_node_fleet(owner: Connection[Any]) -> None:
     """Make the owner a single database again if no other node is left."""
     if len(fleet := read_fleet(owner)) == 1:
-        _format_and_execute_sql(owner, "DROP PUBLICATION {}", _identifier(_publication_name(fleet)))
+        _format_and_execute_sql(
+            owner, "DROP PUBLICATION {}", _sql_identifier(_publication_name(fleet))
+        )
         revert_to_single_database(owner)
 
 
@@ -559,7 +566,7 @@ def _stop_replication(
     node: Connection[Any], fleet: Fleet, statement: LiteralString = _SQL.unsubscribe
 ) -> None:
     for name in _read_pg_subscriptions(node, fleet):
-        _format_and_execute_sql(node, statement, name=_identifier(name))
+        _format_and_execute_sql(node, statement, name=_sql_identifier(name))
 
 
 def _read_pg_subscriptions(node: Connection[Any], fleet: Fleet) -> dict[str, str | None]:
@@ -570,7 +577,7 @@ def _read_pg_subscriptions(node: Connection[Any], fleet: Fleet) -> dict[str, str
 
 def _drop_slot(owner: Connection[Any], slot: str) -> None:
     """Drop a slot, terminating its WAL sender if that is still running."""
-    deadline = time.monotonic() + _REPLICATION_WAIT_SECONDS
+    deadline = time.monotonic() + _REPLICATION_TIMEOUT_SECONDS
     while True:
         with suppress(psycopg.errors.InsufficientPrivilege), owner.transaction():
             owner.execute(_SQL.stop_sender, {"slot": slot})
@@ -589,7 +596,7 @@ def _drop_slot(owner: Connection[Any], slot: str) -> None:
 def _drop_fleet_triggers(conn: Connection[Any]) -> None:
     for trigger, table in conn.execute(_SQL.list_triggers).fetchall():
         _format_and_execute_sql(
-            conn, "DROP TRIGGER {} ON {}", _identifier(trigger), _identifier(table)
+            conn, "DROP TRIGGER {} ON {}", _sql_identifier(trigger), _sql_identifier(table)
         )
 
 
@@ -599,8 +606,8 @@ def _format_and_execute_sql(
     conn.execute(sql.SQL(text).format(*args, **parts))
 
 
-_identifier: Final = sql.Identifier
+_sql_identifier: Final = sql.Identifier
 
 
 def _sql_identifier_list(names: Mapping[str, object] | list[str]) -> sql.Composed:
-    return sql.SQL(", ").join(map(_identifier, names))
+    return sql.SQL(", ").join(map(_sql_identifier, names))

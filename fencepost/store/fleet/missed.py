@@ -9,15 +9,15 @@ from psycopg import Connection
 from psycopg.rows import dict_row
 
 from fencepost.store.lists import fetch_value
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
 log = logging.getLogger(__name__)
 
-_SQL: Final = load_sql_file("fleet/missed.sql")
+_SQL: Final = load_named_statements("fleet/missed.sql")
 EVENTS_PER_BATCH: Final = 1000
 
 
-def create_missed_deliveries(conn: Connection[Any], tenant: str | None = None) -> bool:
+def backfill_late_subscription(conn: Connection[Any], tenant: str | None = None) -> bool:
     """Create a batch of the deliveries that a subscription missed by reaching this node late.
 
     Return False if no subscription is left to catch up. With ``tenant``, only subscriptions that

@@ -35,17 +35,17 @@ from fencepost.errors import ConflictError, DatabaseUnavailableError, FencepostE
 from fencepost.store import connections, schema
 from fencepost.store.configuration.tenants import erase_batch, get_tenant, is_erasure_scan_running
 from fencepost.store.fleet import missed, read_fleet, wait_for_replication, write_replication_mark
-from fencepost.store.health.tracking import mark_incidents_unsettled
+from fencepost.store.health.tracking import unsettle_incidents_after_move
 from fencepost.store.history.audit import log_action
-from fencepost.store.history.verify import EDIT_GRACE_PERIOD
+from fencepost.store.history.verify import CONFIG_EDIT_GRACE_PERIOD
 from fencepost.store.lists import fetch_all, fetch_column, fetch_value
-from fencepost.store.queries import load_sql_file, uuid_array
+from fencepost.store.queries import load_named_statements, uuid_array
 from fencepost.store.sending import bulk, leases
 from fencepost.store.statistics import rollups
 
-_SQL: Final = load_sql_file("fleet/moves.sql")
-_LIST_BACKLOG_SQL: Final = _SQL.list_backlog.format(
-    waits_with_tenant=load_sql_file("sending/leases.sql").waits_with_tenant
+_SQL: Final = load_named_statements("fleet/moves.sql")
+_LIST_PENDING_DELIVERIES_SQL: Final = _SQL.list_backlog.format(
+    waits_with_tenant=load_named_statements("sending/leases.sql").waits_with_tenant
 )
 
 CUTOVER_WAIT_TIMEOUT: Final = timedelta(seconds=3)
@@ -55,10 +55,10 @@ _NON_CUTOVER_WAIT_TIMEOUT: Final = timedelta(seconds=20)
 """The timeout for a move's waits while the tenant can still publish."""
 
 _EVENTS_PER_BATCH: Final = 1000
-_BUSY_RETRY_SECONDS: Final = 0.05
+_NO_PROGRESS_PAUSE_SECONDS: Final = 0.05
 # A worker that has sent no heartbeat for this long counts as dead.
 _WORKER_HEARTBEAT_TIMEOUT: Final = timedelta(minutes=1)
-_LOCK_ERRORS: Final = (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected)
+_LOCK_CONFLICT_ERRORS: Final = (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected)
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,13 +73,13 @@ class _TableMoveRule:
 _EVENT_IDS_CONDITION: Final = "event_id = ANY (%(events)s::uuid[])"
 _DELIVERY_IDS_CONDITION: Final = "delivery_id = ANY (%(deliveries)s::uuid[])"
 # Clear a moved row's transaction id, so that the target's readers of new rows skip the row.
-_CLEAR_WRITER_XID: Final[Mapping[str, LiteralString]] = {"written_in": "NULL"}
+_NULL_XID_COLUMN_OVERRIDE: Final[Mapping[str, LiteralString]] = {"written_in": "NULL"}
 _ON_CONFLICT_DO_NOTHING: Final = "ON CONFLICT DO NOTHING"
 _IDEMPOTENCY_KEYS_TABLE: Final = "webhook_tenant_idempotency_keys"
 _TRAIL_TABLE: Final = "webhook_delivery_attempts"
 
 EVENT_TABLE_MOVE_RULES: Final[Mapping[str, _TableMoveRule]] = {
-    "webhook_events": _TableMoveRule("id = ANY (%(events)s::uuid[])", _CLEAR_WRITER_XID),
+    "webhook_events": _TableMoveRule("id = ANY (%(events)s::uuid[])", _NULL_XID_COLUMN_OVERRIDE),
     "webhook_payloads": _TableMoveRule(_EVENT_IDS_CONDITION),
     "webhook_references": _TableMoveRule(_EVENT_IDS_CONDITION),
     "webhook_reference_hashes": _TableMoveRule(_EVENT_IDS_CONDITION),
@@ -106,11 +106,11 @@ EVENT_TABLE_MOVE_RULES: Final[Mapping[str, _TableMoveRule]] = {
     ),
     # Ignore duplicates: if the tenant lived on the target before, its older trail rows are there.
     _TRAIL_TABLE: _TableMoveRule(
-        _DELIVERY_IDS_CONDITION, _CLEAR_WRITER_XID, _ON_CONFLICT_DO_NOTHING
+        _DELIVERY_IDS_CONDITION, _NULL_XID_COLUMN_OVERRIDE, _ON_CONFLICT_DO_NOTHING
     ),
     "webhook_responses": _TableMoveRule(_DELIVERY_IDS_CONDITION),
     "webhook_fenced_writes": _TableMoveRule(
-        _DELIVERY_IDS_CONDITION, _CLEAR_WRITER_XID, _ON_CONFLICT_DO_NOTHING
+        _DELIVERY_IDS_CONDITION, _NULL_XID_COLUMN_OVERRIDE, _ON_CONFLICT_DO_NOTHING
     ),
     "webhook_keyless_deliveries": _TableMoveRule(
         _DELIVERY_IDS_CONDITION, ending=_ON_CONFLICT_DO_NOTHING
@@ -126,13 +126,13 @@ _HEALTH_TABLE_MOVE_RULES: Final[Mapping[str, _TableMoveRule]] = {
         _SQL.of_subscriptions + " AND closed_at IS NULL", ending=_ON_CONFLICT_DO_NOTHING
     ),
 }
-_SHARED_TABLE_MOVE_RULES: Final[Mapping[str, _TableMoveRule]] = {
+_CROSS_TENANT_TABLE_RULES: Final[Mapping[str, _TableMoveRule]] = {
     "webhook_reference_keys": _TableMoveRule("true", ending=_ON_CONFLICT_DO_NOTHING)
 }
 _MOVE_RULE_BY_TABLE: Final = {
     **EVENT_TABLE_MOVE_RULES,
     **_HEALTH_TABLE_MOVE_RULES,
-    **_SHARED_TABLE_MOVE_RULES,
+    **_CROSS_TENANT_TABLE_RULES,
 }
 
 
@@ -223,11 +223,11 @@ class TenantMover:
             conn = stack.enter_context(
                 connections.connect(url, role="owner", schema=self._schema, name="fencepost move")
             )
-            schema.check_revision(conn)
+            schema.check_schema_compatible(conn)
             stack.pop_all()
         return conn
 
-    def move_tenant(self, tenant: str, target: str) -> Iterator[TenantTransfer]:
+    def move_tenant(self, tenant: str, target: str) -> Iterator[SingleTenantMove]:
         """Finish the tenant's interrupted move, if any, and take it to a node.
 
         Yields the transfer after each step, and nothing if the tenant is there already.
@@ -243,11 +243,11 @@ class TenantMover:
                 yield from self._finish_or_undo_move(unfinished)
             home = self._home_node_name(tenant)
             if home != target:
-                transfer = TenantTransfer(self, tenant, home, target)
+                transfer = SingleTenantMove(self, tenant, home, target)
                 transfer.check_can_move()
                 yield from self._run_transfer(transfer)
 
-    def resolve_interrupted_move(self, tenant: str) -> Iterator[TenantTransfer]:
+    def resolve_interrupted_move(self, tenant: str) -> Iterator[SingleTenantMove]:
         """Finish or undo the tenant's interrupted move, if any. Yields after each step."""
         with self._hold_move_lock(tenant):
             for unfinished in list_unfinished_moves(self.owner_connection, tenant):
@@ -271,16 +271,16 @@ class TenantMover:
         owner = self.fleet.owner.name
         for move in list_unfinished_moves(self.owner_connection):
             if {move.source, move.target} == {owner, lost_node}:
-                TenantTransfer(self, move.tenant, owner, owner).reopen_source()
+                SingleTenantMove(self, move.tenant, owner, owner).reopen_source()
                 self.owner_connection.execute(_SQL.forget_move, {"tenant": move.tenant})
 
     def _home_node_name(self, tenant: str) -> str:
         return get_tenant(self.owner_connection, tenant).node or self.fleet.owner.name
 
-    def _finish_or_undo_move(self, move: UnfinishedMove) -> Iterator[TenantTransfer]:
+    def _finish_or_undo_move(self, move: UnfinishedMove) -> Iterator[SingleTenantMove]:
         home = self._home_node_name(move.tenant)
         if move.source and move.target:
-            transfer = TenantTransfer(self, move.tenant, move.source, move.target)
+            transfer = SingleTenantMove(self, move.tenant, move.source, move.target)
             if home == move.source and not transfer.is_source_refusing_events():
                 transfer.undo()
                 params = {"from": move.source, "to": move.target, "undone": True}
@@ -290,7 +290,7 @@ class TenantMover:
             # One of the move's two nodes was lost. The survivor keeps the tenant's rows if it is
             # the tenant's home, and otherwise sends them there.
             survivor = move.source or move.target or home
-            transfer = TenantTransfer(self, move.tenant, survivor, home)
+            transfer = SingleTenantMove(self, move.tenant, survivor, home)
             transfer.reopen_source()
             if transfer.source == home:
                 self.owner_connection.execute(_SQL.forget_move, transfer.params)
@@ -298,7 +298,7 @@ class TenantMover:
         transfer.may_undo = home == transfer.source
         yield from self._run_transfer(transfer)
 
-    def _run_transfer(self, transfer: TenantTransfer) -> Iterator[TenantTransfer]:
+    def _run_transfer(self, transfer: SingleTenantMove) -> Iterator[SingleTenantMove]:
         self.owner_connection.execute(_SQL.record_move, transfer.params)
         for phase in transfer.run_steps(self.check_lock_still_held):
             transfer.phase = phase
@@ -326,7 +326,7 @@ class TenantMover:
         )
 
 
-class TenantTransfer:
+class SingleTenantMove:
     """The state of one tenant's move between two nodes.
 
     Attributes:
@@ -365,7 +365,7 @@ class TenantTransfer:
         owner.execute(_SQL.register, self.params)
         self._wait_for_replication()
         # Create the deliveries that late-replicated subscriptions missed. Only the source can.
-        while missed.create_missed_deliveries(self._source_connection, self.tenant):
+        while missed.backfill_late_subscription(self._source_connection, self.tenant):
             pass
         if obstacle := fetch_value(self._source_connection, _SQL.find_obstacle, self.params):
             raise ConflictError(f"tenant {self.tenant!r} cannot move yet: {obstacle}")
@@ -396,33 +396,33 @@ class TenantTransfer:
 
     def is_source_refusing_events(self) -> bool:
         """Return whether the source has stopped taking events."""
-        return self._read_tenant_state(self._source_connection) != "here"
+        return self._read_residency_state(self._source_connection) != "here"
 
     def run_steps(self, check_lock: Callable[[], object]) -> Iterator[MovePhase]:
         """Run the remaining steps, yielding after each. Raise if the move's lock is lost."""
         if (
             not self.is_source_refusing_events()
-            or self._read_tenant_state(self._target_connection) == "arriving"
+            or self._read_residency_state(self._target_connection) == "arriving"
         ):
             yield from self._switch_to_target(check_lock)
         with _move_step_transaction(self._mover.owner_connection) as owner:
             owner.execute(_SQL.direct_to_target, self.params)
         yield MovePhase.BACKLOG
-        yield from self._move_events(_LIST_BACKLOG_SQL, MovePhase.BACKLOG)
-        self._apply_missed_edits()
+        yield from self._move_events(_LIST_PENDING_DELIVERIES_SQL, MovePhase.BACKLOG)
+        self._apply_edits_made_during_move()
         self._target_connection.execute(_SQL.start_sending, self.params)
         yield MovePhase.HISTORY
         yield from self._move_events(_SQL.list_history, MovePhase.HISTORY)
-        self._apply_missed_edits()
+        self._apply_edits_made_during_move()
         with _move_step_transaction(self._target_connection) as target:
-            self._copy_tables_to_target(_SHARED_TABLE_MOVE_RULES)
+            self._copy_tables_to_target(_CROSS_TENANT_TABLE_RULES)
             target.execute(_SQL.forget_stray_keys, self.params)
             target.execute(_SQL.forget_receipts, self.params)
-            mark_incidents_unsettled(target, self.tenant)
+            unsettle_incidents_after_move(target, self.tenant)
         yield MovePhase.HISTORY
         with _move_step_transaction(self._source_connection) as source:
             self._delete_tenant_rows(source, _HEALTH_TABLE_MOVE_RULES)
-            self._set_tenant_state(source, "gone")
+            self._set_residency_state(source, "gone")
             source.execute(_SQL.start_sending, self.params)
         # If the tenant was removed, let its erasure finish on the source.
         erase_batch(self._source_connection, self.tenant)
@@ -440,18 +440,18 @@ class TenantTransfer:
                 self._copy_new_idempotency_keys(previous_horizon)
             closed_at = None
             if not self.is_source_refusing_events():
-                self._run_source_maintenance()
+                self._reclaim_leases_and_roll_up()
                 with _move_step_transaction(self._target_connection) as target:
-                    self._set_tenant_state(target, "arriving")
+                    self._set_residency_state(target, "arriving")
                     target.execute(_SQL.stop_sending, self.params)
                 yield MovePhase.SWITCHING
                 check_lock()
                 with _move_step_transaction(self._source_connection) as source:
-                    self._set_tenant_state(source, "leaving")
+                    self._set_residency_state(source, "leaving")
                     bulk.expire_tenant_drafts(source, self.tenant)
                 closed_at = time.monotonic()
                 yield MovePhase.SWITCHING
-            self._stop_source_and_pack()
+            self._close_source_and_stage_events()
             yield MovePhase.SWITCHING
             with _move_step_transaction(self._target_connection, CUTOVER_WAIT_TIMEOUT):
                 self._open_target_for_events(horizon)
@@ -483,7 +483,7 @@ class TenantTransfer:
             content = fetch_value(source, _SQL.read_new_keys, {**self.params, "horizon": horizon})
         self._insert_rows(self._target_connection, _IDEMPOTENCY_KEYS_TABLE, content)
 
-    def _stop_source_and_pack(self) -> None:
+    def _close_source_and_stage_events(self) -> None:
         """Make the source refuse new events, and pack the events that newer ones could overtake.
 
         They are packed for the target in one transaction. Otherwise workers could send the later
@@ -491,12 +491,14 @@ class TenantTransfer:
         """
         with _move_step_transaction(self._source_connection, CUTOVER_WAIT_TIMEOUT) as source:
             source.execute(_SQL.wait_for_producers, self.params)
-            self._set_tenant_state(source, "leaving")
+            self._set_residency_state(source, "leaving")
             source.execute(_SQL.stop_sending, self.params)
             source.execute(_SQL.lock_outbox, self.params)
             for is_timed_out in _poll_with_deadline(CUTOVER_WAIT_TIMEOUT):
                 events = fetch_column(source, _SQL.list_urgent, self.params)
-                packed_count = sum(map(self._pack_ready_events, self._split_into_batches(events)))
+                packed_count = sum(
+                    map(self._stage_movable_events, self._split_into_batches(events))
+                )
                 if packed_count == len(events):
                     return
                 if is_timed_out:
@@ -504,12 +506,12 @@ class TenantTransfer:
                         f"an event of tenant {self.tenant!r} is still being sent, and an ordered"
                         " subscription for every tenant depends on it; try again"
                     )
-                self._run_source_maintenance()
+                self._reclaim_leases_and_roll_up()
 
     def _open_target_for_events(self, horizon: object) -> None:
         target = self._target_connection
         # Check both nodes again, because another process may have undone the move.
-        if self._read_tenant_state(target) != "arriving" or not self.is_source_refusing_events():
+        if self._read_residency_state(target) != "arriving" or not self.is_source_refusing_events():
             raise ConflictError(f"somebody else has ended the move of tenant {self.tenant!r}")
         arrivals = {
             "arrivals": fetch_value(self._source_connection, _SQL.read_arrivals, self.params)
@@ -522,11 +524,12 @@ class TenantTransfer:
                 raise _replication_lag_error(self.target)
         self._copy_new_idempotency_keys(horizon)
         target.execute(
-            sql.SQL(_SQL.align_arrivals).format(**parts), arrivals | {"grace": EDIT_GRACE_PERIOD}
+            sql.SQL(_SQL.align_arrivals).format(**parts),
+            arrivals | {"grace": CONFIG_EDIT_GRACE_PERIOD},
         )
         self._delete_tenant_rows(target, _HEALTH_TABLE_MOVE_RULES)
         self._copy_tables_to_target(_HEALTH_TABLE_MOVE_RULES)
-        self._copy_tables_to_target(_SHARED_TABLE_MOVE_RULES)
+        self._copy_tables_to_target(_CROSS_TENANT_TABLE_RULES)
         target.execute(_SQL.take_turn, {"lock": "webhook_outbox_id_seq"})
         position = fetch_value(self._source_connection, _SQL.read_position)
         target.execute(_SQL.pass_position, {"position": position})
@@ -534,10 +537,10 @@ class TenantTransfer:
 
     def _open_node_for_events(self, conn: Connection[Any]) -> list[UUID]:
         """Make a node accept the tenant's events, queued behind those that the source packed."""
-        self._set_tenant_state(conn, "here")
+        self._set_residency_state(conn, "here")
         parcels = fetch_column(self._source_connection, _SQL.list_parcels, self.params)
         for parcel in parcels:
-            self._unpack_events(conn, parcel)
+            self._insert_staged_events(conn, parcel)
         conn.execute(_SQL.renumber_outbox, self.params)
         return parcels
 
@@ -549,7 +552,7 @@ class TenantTransfer:
             source.execute(_SQL.forget_stray_keys, self.params)
             source.execute(_SQL.forget_receipts, self.params)
             source.execute(_SQL.start_sending, self.params)
-        self._apply_missed_edits(self._source_connection)
+        self._apply_edits_made_during_move(self._source_connection)
 
     def undo(self) -> None:
         """Cancel a move whose target does not accept events yet.
@@ -560,13 +563,13 @@ class TenantTransfer:
         """
         try:
             with _move_step_transaction(self._target_connection) as target:
-                state = self._read_tenant_state(target)
+                state = self._read_residency_state(target)
                 if self.is_source_refusing_events():
                     if state == "here":
                         return
                     self.reopen_source()
                 if state == "arriving":
-                    self._set_tenant_state(target, "gone")
+                    self._set_residency_state(target, "gone")
                     target.execute(_SQL.start_sending, self.params)
                 target.execute(_SQL.forget_stray_keys, self.params)
         except (psycopg.OperationalError, DatabaseUnavailableError):
@@ -578,7 +581,7 @@ class TenantTransfer:
 
     def _move_events(self, query: LiteralString, phase: MovePhase) -> Iterator[MovePhase]:
         """Move the events that a query lists, in as many passes as it takes."""
-        yield from self._send_packed_events(phase)
+        yield from self._transfer_staged_events(phase)
         while True:
             after = UUID(int=0)
             listed_count = 0
@@ -588,18 +591,18 @@ class TenantTransfer:
                 listed_count += len(rows)
                 for events in self._split_into_batches([event for _, event in rows]):
                     with (
-                        suppress(*_LOCK_ERRORS),
+                        suppress(*_LOCK_CONFLICT_ERRORS),
                         _move_step_transaction(self._source_connection, CUTOVER_WAIT_TIMEOUT),
                     ):
-                        self._pack_ready_events(events)
+                        self._stage_movable_events(events)
                     yield phase
-                    yield from self._send_packed_events(phase)
+                    yield from self._transfer_staged_events(phase)
             if not listed_count:
                 return
             if self.events == moved_before:
                 yield MovePhase.WAITING
-                threading.Event().wait(_BUSY_RETRY_SECONDS)
-            self._run_source_maintenance()
+                threading.Event().wait(_NO_PROGRESS_PAUSE_SECONDS)
+            self._reclaim_leases_and_roll_up()
 
     def _list_event_batch(self, query: LiteralString, after: UUID) -> list[tuple[UUID, UUID]]:
         with _move_step_transaction(self._source_connection) as source:
@@ -611,16 +614,16 @@ class TenantTransfer:
         with _move_step_transaction(self._source_connection, CUTOVER_WAIT_TIMEOUT) as source:
             return fetch_column(source, _SQL.divide_events, {"events": uuid_array(events)})
 
-    def _send_packed_events(self, phase: MovePhase) -> Iterator[MovePhase]:
+    def _transfer_staged_events(self, phase: MovePhase) -> Iterator[MovePhase]:
         for parcel in fetch_column(self._source_connection, _SQL.list_parcels, self.params):
             with _move_step_transaction(self._target_connection) as target:
-                self._unpack_events(target, parcel)
+                self._insert_staged_events(target, parcel)
             yield phase
             with _move_step_transaction(self._source_connection) as source:
                 source.execute(_SQL.drop_parcels, {**self.params, "parcels": [parcel]})
             yield phase
 
-    def _pack_ready_events(self, events: Sequence[UUID]) -> int:
+    def _stage_movable_events(self, events: Sequence[UUID]) -> int:
         """Pack the events that can move now into one batch for the target. Return their number."""
         source = self._source_connection
         ids = self._lock_events_and_deliveries(events)
@@ -653,7 +656,7 @@ class TenantTransfer:
                     return {"events": locked, "deliveries": deliveries}
                 raise psycopg.Rollback
 
-    def _unpack_events(self, conn: Connection[Any], parcel: UUID) -> None:
+    def _insert_staged_events(self, conn: Connection[Any], parcel: UUID) -> None:
         params = {**self.params, "parcel": parcel}
         if not conn.execute(_SQL.sign_receipt, params).rowcount:
             return
@@ -706,7 +709,7 @@ class TenantTransfer:
         for table in tables:
             conn.execute(_compose_table_sql(table, _SQL.delete_rows), self.params)
 
-    def _apply_missed_edits(self, conn: Connection[Any] | None = None) -> None:
+    def _apply_edits_made_during_move(self, conn: Connection[Any] | None = None) -> None:
         """Apply the edits (ordering, removal) that were made while the rows were between nodes."""
         conn = conn or self._target_connection
         # Take and release the fan-out's lock, to wait for an edit that marks deliveries as ordered.
@@ -716,7 +719,7 @@ class TenantTransfer:
             with _move_step_transaction(conn):
                 conn.execute(statement, self.params)
 
-    def _run_source_maintenance(self) -> None:
+    def _reclaim_leases_and_roll_up(self) -> None:
         """Reap expired leases and update the rollups on the source, which may have no workers.
 
         A delivery can move only once it has no lease and is counted in the rollups.
@@ -732,10 +735,10 @@ class TenantTransfer:
                     return
                 is_caught_up = rollups.roll_up_new_trail_rows(conn, transactions=5000).is_caught_up
 
-    def _read_tenant_state(self, conn: Connection[Any]) -> str | None:
+    def _read_residency_state(self, conn: Connection[Any]) -> str | None:
         return fetch_value(conn, _SQL.read_state, self.params)
 
-    def _set_tenant_state(self, conn: Connection[Any], state: str) -> None:
+    def _set_residency_state(self, conn: Connection[Any], state: str) -> None:
         conn.execute(_SQL.set_state, self.params | {"state": state})
 
 
@@ -744,7 +747,7 @@ def _translate_database_errors() -> Iterator[None]:
     try:
         with connections.translate_database_errors():
             yield
-    except _LOCK_ERRORS as error:
+    except _LOCK_CONFLICT_ERRORS as error:
         raise ConflictError(
             "an open transaction, such as a producer's, is in the way; find it in"
             " pg_stat_activity, and try again"
@@ -765,7 +768,7 @@ def _poll_with_deadline(limit: timedelta) -> Iterator[bool]:
     deadline = time.monotonic() + limit.total_seconds()
     while True:
         yield time.monotonic() > deadline
-        threading.Event().wait(_BUSY_RETRY_SECONDS / 5)
+        threading.Event().wait(_NO_PROGRESS_PAUSE_SECONDS / 5)
 
 
 def _compose_table_sql(table: str, statement: LiteralString) -> sql.Composed:

@@ -26,19 +26,19 @@ from fencepost.store.fleet.membership import (
 from fencepost.store.fleet.moves import list_unfinished_moves
 from fencepost.store.installation.checks import MAX_RETAINED_WAL_BYTES, list_fleet_triggers
 from fencepost.store.lists import fetch_all, fetch_one
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
-_SQL: Final = load_sql_file("fleet/nodes.sql")
+_SQL: Final = load_named_statements("fleet/nodes.sql")
 _TRIGGER_DDL_PATTERN: Final = re.compile(r"TRIGGER (\w+) (?:BEFORE|AFTER) .*? ON (\w+)")
 
-REPLICATION_STALE_SECONDS: Final = 60
+REPLICATION_LAG_WARN_SECONDS: Final = 60
 """A node's copies are stale when no replication mark has come from the owner for this long."""
-HELD_WORK_STALE_SECONDS: Final = 5
+HELD_WORK_WARN_SECONDS: Final = 5
 """A node's copies are also stale when it has held work for a missing edit for this long."""
 
 
 @dataclass(frozen=True, slots=True)
-class NodeStatus:
+class SelfReportedNodeStatus:
     """The status that a node reports about itself."""
 
     revision: str
@@ -65,7 +65,7 @@ class ReplicationSlot:
 
 
 @dataclass(frozen=True, slots=True)
-class ResidentTenant:
+class TenantResidency:
     """A tenant that lives or has lived on a node. ``peer`` is the other node of its last move."""
 
     tenant: str
@@ -97,7 +97,7 @@ class NodeHealth:
     """
 
     node: Node
-    status: NodeStatus | None
+    status: SelfReportedNodeStatus | None
     slot: ReplicationSlot | None = None
 
     @property
@@ -127,7 +127,7 @@ class NodeHealth:
         held_seconds = (status and status.held_age) or 0
         mark_age = (status and status.mark_age) or 0
         hold_note = ""
-        if held_seconds >= HELD_WORK_STALE_SECONDS:
+        if held_seconds >= HELD_WORK_WARN_SECONDS:
             hold_note = (
                 f", and webhooks have waited {format_duration(held_seconds * 1000)} for an edit"
             )
@@ -136,7 +136,7 @@ class NodeHealth:
         # Only workers ask the owner for new replication marks, so on a node without workers an old
         # mark does not mean that replication lags.
         is_idle = status and not status.workers and slot and slot.state == "active"
-        if hold_note or (mark_age >= REPLICATION_STALE_SECONDS and not is_idle):
+        if hold_note or (mark_age >= REPLICATION_LAG_WARN_SECONDS and not is_idle):
             return {
                 NodeProblemKind.STALE: (
                     f"copies are {format_duration(mark_age * 1000)} old{hold_note}"
@@ -150,11 +150,13 @@ class NodeHealth:
         return "; ".join(self.problems.values()) or "ok"
 
 
-def read_status(conn: Connection[Any]) -> NodeStatus:
+def read_status(conn: Connection[Any]) -> SelfReportedNodeStatus:
     """Return the status of the connection's node."""
     status = cast(
-        "NodeStatus",
-        fetch_one(conn, NodeStatus, _SQL.read_status, {"silence": WORKER_HEARTBEAT_TIMEOUT}),
+        "SelfReportedNodeStatus",
+        fetch_one(
+            conn, SelfReportedNodeStatus, _SQL.read_status, {"silence": WORKER_HEARTBEAT_TIMEOUT}
+        ),
     )
     moves = list_unfinished_moves(conn) if status.mark_age is None else ()
     return replace(status, stalled_moves=[move.tenant for move in moves if not move.is_running])
@@ -167,14 +169,14 @@ def read_replication_slots(owner: Connection[Any], fleet: Fleet) -> dict[str, Re
     return dict(zip(slots, rows, strict=True))
 
 
-def read_resident_tenants(conn: Connection[Any]) -> list[ResidentTenant]:
+def read_resident_tenants(conn: Connection[Any]) -> list[TenantResidency]:
     """Return a node's own record of the tenants that live or have lived on it."""
-    return fetch_all(conn, ResidentTenant, _SQL.read_residents)
+    return fetch_all(conn, TenantResidency, _SQL.read_residents)
 
 
 def missing_triggers(conn: Connection[Any], node: Node) -> list[str]:
     """List the fleet triggers that are missing or disabled on a node, as ``table.trigger``."""
-    membership_sql = load_sql_file("fleet/membership.sql")
+    membership_sql = load_named_statements("fleet/membership.sql")
     script = membership_sql.on_every_node
     if not node.is_owner:
         script += membership_sql.on_copies

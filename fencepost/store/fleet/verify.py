@@ -9,13 +9,13 @@ from typing import Any, Final
 from psycopg import Connection, sql
 
 from fencepost.store.fleet import write_replication_mark
-from fencepost.store.fleet.membership import REPLICATED_TABLES, list_columns
-from fencepost.store.fleet.nodes import NodeConnections, ResidentTenant, read_resident_tenants
+from fencepost.store.fleet.membership import REPLICATED_TABLES, list_column_names
+from fencepost.store.fleet.nodes import NodeConnections, TenantResidency, read_resident_tenants
 from fencepost.store.history.verify import Fault
 from fencepost.store.lists import fetch_column
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
-_SQL: Final = load_sql_file("fleet/verify.sql")
+_SQL: Final = load_named_statements("fleet/verify.sql")
 
 FLEET_INVARIANTS: Final = MappingProxyType(
     {
@@ -26,9 +26,9 @@ FLEET_INVARIANTS: Final = MappingProxyType(
     }
 )
 
-REPLICATION_WAIT_SECONDS: Final = 10.0
+REPLICATION_TIMEOUT_SECONDS: Final = 10.0
 
-_PER_NODE_COLUMNS: Final[Mapping[str, set[str]]] = {
+_COLUMNS_ALLOWED_TO_DIFFER: Final[Mapping[str, set[str]]] = {
     "webhook_nodes": {"mark", "marked_at"},
     "webhook_tenants": {"erased_at"},
     "webhook_subscriptions": {"created_at", "updated_at", "tenant_since", "types_since"},
@@ -44,21 +44,21 @@ def verify_fleet(nodes: NodeConnections) -> list[Fault]:
     Nodes share no snapshot, so a fault counts only if it is found again after replication has
     caught up.
     """
-    faults = _find_faults(nodes)
+    faults = _find_fleet_violations(nodes)
     if not faults:
         return []
-    repeated_faults = set(map(repr, _find_faults(nodes)))
+    repeated_faults = set(map(repr, _find_fleet_violations(nodes)))
     return [fault for fault in faults if repr(fault) in repeated_faults]
 
 
-def _find_faults(nodes: NodeConnections) -> list[Fault]:
+def _find_fleet_violations(nodes: NodeConnections) -> list[Fault]:
     owner = nodes.conns[nodes.fleet.owner.name]
     hashers = {table: _make_row_hasher(owner, table) for table in REPLICATED_TABLES}
     owner_hashes = {table: hash_rows(owner) for table, hash_rows in hashers.items()}
     behind = nodes.wait_for_replication(
-        write_replication_mark(owner) or 0, seconds=REPLICATION_WAIT_SECONDS
+        write_replication_mark(owner) or 0, seconds=REPLICATION_TIMEOUT_SECONDS
     )
-    faults = list(_find_placement_faults(nodes, behind))
+    faults = list(_find_tenant_home_violations(nodes, behind))
     for name, conn in nodes.conns.items():
         if name in behind:
             faults.append(Fault("copies", {"node": name, "copy": "gets no changes"}))
@@ -81,8 +81,8 @@ def _make_row_hasher(owner: Connection[Any], table: str) -> _RowHasher:
 
     A node that was upgraded before the owner may have more columns.
     """
-    names = list_columns(owner, table)
-    shared = [name for name in names if name not in _PER_NODE_COLUMNS.get(table, ())]
+    names = list_column_names(owner, table)
+    shared = [name for name in names if name not in _COLUMNS_ALLOWED_TO_DIFFER.get(table, ())]
     key = next((name for name in ("id", "name") if name in names), None)
     key_sql = sql.Identifier(key) if key else sql.SQL("encode(substr(token_hash, 1, 8), 'hex')")
     query = sql.SQL(_SQL.digest_rows).format(
@@ -118,7 +118,7 @@ def _find_differing_rows(
                 yield key, "extra"
 
 
-def _find_placement_faults(nodes: NodeConnections, behind: list[str]) -> Iterator[Fault]:
+def _find_tenant_home_violations(nodes: NodeConnections, behind: list[str]) -> Iterator[Fault]:
     owner = nodes.fleet.owner.name
     tenants_with_events = {
         name: fetch_column(conn, _SQL.list_tenants_with_events)
@@ -153,7 +153,7 @@ def _find_placement_faults(nodes: NodeConnections, behind: list[str]) -> Iterato
 
 def _misplaced_tenants(
     node: str,
-    residents: Sequence[ResidentTenant],
+    residents: Sequence[TenantResidency],
     home_by_tenant: Mapping[str, str],
     *,
     is_behind: bool,

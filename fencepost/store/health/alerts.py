@@ -15,20 +15,26 @@ from psycopg.rows import kwargs_row
 
 from fencepost.deliveries.reasons import reason_for_code
 from fencepost.health import alerts
-from fencepost.health.alerts import DLQ_GROWTH_WINDOW, RULES, Alert, AlertKind, Measurement
+from fencepost.health.alerts import (
+    DLQ_GROWTH_WINDOW,
+    RULE_BY_ALERT_KIND,
+    Alert,
+    AlertKind,
+    ThresholdBreach,
+)
 from fencepost.health.incidents import NOTIFY_AFTER_FAILING_FOR
 from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
-from fencepost.stats.figures import FIRST_INTERNAL_EVENT_CELL
+from fencepost.stats.figures import FIRST_INTERNAL_EVENT_COUNTER_ID
 from fencepost.store.fleet.nodes import NodeConnections, NodeHealth, NodeProblemKind
 from fencepost.store.health.diagnoses import survey_subscription_health
 from fencepost.store.installation import checks
 from fencepost.store.lists import fetch_value
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 from fencepost.store.relay.sources import list_sources
 from fencepost.store.sending import workers
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 
-_SQL = load_sql_file("health/alerts.sql")
+_SQL = load_named_statements("health/alerts.sql")
 
 EVALUATION_INTERVAL: Final = timedelta(seconds=20)
 """The time between evaluations of the alert rules, across all workers."""
@@ -53,38 +59,38 @@ def is_evaluation_due(conn: Connection[Any]) -> bool:
     return bool(fetch_value(conn, _SQL.is_due, {"interval": EVALUATION_INTERVAL}))
 
 
-def read_threshold_breaches(conn: Connection[Any]) -> Sequence[Measurement]:
+def read_threshold_breaches(conn: Connection[Any]) -> Sequence[ThresholdBreach]:
     """Return every measurement that is at or above its threshold right now."""
     readings = [
-        Measurement(kind, *row)
+        ThresholdBreach(kind, *row)
         for kind in _RULE_QUERIES
         for row in conn.execute(_compose_rule_query(kind), _rule_query_params(kind)).fetchall()
     ]
     readings += _read_failing_subscriptions(conn)
-    readings += alerts.measure_blocking_reasons(survey_subscription_health(conn, maximum=None))
+    readings += alerts.measure_blocked_subscriptions(survey_subscription_health(conn, maximum=None))
     for source in list_sources(conn):
         readings += alerts.measure_source_problems(source)
     age = checks.oldest_transaction_age(conn)
-    if age >= RULES[AlertKind.TRANSACTION_OLD].least:
-        readings.append(Measurement(AlertKind.TRANSACTION_OLD, None, age))
+    if age >= RULE_BY_ALERT_KIND[AlertKind.TRANSACTION_OLD].least:
+        readings.append(ThresholdBreach(AlertKind.TRANSACTION_OLD, None, age))
     if jobs := workers.list_failing_jobs(conn):
         note = "; ".join(f"{job.name} ({job.error})" for job in jobs)
-        readings.append(Measurement(AlertKind.JOB_FAILING, None, len(jobs), note))
+        readings.append(ThresholdBreach(AlertKind.JOB_FAILING, None, len(jobs), note))
     return readings
 
 
-def _read_failing_subscriptions(conn: Connection[Any]) -> Sequence[Measurement]:
+def _read_failing_subscriptions(conn: Connection[Any]) -> Sequence[ThresholdBreach]:
     query = sql.SQL(_SQL.subscription_failing).format(is_lasting=sql.SQL(_SQL.is_lasting))
     rows = conn.execute(query, {"tell_after": NOTIFY_AFTER_FAILING_FOR}).fetchall()
     return [
-        Measurement(
+        ThresholdBreach(
             AlertKind.SUBSCRIPTION_FAILING, id_, share, reason_for_code(cause).detail, since
         )
         for id_, share, cause, since in rows
     ]
 
 
-def read_node_problems(node_connections: NodeConnections) -> Sequence[Measurement]:
+def read_node_problems(node_connections: NodeConnections) -> Sequence[ThresholdBreach]:
     """Return the problems of the fleet's nodes that this node is responsible for alerting on.
 
     New alerts are raised by the first node that is reachable and has workers, normally the owner.
@@ -110,14 +116,17 @@ def read_node_problems(node_connections: NodeConnections) -> Sequence[Measuremen
             should_open = is_first and not holders and not is_implied
             if node_connections.fleet.this_node.name in holders or should_open:
                 readings.append(
-                    Measurement(
-                        kind, health.node.id, _node_problem_value(health, problem), health.node.name
+                    ThresholdBreach(
+                        kind,
+                        health.node.id,
+                        _wal_bytes_or_lag_seconds(health, problem),
+                        health.node.name,
                     )
                 )
     return readings
 
 
-def _node_problem_value(health: NodeHealth, problem: NodeProblemKind) -> float:
+def _wal_bytes_or_lag_seconds(health: NodeHealth, problem: NodeProblemKind) -> float:
     if problem is NodeProblemKind.WAL_HELD and health.slot:
         return float(health.slot.wal_bytes)
     if problem is NodeProblemKind.STALE and health.status:
@@ -126,7 +135,7 @@ def _node_problem_value(health: NodeHealth, problem: NodeProblemKind) -> float:
 
 
 def open_and_close_alerts(
-    conn: Connection[Any], breaches: Sequence[Measurement]
+    conn: Connection[Any], breaches: Sequence[ThresholdBreach]
 ) -> Sequence[Alert]:
     """Update the alerts from all current readings, and return those that opened or closed.
 
@@ -137,9 +146,9 @@ def open_and_close_alerts(
         _SQL.workers_gone, _rule_query_params(AlertKind.WORKERS_GONE)
     ).fetchone()
     params = {
-        "kinds": list(RULES),
-        "opens_after": [rule.opens_after for rule in RULES.values()],
-        "closes_after": [rule.closes_after for rule in RULES.values()],
+        "kinds": list(RULE_BY_ALERT_KIND),
+        "opens_after": [rule.opens_after for rule in RULE_BY_ALERT_KIND.values()],
+        "closes_after": [rule.closes_after for rule in RULE_BY_ALERT_KIND.values()],
         "wrong_kinds": [reading.kind for reading in breaches],
         "subscription_ids": [
             reading.subscription_id or ALL_SUBSCRIPTIONS_ID for reading in breaches
@@ -157,12 +166,14 @@ def open_and_close_alerts(
 
 def read_open_alerts(conn: Connection[Any]) -> Sequence[Alert]:
     """Return the open alerts, oldest first."""
-    return _fetch_alerts(conn, _SQL.read_open, {"kinds": list(RULES)})
+    return _fetch_alerts(conn, _SQL.read_open, {"kinds": list(RULE_BY_ALERT_KIND)})
 
 
 def list_alerts(conn: Connection[Any], *, limit: int = 100) -> Sequence[Alert]:
     """List open alerts, then closed ones, newest first."""
-    return _fetch_alerts(conn, _SQL.list_alerts, {"kinds": list(RULES), "limit": limit})
+    return _fetch_alerts(
+        conn, _SQL.list_alerts, {"kinds": list(RULE_BY_ALERT_KIND), "limit": limit}
+    )
 
 
 def delete_old_alerts(conn: Connection[Any], *, keep: timedelta) -> None:
@@ -172,9 +183,9 @@ def delete_old_alerts(conn: Connection[Any], *, keep: timedelta) -> None:
 
 def _rule_query_params(kind: AlertKind) -> dict[str, object]:
     return {
-        "least": RULES[kind].least,
-        "among": RULES[kind].among,
-        "figures_window": alerts.ALERT_RATE_WINDOW,
+        "least": RULE_BY_ALERT_KIND[kind].least,
+        "among": RULE_BY_ALERT_KIND[kind].among,
+        "figures_window": alerts.RATE_MEASUREMENT_WINDOW,
         "death_window": DLQ_GROWTH_WINDOW,
         "maximum": alerts.MAX_DEAD_LETTERS_COUNTED,
         "silence": WORKER_HEARTBEAT_TIMEOUT,
@@ -184,10 +195,10 @@ def _rule_query_params(kind: AlertKind) -> dict[str, object]:
 @cache
 def _compose_rule_query(kind: AlertKind) -> sql.Composed:
     return sql.SQL(_RULE_QUERIES[kind]).format(
-        ours=FIRST_INTERNAL_EVENT_CELL,
+        ours=FIRST_INTERNAL_EVENT_COUNTER_ID,
         everything=ALL_SUBSCRIPTIONS_ID,
         is_ours=sql.SQL(_SQL.is_ours),
-        waits_with_tenant=sql.SQL(load_sql_file("sending/leases.sql").waits_with_tenant),
+        waits_with_tenant=sql.SQL(load_named_statements("sending/leases.sql").waits_with_tenant),
     )
 
 
@@ -207,7 +218,7 @@ def _fetch_alerts(
 
 
 def _with_node_name(alert: Alert, this_node: str | None) -> Alert:
-    if alert.kind.is_about_node:
+    if alert.kind.is_about_fleet_node:
         return replace(alert, node=alert.note, subscription_id=None)
     return replace(alert, node=this_node)
 

@@ -12,24 +12,29 @@ from uuid import UUID
 
 from psycopg import Connection, sql
 
-from fencepost.deliveries.reasons import REASONS, ReasonOrigin, ResponsibleParty, reason_for_code
+from fencepost.deliveries.reasons import (
+    REASON_BY_CODE,
+    ResponsibleParty,
+    WhereDetected,
+    reason_for_code,
+)
 from fencepost.health import diagnosis
 from fencepost.health.diagnosis import (
     Diagnosis,
     IncidentSummary,
     Problem,
-    SubscriptionFacts,
+    SubscriptionHealthFacts,
     UnhealthySubscriptions,
 )
 from fencepost.health.incidents import FAILURE_RATE_WINDOW, RELAPSE_WINDOW, Health
 from fencepost.store.each_node import merge_by_key
 from fencepost.store.lists import fetch_column, fetch_one, fetch_value
-from fencepost.store.queries import load_sql_file, text_array, uuid_array
+from fencepost.store.queries import load_named_statements, text_array, uuid_array
 from fencepost.store.sending.refused_rows import write_batch_bisecting
 
-_SQL = load_sql_file("health/diagnoses.sql")
+_SQL = load_named_statements("health/diagnoses.sql")
 
-RELEASE_RECORD_INTERVAL: Final = timedelta(seconds=5)
+RELEASE_REASON_WRITE_INTERVAL: Final = timedelta(seconds=5)
 """The interval at which a worker records the same release reason for the same subscription."""
 
 MAX_SUBSCRIPTIONS_DIAGNOSED: Final = 5_000
@@ -46,11 +51,11 @@ _COMMON_QUERY_PARAMS: Final[dict[str, Any]] = {
     "lost_for": RELAPSE_WINDOW,
     "losses": [
         code
-        for code, reason in REASONS.items()
-        if reason.source is ReasonOrigin.FAILURE and reason.whose is not ResponsibleParty.RECEIVER
+        for code, reason in REASON_BY_CODE.items()
+        if reason.source is WhereDetected.FAILURE and reason.whose is not ResponsibleParty.RECEIVER
     ],
     "late": diagnosis.MIN_REPORTED_WAIT,
-    "fresh": 3 * RELEASE_RECORD_INTERVAL,
+    "fresh": 3 * RELEASE_REASON_WRITE_INTERVAL,
     "newest": 10,  # how many of a subscription's recent dead letters to examine
     "maximum": 1_000,  # how many rows of the outbox, and of webhook_set_aside, to examine
 }
@@ -64,7 +69,7 @@ class ReleasedDelivery(NamedTuple):
     message: str | None
 
 
-class SubscriptionCounts(NamedTuple):
+class SubscriptionPauseCounts(NamedTuple):
     """The number of subscriptions, of paused ones, and of those whose tenant is paused."""
 
     total: int
@@ -153,7 +158,7 @@ def _diagnose_from_incidents(
     rows = conn.execute(_compose_query(_SQL.read_troubled), params, binary=True)
     for unlisted_count, id_, name, tenant, *incident_columns in rows:
         result = diagnosis.diagnose(
-            SubscriptionFacts(
+            SubscriptionHealthFacts(
                 _PLACEHOLDER_NOW, name, tenant, trouble=IncidentSummary(*incident_columns)
             )
         )
@@ -172,7 +177,7 @@ def merge_health_surveys(parts: Sequence[UnhealthySubscriptions]) -> UnhealthySu
     return UnhealthySubscriptions(merge_diagnoses([part.found for part in parts]), estimates)
 
 
-def apply_owner_edits_to_survey(
+def refresh_survey_from_owner(
     owner: Connection[Any], survey: UnhealthySubscriptions
 ) -> UnhealthySubscriptions:
     """Apply the owner's pauses, removals and names to a survey, as other nodes may lag behind."""
@@ -183,14 +188,17 @@ def apply_owner_edits_to_survey(
     return replace(survey, found=diagnoses)
 
 
-def is_awaiting_replication(conn: Connection[Any]) -> bool:
+def is_holding_work_for_edits(conn: Connection[Any]) -> bool:
     """Return whether this node is holding deliveries until an edit is replicated to it."""
     return bool(fetch_value(conn, _SQL.lacks_edits))
 
 
-def count_subscriptions(conn: Connection[Any]) -> SubscriptionCounts:
+def count_subscriptions(conn: Connection[Any]) -> SubscriptionPauseCounts:
     """Count the subscriptions that were not removed."""
-    return cast("SubscriptionCounts", fetch_one(conn, SubscriptionCounts, _SQL.count_subscriptions))
+    return cast(
+        "SubscriptionPauseCounts",
+        fetch_one(conn, SubscriptionPauseCounts, _SQL.count_subscriptions),
+    )
 
 
 def record_release_reasons(conn: Connection[Any], releases: Sequence[ReleasedDelivery]) -> None:
@@ -218,7 +226,7 @@ def _subscription_ids_of_tenants(conn: Connection[Any], tenants: Collection[str]
     return fetch_column(conn, _SQL.list_of_tenants, {"tenants": list(tenants)})
 
 
-def _read_wait_reasons(
+def _read_delivery_delay_reasons(
     conn: Connection[Any], params: Mapping[str, Any]
 ) -> dict[UUID, list[Problem]]:
     waits = defaultdict(list)
@@ -231,14 +239,14 @@ def _diagnose_batch(
     conn: Connection[Any], ids: Sequence[UUID], *, may_wait: bool
 ) -> dict[UUID, Diagnosis]:
     params = _COMMON_QUERY_PARAMS | {"subs": uuid_array(ids)}
-    waits = _read_wait_reasons(conn, params) if may_wait else {}
+    waits = _read_delivery_delay_reasons(conn, params) if may_wait else {}
     ((now, is_confined),) = conn.execute(_SQL.read_context)
     facts_by_id = {}
     rows = conn.execute(
         _compose_query(_SQL.read_signs), params | {"waiting": uuid_array(waits)}
     ).fetchall()
     for id_, name, tenant, pause, paused_at, has_delivered, *incident_columns in rows:
-        facts_by_id[id_] = SubscriptionFacts(
+        facts_by_id[id_] = SubscriptionHealthFacts(
             now,
             name,
             tenant,
@@ -250,7 +258,7 @@ def _diagnose_batch(
     if len(facts_by_id) < len(ids) and fetch_value(conn, _SQL.has_absent):
         for id_, tenant, since in conn.execute(_compose_query(_SQL.read_absent), params):
             behind = Problem(reason_for_code("node_behind"), since)
-            facts_by_id[id_] = SubscriptionFacts(now, str(id_), tenant, waits=[behind])
+            facts_by_id[id_] = SubscriptionHealthFacts(now, str(id_), tenant, waits=[behind])
     diagnoses = {id_: diagnosis.diagnose(each) for id_, each in facts_by_id.items()}
     if is_confined:
         return {id_: each.for_customer() for id_, each in diagnoses.items()}

@@ -22,9 +22,9 @@ from fencepost.health.story import (
     affected_delivery_filters,
 )
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_page, filter_to_sql
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
-_SQL = load_sql_file("health/incidents.sql")
+_SQL = load_named_statements("health/incidents.sql")
 
 COLUMN_NAMES: Final = tuple(each.name for each in fields(Incident) if each.name != "steps")
 _COLUMNS_SQL: Final = sql.SQL(", ").join(map(sql.Identifier, COLUMN_NAMES))
@@ -91,7 +91,7 @@ def list_incidents(
     )
 
 
-def read_history(conn: Connection[Any], id_: UUID) -> list[HistoryStep]:
+def read_incident_steps(conn: Connection[Any], id_: UUID) -> list[HistoryStep]:
     """Return an incident's history, oldest first."""
     return fetch_all(conn, HistoryStep, _SQL.read_steps, {"id": id_})
 
@@ -122,7 +122,7 @@ def read_failed_attempt(
     )
 
 
-def list_replays(conn: Connection[Any], incident: Incident) -> list[UUID]:
+def list_related_bulk_replay_ids(conn: Connection[Any], incident: Incident) -> list[UUID]:
     """List the latest bulk replays of an incident's subscription, started before it was settled."""
     params = {
         "sub": incident.subscription_id,

@@ -14,12 +14,12 @@ from psycopg import Connection, sql
 
 from fencepost.errors import NotFoundError
 from fencepost.health import messages
-from fencepost.health.messages import MailItem, MailStatus
+from fencepost.health.messages import MailSection, MailStatus
 from fencepost.store.installation.environment import IS_ENVIRONMENT_ACCEPTED_SQL
 from fencepost.store.lists import fetch_all, fetch_one, fetch_value
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
-_SQL = load_sql_file("health/mail.sql")
+_SQL = load_named_statements("health/mail.sql")
 
 
 class RateLimit(NamedTuple):
@@ -31,9 +31,9 @@ class RateLimit(NamedTuple):
 
 TENANT_RATE_LIMIT: Final = RateLimit(timedelta(minutes=10), 6)
 OPERATOR_RATE_LIMIT: Final = RateLimit(timedelta(minutes=5), 24 * 60)
-GIVE_UP_AFTER: Final = timedelta(days=3)
+MAIL_RETRY_PERIOD: Final = timedelta(days=3)
 """How long a failing message is retried."""
-TEST_MAIL_LIFETIME: Final = timedelta(minutes=5)
+UNCLAIMED_TEST_MAIL_TTL: Final = timedelta(minutes=5)
 """How long a test message waits for a worker before it is deleted."""
 # How long a worker has to send a claimed message, before another worker may claim it.
 _LEASE_DURATION: Final = timedelta(minutes=5)
@@ -43,13 +43,13 @@ _MAX_ITEMS_PER_MESSAGE: Final = 1000
 
 
 @dataclass(frozen=True, slots=True)
-class Mail:
+class QueuedMessage:
     """A message to a tenant's contact or, without a tenant, to an operator."""
 
     id: UUID
     tenant: str | None
     recipient: str
-    items: Sequence[MailItem]
+    items: Sequence[MailSection]
     attempts: int
     created_at: datetime
     is_wanted: bool  # false if the recipient is no longer a contact
@@ -59,25 +59,25 @@ class Mail:
 # Queueing messages
 
 
-def queue_for_tenant(conn: Connection[Any], tenant: str, items: Sequence[MailItem]) -> None:
+def queue_for_tenant(conn: Connection[Any], tenant: str, items: Sequence[MailSection]) -> None:
     """Queue items for each of a tenant's contacts."""
     contacts = fetch_value(conn, _SQL.read_contacts, {"tenant": tenant}) or ()
-    _queue_items(conn, tenant, contacts, items, TENANT_RATE_LIMIT)
+    _queue_for_recipients(conn, tenant, contacts, items, TENANT_RATE_LIMIT)
 
 
 def queue_for_operators(
-    conn: Connection[Any], recipients: Iterable[str], items: Sequence[MailItem]
+    conn: Connection[Any], recipients: Iterable[str], items: Sequence[MailSection]
 ) -> None:
     """Queue items for each operator."""
     conn.execute(_SQL.take_turn)
-    _queue_items(conn, None, recipients, items, OPERATOR_RATE_LIMIT)
+    _queue_for_recipients(conn, None, recipients, items, OPERATOR_RATE_LIMIT)
 
 
-def _queue_items(
+def _queue_for_recipients(
     conn: Connection[Any],
     tenant: str | None,
     recipients: Iterable[str],
-    new_items: Sequence[MailItem],
+    new_items: Sequence[MailSection],
     rate_limit: RateLimit,
 ) -> None:
     """Add the items to each recipient's waiting message, or queue a new message."""
@@ -99,7 +99,7 @@ def _queue_items(
             conn.execute(_compose_sql(_SQL.add), params | rate_limit._asdict())
 
 
-def withdraw_queued_items(conn: Connection[Any], tenant: str, topic: str) -> None:
+def withdraw_mail_on_topic(conn: Connection[Any], tenant: str, topic: str) -> None:
     """Remove the items on a topic from a tenant's messages that have not been attempted yet."""
     for id_, _, items in _lock_waiting_messages(conn, tenant):
         _set_message_items(conn, id_, [item for item in items if item.get("topic") != topic])
@@ -107,11 +107,11 @@ def withdraw_queued_items(conn: Connection[Any], tenant: str, topic: str) -> Non
 
 def _lock_waiting_messages(
     conn: Connection[Any], tenant: str | None
-) -> list[tuple[UUID, str, list[MailItem]]]:
+) -> list[tuple[UUID, str, list[MailSection]]]:
     return conn.execute(_compose_sql(_SQL.lock_waiting), {"tenant": tenant}).fetchall()
 
 
-def _set_message_items(conn: Connection[Any], id_: UUID, items: Sequence[MailItem]) -> None:
+def _set_message_items(conn: Connection[Any], id_: UUID, items: Sequence[MailSection]) -> None:
     statement = _SQL.set_items if items else _SQL.drop
     conn.execute(statement, {"id": id_, "items": json.dumps(items)})
 
@@ -125,28 +125,31 @@ def queue_test_message(conn: Connection[Any], recipient: str) -> UUID:
 # Claiming messages and recording their outcomes
 
 
-def claim_message(conn: Connection[Any], environment: str | None = None) -> Mail | None:
+def claim_message(conn: Connection[Any], environment: str | None = None) -> QueuedMessage | None:
     """Lease the next message that is due. The caller must record its outcome or delete it."""
     params = {"lease": _LEASE_DURATION, "environment": environment}
     return fetch_one(
-        conn, Mail, _SQL.claim.format(is_our_environment=IS_ENVIRONMENT_ACCEPTED_SQL), params
+        conn,
+        QueuedMessage,
+        _SQL.claim.format(is_our_environment=IS_ENVIRONMENT_ACCEPTED_SQL),
+        params,
     )
 
 
 def record_send_outcome(
-    conn: Connection[Any], mail: Mail, error: str | None, *, is_final: bool
+    conn: Connection[Any], mail: QueuedMessage, error: str | None, *, is_final: bool
 ) -> None:
     """Record that a message was sent, or its error. Unless ``is_final``, schedule a retry."""
     wait = None
     if not (is_final or mail.is_test):
         wait = min(_MAX_RETRY_DELAY, _FIRST_RETRY_DELAY * 2 ** min(mail.attempts - 1, 10))
     params = {"id": mail.id, "attempts": mail.attempts, "error": error, "wait": wait}
-    conn.execute(_SQL.settle, params | {"patience": GIVE_UP_AFTER})
+    conn.execute(_SQL.settle, params | {"patience": MAIL_RETRY_PERIOD})
     if mail.is_test and error is None:
         conn.execute(_SQL.hasten, {"lease": _LEASE_DURATION})
 
 
-def delete_message(conn: Connection[Any], mail: Mail) -> None:
+def delete_message(conn: Connection[Any], mail: QueuedMessage) -> None:
     """Delete a message that is no longer wanted."""
     conn.execute(_SQL.drop, {"id": mail.id})
 
@@ -154,14 +157,15 @@ def delete_message(conn: Connection[Any], mail: Mail) -> None:
 def delete_old_mail(conn: Connection[Any], *, keep: timedelta) -> None:
     """Delete old messages, and those of removed tenants."""
     conn.execute(
-        _SQL.forget_mail, {"keep": max(keep, GIVE_UP_AFTER), "test_life": TEST_MAIL_LIFETIME}
+        _SQL.forget_mail,
+        {"keep": max(keep, MAIL_RETRY_PERIOD), "test_life": UNCLAIMED_TEST_MAIL_TTL},
     )
 
 
 # Reading the status of messages
 
 
-def read_failure_summary(conn: Connection[Any]) -> tuple[int, str | None]:
+def read_send_failure_summary(conn: Connection[Any]) -> tuple[int, str | None]:
     """Return how many messages are being retried or failed recently, and the latest error."""
     count, error = conn.execute(_SQL.read_failures).fetchone() or (0, None)
     return count, error

@@ -18,25 +18,25 @@ from fencepost.deliveries.customer_wording import describe_attempt_outcome, sugg
 from fencepost.events import JSON_CONTENT_TYPE, encode_payload
 from fencepost.health import incidents
 from fencepost.health.incidents import HistoryStep, HistoryStepKind, PauseCause
-from fencepost.health.messages import MailItem, notice_merge_key, notice_to_mail_item
+from fencepost.health.messages import MailSection, notice_to_mail_item, notice_topic
 from fencepost.health.notices import MAX_RECIPIENTS, NOTICE_DAYS_BEFORE_CERT_EXPIRY, Notice
 from fencepost.models import CERTIFICATE_WARNING_PERIOD
 from fencepost.publish import NewEvent, Producer, SealedEvent, publish_internal_events
 from fencepost.store.health import mail
-from fencepost.store.health.tracking import add_incident_steps
+from fencepost.store.health.tracking import append_incident_history
 from fencepost.store.lists import fetch_all, fetch_column, incident_condition, read_database_time
-from fencepost.store.queries import load_sql_file, uuid_array
+from fencepost.store.queries import load_named_statements, uuid_array
 from fencepost.subscriptions.conventions import Conventions
 
-_SQL = load_sql_file("health/notices.sql")
+_SQL = load_named_statements("health/notices.sql")
 
-_QUERY_PARAMS: Final = {
+_CLAIM_QUERY_PARAMS: Final = {
     "limit": 200,  # the most notices of each kind that one run claims
     "max_told": MAX_RECIPIENTS,
     "warning": CERTIFICATE_WARNING_PERIOD,
     "stages": list(NOTICE_DAYS_BEFORE_CERT_EXPIRY),
     "tell_after": incidents.NOTIFY_AFTER_FAILING_FOR,
-    "remind_before": incidents.REMIND_BEFORE_PAUSE,
+    "remind_before": incidents.AUTO_PAUSE_REMINDER_LEAD_TIME,
     "many": incidents.FAILURES_TO_OPEN_INCIDENT,
 }
 _INCIDENT_STEP_BY_NOTICE: Final = {
@@ -46,7 +46,7 @@ _INCIDENT_STEP_BY_NOTICE: Final = {
 }
 
 
-def claim_notices(conn: Connection[Any]) -> Sequence[Notice]:
+def claim_due_notices(conn: Connection[Any]) -> Sequence[Notice]:
     """Return the notices that are due, those about ended problems first, and mark them as sent."""
     due = [
         *_run_claim_query(conn, _SQL.end_notices),
@@ -55,18 +55,18 @@ def claim_notices(conn: Connection[Any]) -> Sequence[Notice]:
     due += _run_claim_query(conn, _SQL.claim_failing)
     due += _run_claim_query(conn, _SQL.claim_reminders)
     for notice in _run_claim_query(conn, _SQL.claim_pauses):
-        cause = PauseCause.of(notice.reason) if notice.reason else "off"
+        cause = PauseCause.from_reason_text(notice.reason) if notice.reason else "off"
         due.append(replace(notice, reason=cause))
     return due + _run_claim_query(conn, _SQL.claim_certificates)
 
 
-def claim_legacy_notices(conn: Connection[Any]) -> Sequence[Notice]:
+def claim_unmailed_v0_4_notices(conn: Connection[Any]) -> Sequence[Notice]:
     """Claim the notices that workers of version 0.4.0 have published, but not mailed yet."""
     return _run_claim_query(conn, _SQL.take_over_news)
 
 
 def _run_claim_query(conn: Connection[Any], statement: LiteralString) -> list[Notice]:
-    return fetch_all(conn, Notice, _compose_sql(statement), _QUERY_PARAMS)
+    return fetch_all(conn, Notice, _compose_sql(statement), _CLAIM_QUERY_PARAMS)
 
 
 def list_paused_by_customers(owner: Connection[Any], ids: Sequence[UUID]) -> list[UUID]:
@@ -90,7 +90,7 @@ def publish_notices(
     if not events:
         return
     publish_internal_events(
-        conn, [notice.as_operator_event for notice in events], producer=producer
+        conn, [notice.as_event_for_operator for notice in events], producer=producer
     )
     batch = [
         producer.seal(
@@ -133,17 +133,17 @@ def _record_notices_on_incidents(conn: Connection[Any], notices: Sequence[Notice
         if notice.incident_id and notice.kind in _INCIDENT_STEP_BY_NOTICE
     ]
     conn.execute(_SQL.note_told, {"ids": uuid_array(step.incident_id for step in steps)})
-    add_incident_steps(conn, steps)
+    append_incident_history(conn, steps)
 
 
 def queue_notice_mail(
     conn: Connection[Any], notices: Sequence[Notice], operators: Sequence[str]
 ) -> None:
     """Queue notices as mail to tenants' contacts. Reminders without a tenant go to operators."""
-    causes = _read_failure_causes(
+    causes = _describe_last_failures(
         conn, [notice.incident_id for notice in notices if notice.incident_id]
     )
-    by_tenant: defaultdict[str, list[MailItem]] = defaultdict(list)
+    by_tenant: defaultdict[str, list[MailSection]] = defaultdict(list)
     reminders = []
     for notice in sorted(notices, key=lambda notice: notice.name):
         cause = causes.get(notice.incident_id, "")
@@ -151,8 +151,8 @@ def queue_notice_mail(
             if notice.kind == "reminder":
                 reminders.append(notice_to_mail_item(notice, cause, for_operator=True))
         elif notice.reason == "withdrawn":
-            mail.withdraw_queued_items(
-                conn, notice.tenant, notice_merge_key(notice.subscription_id, notice.kind)
+            mail.withdraw_mail_on_topic(
+                conn, notice.tenant, notice_topic(notice.subscription_id, notice.kind)
             )
         else:
             by_tenant[notice.tenant].append(notice_to_mail_item(notice, cause))
@@ -162,7 +162,7 @@ def queue_notice_mail(
         mail.queue_for_operators(conn, operators, reminders)
 
 
-def _read_failure_causes(conn: Connection[Any], ids: Sequence[UUID]) -> dict[UUID | None, str]:
+def _describe_last_failures(conn: Connection[Any], ids: Sequence[UUID]) -> dict[UUID | None, str]:
     """Describe each incident's last failure. The error message is used only to choose a hint."""
     rows = conn.execute(_SQL.read_causes, {"ids": uuid_array(ids)})
     return {
@@ -173,13 +173,13 @@ def _read_failure_causes(conn: Connection[Any], ids: Sequence[UUID]) -> dict[UUI
 
 def count_expiring_certs(conn: Connection[Any]) -> dict[int, int]:
     """For each warning period in days, count the client certificates that expire by its end."""
-    return dict(conn.execute(_SQL.count_certificates, _QUERY_PARAMS).fetchall())
+    return dict(conn.execute(_SQL.count_certificates, _CLAIM_QUERY_PARAMS).fetchall())
 
 
 @cache
 def _compose_sql(statement: LiteralString) -> sql.Composed:
     by_customer = sql.SQL(_SQL.is_paused_by_customer)
-    alerts = load_sql_file("health/alerts.sql")
+    alerts = load_named_statements("health/alerts.sql")
     return sql.SQL(statement).format(
         endpoint=sql.SQL(_SQL.endpoint),
         recipients=sql.SQL(_SQL.recipients),

@@ -20,28 +20,28 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import args_row
 
-from fencepost.deliveries.reasons import REASONS, ResponsibleParty
+from fencepost.deliveries.reasons import REASON_BY_CODE, ResponsibleParty
 from fencepost.health import incidents
 from fencepost.health.incidents import (
     AttemptOutcome,
-    Endpoint,
     HistoryStep,
     Incident,
     MinuteOutcomeCounts,
+    SubscriptionSnapshot,
 )
 from fencepost.publish import uuid7
 from fencepost.store.health.incidents import COLUMN_NAMES, fetch_incidents
 from fencepost.store.lists import fetch_column, fetch_value, incident_condition
-from fencepost.store.queries import load_sql_file, text_array, timestamp_array, uuid_array
+from fencepost.store.queries import load_named_statements, text_array, timestamp_array, uuid_array
 
-_SQL = load_sql_file("health/tracking.sql")
+_SQL = load_named_statements("health/tracking.sql")
 
 TRAIL_ROWS_PER_BATCH = 50_000
 """Trail rows per batch. A batch may be larger, because it never splits a transaction."""
 
 _MAX_XID: Final = 2**63 - 1
-_RECEIVER_ERRORS: Final = [
-    code for code, reason in REASONS.items() if reason.whose is ResponsibleParty.RECEIVER
+_RECEIVER_FAULT_CODES: Final = [
+    code for code, reason in REASON_BY_CODE.items() if reason.whose is ResponsibleParty.RECEIVER
 ]
 _COLUMNS_SKIPPED_BY_UPSERT: Final = frozenset(
     {
@@ -73,10 +73,10 @@ def try_lock_incidents(conn: Connection[Any]) -> bool:
 
 def update_incidents(conn: Connection[Any], *, worker_id: str) -> IncidentUpdateResult:
     """Apply the next batch of attempt outcomes to the incidents, and timeouts once caught up."""
-    conn.execute(load_sql_file("statistics/rollups.sql").pin_plan)
+    conn.execute(load_named_statements("statistics/rollups.sql").pin_plan)
     conn.execute(
         _SQL.restart_after_restore.format(
-            is_restored=load_sql_file("statistics/rollups.sql").is_restored
+            is_restored=load_named_statements("statistics/rollups.sql").is_restored
         )
     )
     ((upto, pending, stop, now),) = conn.execute(_SQL.read_batch, {"rows": TRAIL_ROWS_PER_BATCH})
@@ -85,7 +85,7 @@ def update_incidents(conn: Connection[Any], *, worker_id: str) -> IncidentUpdate
         "upto": upto,
         "pending": pending,
         "stop": stop or _MAX_XID,
-        "causes": _RECEIVER_ERRORS,
+        "causes": _RECEIVER_FAULT_CODES,
     }
     outcomes = _read_attempt_outcomes(conn, params)
     conn.execute(_SQL.unpin_plan)
@@ -101,7 +101,7 @@ def update_incidents(conn: Connection[Any], *, worker_id: str) -> IncidentUpdate
         conn, _compose_sql(_SQL.list_complete), {"subs": uuid_array(outcomes)}
     )
     for incident in complete:
-        incident.mark_settled(now)
+        incident.mark_no_events_missing(now)
     _save_incidents(conn, complete)
     paused = _pause_failing_subscriptions(conn, records, worker_id) if is_caught_up else ()
     steps = [step for record in records for step in record.steps]
@@ -127,12 +127,12 @@ def _apply_outcomes_to_incidents(
 ) -> list[Incident]:
     """Apply outcomes and return the changed incidents, as of ``now`` or else the last outcome."""
     params = {"subs": uuid_array(outcomes)}
-    with conn.cursor(row_factory=args_row(Endpoint), binary=True) as cur:
+    with conn.cursor(row_factory=args_row(SubscriptionSnapshot), binary=True) as cur:
         endpoints = cur.execute(_compose_sql(_SQL.read_endpoints), params).fetchall()
     open_incidents = fetch_incidents(conn, _compose_sql(_SQL.read_current), params)
     current = {incident.subscription_id: incident for incident in open_incidents}
     without_incident = {id_: outcomes[id_] for id_ in outcomes.keys() - current}
-    earlier_successes = _read_earlier_successes(conn, without_incident)
+    earlier_successes = _read_successes_before_failure(conn, without_incident)
     records = []
     for endpoint in endpoints:
         endpoint_outcomes = outcomes[endpoint.id]
@@ -149,7 +149,7 @@ def _apply_outcomes_to_incidents(
     return records
 
 
-def _read_earlier_successes(
+def _read_successes_before_failure(
     conn: Connection[Any], outcomes: Mapping[UUID, Sequence[AttemptOutcome]]
 ) -> defaultdict[UUID, list[MinuteOutcomeCounts]]:
     """Return the successes per minute shortly before each subscription's first failure."""
@@ -181,10 +181,10 @@ def _save_incidents(conn: Connection[Any], records: Sequence[Incident]) -> None:
     if to_save := [record for record in records if record.opened_at or not record.closed_at]:
         rows = [{name: getattr(record, name) for name in COLUMN_NAMES} for record in to_save]
         conn.execute(_compose_sql(_SQL.write_records), {"records": json.dumps(rows, default=str)})
-        add_incident_steps(conn, [step for record in to_save for step in record.steps])
+        append_incident_history(conn, [step for record in to_save for step in record.steps])
 
 
-def add_incident_steps(conn: Connection[Any], steps: Collection[HistoryStep]) -> None:
+def append_incident_history(conn: Connection[Any], steps: Collection[HistoryStep]) -> None:
     """Append steps to their incidents' histories."""
     if steps:
         params = {
@@ -199,19 +199,19 @@ def add_incident_steps(conn: Connection[Any], steps: Collection[HistoryStep]) ->
 def _pause_failing_subscriptions(
     conn: Connection[Any], records: Sequence[Incident], worker_id: str
 ) -> Sequence[UUID]:
-    due = [record for record in records if record.due_auto_pause_reason]
+    due = [record for record in records if record.auto_pause_reason_if_due]
     if not due:
         return ()
     params = {
         "worker_id": worker_id,
         "subs": uuid_array(record.subscription_id for record in due),
-        "reasons": text_array(record.due_auto_pause_reason for record in due),
+        "reasons": text_array(record.auto_pause_reason_if_due for record in due),
         "resumes": timestamp_array(record.resumed_at for record in due),
     }
     return fetch_column(conn, _SQL.pause_failing, params)
 
 
-def mark_incidents_unsettled(conn: Connection[Any], tenant: str) -> None:
+def unsettle_incidents_after_move(conn: Connection[Any], tenant: str) -> None:
     """Mark a moved tenant's incidents as unsettled again if they still have missing events.
 
     They may have been settled before the tenant's dead letters arrived on this node.
@@ -233,6 +233,6 @@ def _compose_sql(statement: LiteralString) -> sql.Composed:
     return sql.SQL(statement).format(
         columns=sql.SQL(", ").join(map(sql.Identifier, COLUMN_NAMES)),
         assignments=sql.SQL(", ").join(assignments),
-        is_ours=sql.SQL(load_sql_file("health/alerts.sql").is_ours),
+        is_ours=sql.SQL(load_named_statements("health/alerts.sql").is_ours),
         is_missing=sql.SQL(_SQL.is_missing).format(touched=incident_condition("i.{}")),
     )

@@ -18,22 +18,22 @@ from fencepost.deliveries.filters import AuditLogFilter, AuditOutcome, KeysetPos
 from fencepost.errors import NotInTransactionError
 from fencepost.models import AuditEntry
 from fencepost.store.lists import fetch_page, fetch_value
-from fencepost.store.queries import load_sql_file
-from fencepost.text import MAX_REASON_TEXT_LENGTH, check_single_line_text
+from fencepost.store.queries import load_named_statements
+from fencepost.text import MAX_AUDIT_REASON_LENGTH, check_single_line_text
 
-_SQL = load_sql_file("history/audit.sql")
+_SQL = load_named_statements("history/audit.sql")
 
 
 @dataclass(frozen=True, slots=True)
-class RequestOrigin:
+class RequestIdAndAddress:
     """The HTTP request behind an action. Both fields are None on the command line."""
 
     request_id: str | None = None
     address: str | None = None
 
 
-NO_REQUEST_ORIGIN: Final = RequestOrigin()
-CURRENT_REQUEST_ORIGIN: Final = ContextVar("origin", default=NO_REQUEST_ORIGIN)
+NO_HTTP_REQUEST: Final = RequestIdAndAddress()
+CURRENT_HTTP_REQUEST: Final = ContextVar("origin", default=NO_HTTP_REQUEST)
 """The server sets this for each request, so callers of ``log_action`` need not pass it."""
 
 
@@ -41,7 +41,7 @@ def validate_action_reason(reason: object | None) -> str | None:
     """Validate the optional one-line reason given for an action, or raise InvalidInputError."""
     if reason is None or reason == "":
         return None
-    return check_single_line_text(reason, field="reason", max_length=MAX_REASON_TEXT_LENGTH)
+    return check_single_line_text(reason, field="reason", max_length=MAX_AUDIT_REASON_LENGTH)
 
 
 def require_transaction(conn: Connection[Any]) -> None:
@@ -82,10 +82,10 @@ def log_action(
         "affected": affected,
         "outcome": outcome,
     }
-    conn.execute(_SQL.log_action, entry | asdict(CURRENT_REQUEST_ORIGIN.get()))
+    conn.execute(_SQL.log_action, entry | asdict(CURRENT_HTTP_REQUEST.get()))
 
 
-def log_change(
+def log_single_object_action(
     conn: Connection[Any], actor: str, action: str, target: UUID, params: Mapping[str, object]
 ) -> None:
     """Log a successful change to one object."""

@@ -17,9 +17,9 @@ from typing import Any, Final, cast
 from psycopg import Connection
 
 from fencepost.store.lists import fetch_one
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
-_SQL = load_sql_file("history/changes.sql")
+_SQL = load_named_statements("history/changes.sql")
 
 MAX_ROWS_PER_POLL: Final = 5_000
 """The most rows that one poll counts. Beyond that, everything is treated as changed."""
@@ -68,7 +68,7 @@ class TrailPollResult:
         return self.is_at_row_limit or self.died > 0 or self.left_queue > 0
 
 
-def read_changes(
+def poll_trail(
     conn: Connection[Any], since: TrailPollResult | None, *, by_tenant: bool = False
 ) -> TrailPollResult:
     """Return the changes since the previous poll. The first poll (None) reports none."""
@@ -81,7 +81,7 @@ def read_changes(
     return changes
 
 
-def read_changes_since(
+def poll_trail_since_xid(
     conn: Connection[Any], mark: int, *, by_tenant: bool = False
 ) -> TrailPollResult | None:
     """Return the changes since an earlier poll's ``mark``, or None if too many or it is invalid."""

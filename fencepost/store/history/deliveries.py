@@ -20,7 +20,7 @@ from psycopg import Connection, sql
 from psycopg.rows import dict_row, kwargs_row
 
 from fencepost.deliveries.filters import (
-    DURATION_STATISTICS,
+    DURATION_STATISTIC_NAMES,
     FILTER_PARAMETERS,
     DeliveryFilter,
     KeysetPosition,
@@ -39,7 +39,11 @@ from fencepost.models import (
 )
 from fencepost.store import lists
 from fencepost.store.each_node import sum_capped_counts
-from fencepost.store.history.audit import log_change, require_transaction, validate_action_reason
+from fencepost.store.history.audit import (
+    log_single_object_action,
+    require_transaction,
+    validate_action_reason,
+)
 from fencepost.store.history.events import find_in_outbox_by_ref, hash_ref
 from fencepost.store.lists import (
     fetch_all,
@@ -49,17 +53,17 @@ from fencepost.store.lists import (
     filter_to_sql,
     resolve_relative_times,
 )
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 from fencepost.text import format_timestamp
 
-_SQL = load_sql_file("history/deliveries.sql")
+_SQL = load_named_statements("history/deliveries.sql")
 _COLUMNS = sql.SQL(_SQL.columns)
 
 MAX_SEARCH_HITS: Final = 50
 """The maximum number of search results of each kind."""
 MIN_SEARCH_PREFIX_LENGTH: Final = 3
 """The minimum length of a search prefix. An exact match may be shorter."""
-MAX_NAMES_SEARCHED: Final = 20_000
+NAME_SEARCH_SCAN_LIMIT: Final = 20_000
 """A substring search scans the names of at most this many subscriptions, and as many tenants."""
 MAX_EVENTS_SEARCHED: Final = 20_000
 """A substring search scans the idempotency keys and types of at most this many events."""
@@ -69,11 +73,11 @@ _PRINTABLE_ASCII_PATTERN = re.compile(r"[!-~]{1,255}")
 
 SearchHitKind = Literal["delivery", "event", "replay", "subscription", "tenant", "worker"]
 
-PAGE_SCAN_LIMIT: Final = 150_000
+DEFAULT_PAGE_SCAN_LIMIT: Final = 150_000
 """The most rows that one page scans (about 60 ms). The next page continues from there."""
 SCATTERED_ROWS_SCAN_LIMIT: Final = 40_000
 """The scan limit for rows that are scattered on disk: dead letters, or one subscription's rows."""
-TENANT_SCAN_LIMIT: Final = 5_000
+SINGLE_TENANT_SCAN_LIMIT: Final = 5_000
 """The scan limit for a tenant's deliveries, each of which may be on a different disk page."""
 TRAIL_LOOKUP_SCAN_LIMIT: Final = 4_000
 """The scan limit when each row needs a trail lookup."""
@@ -91,7 +95,8 @@ def list_deliveries(
 ) -> Page[Delivery]:
     """List deliveries, newest first. A list of only dead letters is sorted by DLQ entry time.
 
-    If no index covers the filter, a page scans at most ``scan_limit`` rows. See ``fetch_page``.
+    If no index covers the filter, a page scans at most ``max_rows_to_scan`` rows. See
+    ``fetch_page``.
     """
     scope = resolve_relative_times(conn, scope)
     merged_values: Sequence[object] = ()
@@ -120,11 +125,11 @@ def list_deliveries(
         is_by_entry=scope.is_sorted_by_dlq_time,
         is_oldest_first=is_oldest_first,
         parts={**parts, "conditions": conditions},
-        scan_end_finder=partial(find_scan_end, conn, scope),
+        scan_end_finder=partial(find_last_row_to_scan, conn, scope),
     )
 
 
-def refresh_deliveries(
+def reload_and_match_deliveries(
     conn: Connection[Any], scope: DeliveryFilter, ids: Sequence[UUID]
 ) -> list[tuple[Delivery, bool]]:
     """Reload the deliveries that still exist, in order, each with whether it matches ``scope``."""
@@ -242,11 +247,13 @@ def count_within_scan_limit(
     """Count the matching deliveries up to ``cap``, scanning only as far as a list's first page."""
     scope = resolve_relative_times(conn, scope)
     keyset, order = lists.first_page_clauses(is_by_entry=scope.is_sorted_by_dlq_time)
-    scan_end = find_scan_end(conn, scope, keyset=keyset, order=order, place={})
+    scan_end = find_last_row_to_scan(conn, scope, keyset=keyset, order=order, place={})
     if scan_end is None:
         return CappedCount(count_capped(conn, scope, cap), is_whole=True)
     conditions, params = filter_to_sql(scope)
-    bound = lists.scan_end_condition(is_by_entry=scope.is_sorted_by_dlq_time, ascending=False)
+    bound = lists.last_row_to_scan_condition(
+        is_by_entry=scope.is_sorted_by_dlq_time, ascending=False
+    )
     query = sql.SQL(_SQL.count_within).format(conditions=conditions, bound=bound, order=order)
     params |= {"maximum": cap + 1, "reach_id": scan_end.id, "reach_at": scan_end.at}
     count = cast("int", fetch_value(conn, query, params))
@@ -281,7 +288,7 @@ def replay_delivery(
     if row["obstacle"] is not None:
         raise ConflictError(f"Delivery {delivery_id} {_why_not_replayed(row)}")
     details = {"reason": reason, "from_state": row["from_state"]}
-    log_change(conn, actor, "delivery.replay", delivery_id, details)
+    log_single_object_action(conn, actor, "delivery.replay", delivery_id, details)
     return get_delivery(conn, delivery_id)
 
 
@@ -317,7 +324,7 @@ def discard_delivery(
     discard_ctes = sql.SQL(_SQL.discard_moves).format(guard=sql.SQL(_SQL.any_row))
     query = sql.SQL(_SQL.discard_delivery).format(moves=discard_ctes)
     with conn.cursor(row_factory=dict_row) as cur:
-        row = cur.execute(query, {"id": delivery_id} | discard_params(actor, reason)).fetchone()
+        row = cur.execute(query, {"id": delivery_id} | discard_sql_params(actor, reason)).fetchone()
     if row is None:
         raise NotFoundError(f"There is no delivery {delivery_id}.")
     if row["obstacle"] == "discarded":
@@ -328,11 +335,11 @@ def discard_delivery(
             " RETRIED or in the DLQ can be discarded."
         )
     details = {"reason": reason, "from_state": row["from_state"]}
-    log_change(conn, actor, "delivery.discard", delivery_id, details)
+    log_single_object_action(conn, actor, "delivery.discard", delivery_id, details)
     return get_delivery(conn, delivery_id)
 
 
-def discard_params(actor: str | None, reason: str | None) -> dict[str, str | None]:
+def discard_sql_params(actor: str | None, reason: str | None) -> dict[str, str | None]:
     """Return the parameters of the ``discard_moves`` statement."""
     dead_reason = "discarded" if reason is None else f"discarded: {reason}"
     return {"actor": actor, "reason": reason, "dead_reason": dead_reason}
@@ -397,8 +404,8 @@ def search_with_substrings(
     params = {
         "text": text,
         "limit": MAX_SEARCH_HITS,
-        "names": MAX_NAMES_SEARCHED,
-        "events": TENANT_SCAN_LIMIT if is_bound else MAX_EVENTS_SEARCHED,
+        "names": NAME_SEARCH_SCAN_LIMIT,
+        "events": SINGLE_TENANT_SCAN_LIMIT if is_bound else MAX_EVENTS_SEARCHED,
         "start": start or UUID(int=2**128 - 1),
     }
     results = SearchResults(
@@ -412,13 +419,13 @@ def search_with_substrings(
     types = [row[0] for row in conn.execute(_SQL.inside_types, params)]
     next_event: UUID | None
     if len(events) == MAX_SEARCH_HITS:
-        next_event = _preceding_event_id(events[-1])
+        next_event = _event_id_minus_one(events[-1])
     else:
         next_event = fetch_value(conn, _SQL.first_unsearched, params)
     return replace(results, in_keys=events, types=types, next_event=next_event)
 
 
-def _preceding_event_id(hit: SearchHit) -> UUID:
+def _event_id_minus_one(hit: SearchHit) -> UUID:
     return UUID(int=UUID(hit.id).int - 1)
 
 
@@ -436,7 +443,7 @@ def merge_search_results(parts: Sequence[SearchResults]) -> SearchResults:
         in_names=parts[0].in_names,
         in_keys=in_keys,
         types=sorted({name for part in parts for name in part.types})[:MAX_SEARCH_HITS],
-        next_event=_preceding_event_id(in_keys[-1]) if len(in_keys) == MAX_SEARCH_HITS else stop,
+        next_event=_event_id_minus_one(in_keys[-1]) if len(in_keys) == MAX_SEARCH_HITS else stop,
         has_more_names=parts[0].has_more_names,
     )
 
@@ -498,7 +505,7 @@ def _exact_and_prefix_hits(
 # Scan limits for filters that no index covers
 
 
-def find_scan_end(
+def find_last_row_to_scan(
     conn: Connection[Any],
     scope: DeliveryFilter,
     *,
@@ -518,25 +525,25 @@ def find_scan_end(
     query = sql.SQL(_SQL.find_reach).format(
         at=sql.SQL(at), found=conditions, keyset=keyset, order=order
     )
-    rows = scan_limit(scope)
+    rows = max_rows_to_scan(scope)
     return fetch_one(conn, KeysetPosition, query, {**params, **place, "reach": rows - 1})
 
 
-def scan_limit(scope: DeliveryFilter) -> int:
+def max_rows_to_scan(scope: DeliveryFilter) -> int:
     """Return the most rows that one page of a list with this filter may scan."""
-    if scope.worker is not None or scope.counted in DURATION_STATISTICS:
+    if scope.worker is not None or scope.counted in DURATION_STATISTIC_NAMES:
         return TRAIL_LOOKUP_SCAN_LIMIT
     if scope.is_bound or len(scope.tenant) == 1:
-        return TENANT_SCAN_LIMIT
+        return SINGLE_TENANT_SCAN_LIMIT
     is_costly = scope.is_sorted_by_dlq_time or len(scope.sub) == 1 or scope.counted
-    return SCATTERED_ROWS_SCAN_LIMIT if is_costly else PAGE_SCAN_LIMIT
+    return SCATTERED_ROWS_SCAN_LIMIT if is_costly else DEFAULT_PAGE_SCAN_LIMIT
 
 
 def _is_selective_filter(scope: DeliveryFilter) -> bool:
     return bool(scope.id or scope.q or scope.ref_hash)
 
 
-_UNINDEXED_FILTER_DEFAULTS: Final[Mapping[str, Any]] = {
+_CLEARED_UNINDEXED_FILTERS: Final[Mapping[str, Any]] = {
     each.filter_field_name: () if each.is_repeatable else None
     for each in FILTER_PARAMETERS.values()
     if each.needs_scan
@@ -552,7 +559,7 @@ def _needs_scan_limit(scope: DeliveryFilter) -> bool:
     )
     return (
         bool(scope.discarded or (scope.state and are_states_rare))
-        or scope != replace(scope, **_UNINDEXED_FILTER_DEFAULTS)
+        or scope != replace(scope, **_CLEARED_UNINDEXED_FILTERS)
         or any(code.low <= lists.MAX_SUCCESS_STATUS for code in scope.code)
     )
 
@@ -560,10 +567,10 @@ def _needs_scan_limit(scope: DeliveryFilter) -> bool:
 def _indexed_part_of_filter(scope: DeliveryFilter) -> DeliveryFilter:
     """Reduce a filter to the conditions that an index can serve in list order."""
     return replace(
-        scope.with_indexable_times(),
+        scope.without_unindexable_bounds(),
         state=scope.state if lists.one_index_covers_states(scope.state) else (),
         phase=None if scope.phase is Phase.PARKED else scope.phase,
-        **_UNINDEXED_FILTER_DEFAULTS,
+        **_CLEARED_UNINDEXED_FILTERS,
         discarded=None,
         fenced=None,
         code=tuple(code for code in scope.code if code.low > lists.MAX_SUCCESS_STATUS),
@@ -572,7 +579,7 @@ def _indexed_part_of_filter(scope: DeliveryFilter) -> DeliveryFilter:
     )
 
 
-def count_and_oldest_time(
+def count_and_oldest_created_at(
     conn: Connection[Any], scope: DeliveryFilter, maximum: int
 ) -> tuple[int, datetime | None]:
     """Count up to ``maximum`` matching deliveries, and return when the oldest was created.

@@ -18,12 +18,12 @@ from fencepost.models import Delivery, Event, EventRoutingStatus
 from fencepost.store.history import events
 from fencepost.store.history.deliveries import list_deliveries_of_events
 from fencepost.store.lists import fetch_one, fetch_page, id_range_of_prefix
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 from fencepost.store.sending.bodies import FilterRejection
 
-_SQL = load_sql_file("history/event_log.sql")
+_SQL = load_named_statements("history/event_log.sql")
 
-MAX_LISTED_PER_EVENT: Final = 100
+MAX_DELIVERIES_SHOWN_PER_EVENT: Final = 100
 """The most deliveries, and the most filtered subscriptions, that are listed for one event."""
 TYPE_FILTER_SCAN_LIMIT: Final = 20_000
 """The event type is not indexed, so a page that filters by type scans at most this many events."""
@@ -86,7 +86,7 @@ def list_events(
         params["type"] = glob_to_sql_like(scope.type)
         all_conditions = sql.SQL(_SQL.of_type).format(indexed=indexed_conditions)
 
-    def find_scan_end(
+    def find_last_row_to_scan(
         *, keyset: sql.Composable, order: sql.Composable, place: Mapping[str, Any]
     ) -> KeysetPosition | None:
         query = sql.SQL(_SQL.find_reach).format(
@@ -106,7 +106,7 @@ def list_events(
         after=after,
         before=before,
         parts={"columns": events.COLUMNS, "conditions": all_conditions},
-        scan_end_finder=find_scan_end if scope.type else None,
+        scan_end_finder=find_last_row_to_scan if scope.type else None,
     )
     return Page(load_event_details(conn, keyring, page.rows), page.next, page.prev)
 
@@ -121,9 +121,9 @@ def load_event_details(
     refs = events.read_refs_by_event(conn, keyring, ids)
     deliveries = _empty_lists_by_id(ids)
     filtered = _empty_lists_by_id(ids)
-    for delivery in list_deliveries_of_events(conn, ids, maximum=MAX_LISTED_PER_EVENT):
+    for delivery in list_deliveries_of_events(conn, ids, maximum=MAX_DELIVERIES_SHOWN_PER_EVENT):
         deliveries[delivery.event_id].append(delivery)
-    params = {"ids": ids, "maximum": MAX_LISTED_PER_EVENT}
+    params = {"ids": ids, "maximum": MAX_DELIVERIES_SHOWN_PER_EVENT}
     for id_, sub, *rest in conn.execute(_SQL.list_filtered, params):
         # A later backfill may have created a delivery for a subscription that was filtered out.
         if all(each.subscription_id != sub for each in deliveries[id_]):

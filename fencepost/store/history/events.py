@@ -20,9 +20,14 @@ from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, 
 from fencepost.models import Event
 from fencepost.store.history.audit import log_action, require_transaction, validate_action_reason
 from fencepost.store.lists import fetch_all, fetch_one, fetch_value
-from fencepost.store.queries import bytea_array, load_sql_file, uuid_array, uuid_array_from_bytes
+from fencepost.store.queries import (
+    bytea_array,
+    load_named_statements,
+    uuid_array,
+    uuid_array_from_bytes,
+)
 
-_SQL = load_sql_file("history/events.sql")
+_SQL = load_named_statements("history/events.sql")
 COLUMNS: Final = sql.SQL(_SQL.columns)
 
 MAX_OUTBOX_EVENTS_SEARCHED: Final = 500
@@ -41,7 +46,7 @@ def get_event(conn: Connection[Any], event_id: UUID) -> Event:
     return event
 
 
-def read_payload(conn: Connection[Any], keyring: Keyring, event_id: UUID) -> bytes:
+def read_decrypted_payload(conn: Connection[Any], keyring: Keyring, event_id: UUID) -> bytes:
     """Return an event's payload exactly as published. The caller logs the access.
 
     Raises:
@@ -96,7 +101,7 @@ def erase_event(
 
 
 @dataclass(frozen=True, slots=True)
-class SchemaFinding:
+class PayloadCheckFailure:
     """Why an event's payload does not match its type's schema, or could not be checked."""
 
     event_id: UUID
@@ -109,17 +114,19 @@ def read_relayed_at(conn: Connection[Any], event_id: UUID) -> datetime | None:
     return fetch_value(conn, _SQL.read_relayed_at, {"id": event_id})
 
 
-def read_schema_finding(conn: Connection[Any], event_id: UUID) -> str | None:
+def read_payload_check_failure(conn: Connection[Any], event_id: UUID) -> str | None:
     """Return why an event's payload failed the check against its type's schema, if it did."""
     row = conn.execute(_SQL.read_finding, {"id": event_id}).fetchone()
     return None if row is None else str(row[0])
 
 
-def list_schema_findings(
+def list_payload_check_failures(
     conn: Connection[Any], event_type: str, *, limit: int = 10
-) -> list[SchemaFinding]:
+) -> list[PayloadCheckFailure]:
     """Return the failed schema checks of an event type's payloads, newest first."""
-    return fetch_all(conn, SchemaFinding, _SQL.list_findings, {"type": event_type, "limit": limit})
+    return fetch_all(
+        conn, PayloadCheckFailure, _SQL.list_findings, {"type": event_type, "limit": limit}
+    )
 
 
 # References
@@ -142,7 +149,7 @@ class StoredRefs:
         return unseal_refs(keyring, self.event_id, self.sealed)
 
 
-def read_refs(conn: Connection[Any], keyring: Keyring, event_id: UUID) -> dict[str, str]:
+def read_decrypted_refs(conn: Connection[Any], keyring: Keyring, event_id: UUID) -> dict[str, str]:
     """Return an event's references, if it has any. Raises like ``Keyring.unseal``."""
     row = fetch_one(conn, StoredRefs, _SQL.read_refs, {"id": event_id})
     return {} if row is None else row.decrypt(keyring)
@@ -156,7 +163,7 @@ def read_stored_refs(conn: Connection[Any], event_ids: Collection[UUID]) -> dict
 
 
 @dataclass(frozen=True, slots=True)
-class ProducerIdentifiers:
+class RefsAndIdempotencyKey:
     """How a producer identifies an event: by its references and its idempotency key."""
 
     refs: tuple[str, ...] = ()
@@ -164,24 +171,24 @@ class ProducerIdentifiers:
     names: tuple[str, ...] = ()  # the references' names, in the order of ``refs``
 
     @classmethod
-    def of(cls, refs: Mapping[str, str], key: str | None) -> ProducerIdentifiers:
+    def of(cls, refs: Mapping[str, str], key: str | None) -> RefsAndIdempotencyKey:
         """Build the identifiers from an event's references and idempotency key."""
         names = tuple(sorted(refs))
         return cls(tuple(refs[name] for name in names), key, names)
 
     @property
-    def text(self) -> str:
+    def refs_or_key_text(self) -> str:
         """The references as searchable ``name:value`` text, or else the key, or else empty."""
         pairs = (f"{name}:{value}" for name, value in zip(self.names, self.refs, strict=True))
         return ", ".join(pairs) or self.key or ""
 
 
-def read_producer_identifiers(
+def read_refs_and_idempotency_keys(
     conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID]
-) -> dict[UUID, ProducerIdentifiers]:
+) -> dict[UUID, RefsAndIdempotencyKey]:
     """Return each event's references and idempotency key. Undecryptable references are left out."""
     return {
-        id_: ProducerIdentifiers.of(refs, key)
+        id_: RefsAndIdempotencyKey.of(refs, key)
         for id_, refs, key in _decrypt_refs_of_events(conn, keyring, event_ids)
     }
 
@@ -214,7 +221,7 @@ class RefHashKey(NamedTuple):
 
 
 @dataclass(slots=True)
-class RefsIndex:
+class RefsIndexUpdate:
     """Some events' references in the form in which they are stored: encrypted, and as hashes.
 
     References never hold up a delivery: damaged ones are skipped, and those whose key is missing
@@ -270,7 +277,7 @@ def index_refs(conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID
     params = {"ids": uuid_array(event_ids), "batch": _REF_REINDEX_BATCH_SIZE}
     rows = fetch_all(conn, StoredRefs, _SQL.read_unhashed, params)
     if rows:
-        index = RefsIndex.of(rows, keyring, get_or_create_ref_hash_key(conn, keyring))
+        index = RefsIndexUpdate.of(rows, keyring, get_or_create_ref_hash_key(conn, keyring))
         conn.execute(_SQL.index_refs, index.sql_params())
     return len(rows) >= _REF_REINDEX_BATCH_SIZE
 

@@ -19,15 +19,15 @@ from uuid import UUID
 from psycopg import Connection
 
 from fencepost.errors import InvalidInputError
-from fencepost.events import TEST_TYPE_PREFIX, glob_to_sql_like
+from fencepost.events import TEST_EVENT_TYPE_PREFIX, glob_to_sql_like
 from fencepost.models import Subscription
 from fencepost.store.lists import fetch_all, fetch_value
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
-_SQL = load_sql_file("history/listen.sql")
+_SQL = load_named_statements("history/listen.sql")
 
 MAX_EVENTS_PER_POLL: Final = 100
-MAX_POLL_GAP_SECONDS: Final = 24 * 3600
+MAX_POSITION_AGE_SECONDS: Final = 24 * 3600
 """The longest gap between polls. After it, new events stop recording their transaction id."""
 
 _BEFORE_FIRST_EVENT_ID: Final = UUID(int=0)
@@ -122,7 +122,7 @@ def read_new_events(
         "read_to": list(ended.values()),
         "started_at": position.started_at,
         **_event_filter_params(sub, tenant, event_types),
-        "test_prefix": TEST_TYPE_PREFIX,
+        "test_prefix": TEST_EVENT_TYPE_PREFIX,
         "limit": MAX_EVENTS_PER_POLL,
     }
     events = fetch_all(conn, NewEvent, _SQL.read_new.format(wanted=_SQL.wanted), params)
@@ -132,7 +132,7 @@ def read_new_events(
 def _check_position_is_usable(position: ListenPosition, now: float, xmax: int) -> None:
     if position.upto > xmax:
         raise InvalidInputError("cursor", "The database was restored; start without a cursor.")
-    if now - position.polled_at > MAX_POLL_GAP_SECONDS:
+    if now - position.polled_at > MAX_POSITION_AGE_SECONDS:
         raise InvalidInputError("cursor", "The cursor is over a day old; start without it.")
 
 

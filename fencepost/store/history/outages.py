@@ -11,10 +11,10 @@ from psycopg import Connection
 from fencepost.errors import InvalidInputError, NotFoundError
 from fencepost.store.each_node import EachNodeReader, latest_time, sequential_node_reader
 from fencepost.store.lists import fetch_column, fetch_value
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
-_SQL = load_sql_file("history/outages.sql")
-DELIVERY_SAMPLE_SIZE: Final = 200
+_SQL = load_named_statements("history/outages.sql")
+FAILED_DELIVERY_SAMPLE_SIZE: Final = 200
 _MAX_SUBSCRIPTIONS_CHECKED: Final = 20
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
@@ -28,7 +28,7 @@ def find_outage_start(
     receiver has recovered. Raises NotFoundError.
     """
     read_each_node = nodes or sequential_node_reader(conn)
-    params: dict[str, object] = {"sub": sub, "sample": DELIVERY_SAMPLE_SIZE}
+    params: dict[str, object] = {"sub": sub, "sample": FAILED_DELIVERY_SAMPLE_SIZE}
     params["failure"] = latest_time(
         read_each_node(lambda node: fetch_value(node, _SQL.last_failure, params))
     )

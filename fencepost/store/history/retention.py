@@ -12,20 +12,20 @@ from psycopg.rows import class_row
 
 from fencepost.store.connections import set_short_lock_timeout
 from fencepost.store.lists import fetch_value
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 from fencepost.store.sending.refused_rows import (
     is_server_or_network_error,
     is_transient_error,
     record_refused_rows,
 )
 
-_SQL = load_sql_file("history/retention.sql")
+_SQL = load_named_statements("history/retention.sql")
 
 MAX_EVENTS_PER_BATCH: Final = 500
 
 
 @dataclass(frozen=True, slots=True)
-class DeletedBatch:
+class DeletedRowCounts:
     """The numbers of rows that one batch of retention deleted.
 
     ``is_over`` means that nothing is due, or that another worker is deleting.
@@ -36,7 +36,7 @@ class DeletedBatch:
     is_over: bool
 
 
-def expire_events(conn: Connection[Any], *, keep: timedelta) -> DeletedBatch:
+def delete_expired_events(conn: Connection[Any], *, keep: timedelta) -> DeletedRowCounts:
     """Delete a batch of finished events older than ``keep`` (at least a day), if a pass is due.
 
     Their payloads, references, idempotency keys, deliveries and responses go too. Pending
@@ -46,7 +46,7 @@ def expire_events(conn: Connection[Any], *, keep: timedelta) -> DeletedBatch:
     try:
         return _delete_event_batch(conn, keep, MAX_EVENTS_PER_BATCH)
     except psycopg.Error as error:
-        if not _may_be_caused_by_one_row(conn, error):
+        if not _may_be_single_event_error(conn, error):
             raise
     with conn.transaction():
         conn.execute(_SQL.lock_pass)
@@ -56,15 +56,15 @@ def expire_events(conn: Connection[Any], *, keep: timedelta) -> DeletedBatch:
             try:
                 return _delete_event_batch(conn, keep, maximum)
             except psycopg.Error as error:
-                if not _may_be_caused_by_one_row(conn, error):
+                if not _may_be_single_event_error(conn, error):
                     raise
                 if maximum == 1:
                     ((event_id,),) = conn.execute(_SQL.skip_event).fetchall()
                     record_refused_rows(conn, "expire", {event_id: error})
-                    return DeletedBatch(0, 0, is_over=False)
+                    return DeletedRowCounts(0, 0, is_over=False)
 
 
-def _may_be_caused_by_one_row(conn: Connection[Any], error: psycopg.Error) -> bool:
+def _may_be_single_event_error(conn: Connection[Any], error: psycopg.Error) -> bool:
     """Return whether an error may be due to one event, not the server, arguments or privileges."""
     is_wrong_call = (error.sqlstate or "").startswith(("22023", "42"))
     return not (
@@ -72,14 +72,14 @@ def _may_be_caused_by_one_row(conn: Connection[Any], error: psycopg.Error) -> bo
     )
 
 
-def _delete_event_batch(conn: Connection[Any], keep: timedelta, maximum: int) -> DeletedBatch:
-    with conn.transaction(), conn.cursor(row_factory=class_row(DeletedBatch)) as cur:
+def _delete_event_batch(conn: Connection[Any], keep: timedelta, maximum: int) -> DeletedRowCounts:
+    with conn.transaction(), conn.cursor(row_factory=class_row(DeletedRowCounts)) as cur:
         set_short_lock_timeout(conn)
         expired = cur.execute(_SQL.expire_events, {"keep": keep, "maximum": maximum}).fetchone()
-    return expired or DeletedBatch(0, 0, is_over=True)
+    return expired or DeletedRowCounts(0, 0, is_over=True)
 
 
-def expire_trail(conn: Connection[Any], *, keep: timedelta) -> bool:
+def delete_expired_trails(conn: Connection[Any], *, keep: timedelta) -> bool:
     """Delete a batch of trails that are older than ``keep`` and whose deliveries are gone.
 
     Returns whether more batches remain: False if no pass is due or another worker is deleting.

@@ -11,9 +11,9 @@ from uuid import UUID
 from psycopg import Connection
 
 from fencepost.store.lists import fetch_all, fetch_value
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
-_SQL = load_sql_file("history/row_timelines.sql")
+_SQL = load_named_statements("history/row_timelines.sql")
 
 FENCED_STATE: Final = "FENCED"
 MAX_TRAIL_ROWS_DRAWN: Final = 80

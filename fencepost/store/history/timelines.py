@@ -14,9 +14,9 @@ from psycopg import Connection
 from psycopg.rows import dict_row
 
 from fencepost.deliveries import customer_wording
-from fencepost.deliveries.explanation import DeliveryContext, Explanation, explain_delivery
+from fencepost.deliveries.explanation import Explanation, SendingConditions, explain_delivery
 from fencepost.deliveries.states import WAITING
-from fencepost.deliveries.timeline import Timeline, TrailPagePosition, build_timeline
+from fencepost.deliveries.timeline import PagePlaceInTrail, Timeline, build_timeline
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import NotFoundError
 from fencepost.models import WORKER_HEARTBEAT_TIMEOUT, Delivery, Event, FencedWrite, TrailRow
@@ -28,18 +28,18 @@ from fencepost.store.history.deliveries import (
     read_response,
     read_trail,
 )
-from fencepost.store.history.events import get_event, read_payload
+from fencepost.store.history.events import get_event, read_decrypted_payload
 from fencepost.store.lists import fetch_all, fetch_column, fetch_value
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 from fencepost.store.sending.workers import read_slowdowns
 from fencepost.store.statistics.trends import read_backlog_trend
 
-_SQL = load_sql_file("history/timelines.sql")
+_SQL = load_named_statements("history/timelines.sql")
 
 TRAIL_ROWS_PER_PAGE: Final = 500
 """Trail rows per page. A delivery that keeps being released for days has tens of thousands."""
 
-MAX_ROWS_PER_BULK_TIMELINE: Final = 200
+MAX_TRAIL_ROWS_IN_LISTS: Final = 200
 """``read_timelines`` skips deliveries with more trail rows than this."""
 
 
@@ -49,7 +49,7 @@ class DetailedDelivery:
 
     delivery: Delivery
     timeline: Timeline
-    about: DeliveryContext
+    about: SendingConditions
     explanation: Explanation
 
     @property
@@ -98,17 +98,17 @@ def read_detailed_delivery(
 
 def _read_trail_page(
     conn: Connection[Any], delivery: Delivery, *, end: int, limit: int
-) -> tuple[list[TrailRow], TrailPagePosition]:
+) -> tuple[list[TrailRow], PagePlaceInTrail]:
     first = max(1, end - limit)
     params = {"id": delivery.id, "first": first, "end": end}
     rows = fetch_all(conn, TrailRow, _SQL.read_excerpt, params)
     ((origin, attempts),) = conn.execute(_SQL.read_before, params)
     is_last = bool(rows) and rows[-1].seq >= delivery.seq
-    position = TrailPagePosition(origin or delivery.created_at, attempts=attempts, is_last=is_last)
+    position = PagePlaceInTrail(origin or delivery.created_at, attempts=attempts, is_last=is_last)
     return rows, position
 
 
-def _read_delivery_context(conn: Connection[Any], delivery: Delivery) -> DeliveryContext:
+def _read_delivery_context(conn: Connection[Any], delivery: Delivery) -> SendingConditions:
     subscription = get_subscription(conn, delivery.subscription_id, with_removed=True)
     params = {
         "event_id": delivery.event_id,
@@ -126,20 +126,18 @@ def _read_delivery_context(conn: Connection[Any], delivery: Delivery) -> Deliver
             "slowdown": slowdown,
             "backlog": read_backlog_trend(conn, subscription.id, tenant=tenant).backlog_sentence,
         }
-    return DeliveryContext(subscription=subscription, **row)
+    return SendingConditions(subscription=subscription, **row)
 
 
 def read_timelines(
     conn: Connection[Any], rows: Sequence[Delivery], now: datetime
 ) -> Mapping[UUID, Timeline]:
     """Return many timelines in three queries. Open segments end at ``now``, the database's time."""
-    included = [row for row in rows if row.seq <= MAX_ROWS_PER_BULK_TIMELINE]
+    included = [row for row in rows if row.seq <= MAX_TRAIL_ROWS_IN_LISTS]
     ids = [row.id for row in included]
     trails: dict[UUID, list[TrailRow]] = defaultdict(list)
     with conn.cursor(row_factory=dict_row) as cur:
-        for row in cur.execute(
-            _SQL.read_trails, {"ids": ids, "maximum": MAX_ROWS_PER_BULK_TIMELINE}
-        ):
+        for row in cur.execute(_SQL.read_trails, {"ids": ids, "maximum": MAX_TRAIL_ROWS_IN_LISTS}):
             trails[row.pop("delivery_id")].append(TrailRow(**row))
     fenced: dict[UUID, list[FencedWrite]] = defaultdict(list)
     for write in fetch_all(conn, FencedWrite, _SQL.read_fenced_of_many, {"ids": ids}):
@@ -183,14 +181,14 @@ class StoredResponse:
 def reveal_payload(
     conn: Connection[Any], keyring: Keyring, delivery_id: UUID, *, actor: str
 ) -> RevealedPayload:
-    """Return a delivery's payload from ``read_payload``, and log the access.
+    """Return a delivery's payload from ``read_decrypted_payload``, and log the access.
 
     Needs a transaction, which the caller must commit before showing the payload.
     """
     require_transaction(conn)
     delivery = get_delivery(conn, delivery_id)
     event = get_event(conn, delivery.event_id)
-    payload = read_payload(conn, keyring, event.id)
+    payload = read_decrypted_payload(conn, keyring, event.id)
     params = {"event_id": str(event.id), "bytes": len(payload)}
     log_action(conn, actor=actor, action="payload.reveal", target=str(delivery_id), params=params)
     return RevealedPayload(event, payload)
@@ -216,12 +214,14 @@ def decrypt_response(
     )
 
 
-def read_attempt_ip(conn: Connection[Any], delivery_id: UUID, attempt: int) -> str | None:
+def read_attempt_receiver_ip(conn: Connection[Any], delivery_id: UUID, attempt: int) -> str | None:
     """Return the IP address that an attempt reached. A bound request's trail rows omit it."""
     return fetch_value(conn, _SQL.read_address, {"id": delivery_id, "attempt": attempt})
 
 
-def read_attempt_rows(conn: Connection[Any], delivery_id: UUID, attempt: int) -> list[TrailRow]:
+def read_attempt_trail_rows(
+    conn: Connection[Any], delivery_id: UUID, attempt: int
+) -> list[TrailRow]:
     """Return an attempt's trail rows, from its claim to its outcome, or raise NotFoundError."""
     rows = fetch_all(conn, TrailRow, _SQL.read_attempt, {"id": delivery_id, "attempt": attempt})
     if not rows:

@@ -21,11 +21,11 @@ from psycopg.rows import class_row, scalar_row
 from fencepost.deliveries.states import FINISHED, HELD, TRANSITIONS, Fact
 from fencepost.publish import uuid7
 from fencepost.store.lists import fetch_column
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
-_SQL: Final = load_sql_file("history/verify.sql")
+_SQL: Final = load_named_statements("history/verify.sql")
 
-EDIT_GRACE_PERIOD: Final = timedelta(minutes=1)
+CONFIG_EDIT_GRACE_PERIOD: Final = timedelta(minutes=1)
 """How long an edit may take to apply: a subscription may be uncommitted during a fan-out."""
 
 _MAX_ROWS_PER_GLOBAL_RULE: Final = 10_000
@@ -41,11 +41,11 @@ _TARGET_BATCH_SECONDS: Final = 0.2
 _MIN_UUID = UUID(int=0)
 _MAX_UUID = UUID(int=(1 << 128) - 1)
 
-ProgressDisplay: TypeAlias = Callable[[str, int], AbstractContextManager[Callable[[int], None]]]
+ProgressBarFactory: TypeAlias = Callable[[str, int], AbstractContextManager[Callable[[int], None]]]
 """A progress display. Takes a label and an estimated total, and yields an update function."""
 
 
-class RuleTarget(StrEnum):
+class InvariantScope(StrEnum):
     """What a rule checks. Deliveries and events are checked in batches, the rest in one query."""
 
     DELIVERY = "delivery"
@@ -54,22 +54,22 @@ class RuleTarget(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Rule:
+class InvariantRule:
     """An invariant, with its description and a query for the rows that violate it."""
 
     name: str
-    subject: RuleTarget
+    subject: InvariantScope
     says: str
     query: LiteralString
 
 
-def _read_rules() -> Mapping[str, Rule]:
+def _read_rules() -> Mapping[str, InvariantRule]:
     rules = {}
     for whole_name, text in _SQL:
         subject, _, name = whole_name.partition("_")
-        if name and subject in set(RuleTarget):
+        if name and subject in set(InvariantScope):
             description = text.partition("\n")[0].removeprefix("-- ")
-            rules[name] = Rule(name, RuleTarget(subject), description, text)
+            rules[name] = InvariantRule(name, InvariantScope(subject), description, text)
     return MappingProxyType(rules)
 
 
@@ -101,7 +101,7 @@ def verify_deliveries(conn: Connection[Any], batch: IdBatch) -> list[Fault]:
         _SQL.deliveries
         .replace("{trail_ids}", between.replace("{id}", "a.delivery_id"))
         .replace("{delivery_ids}", between.replace("{id}", "d.id"))
-        .replace("{rules}", _union_of_rules_sql(RuleTarget.DELIVERY))
+        .replace("{rules}", _union_of_rules_sql(InvariantScope.DELIVERY))
     )  # fmt: skip
     params = {
         "facts": list(Fact),
@@ -113,14 +113,14 @@ def verify_deliveries(conn: Connection[Any], batch: IdBatch) -> list[Fault]:
 
 
 def verify_events(
-    conn: Connection[Any], batch: IdBatch, *, grace: timedelta = EDIT_GRACE_PERIOD
+    conn: Connection[Any], batch: IdBatch, *, grace: timedelta = CONFIG_EDIT_GRACE_PERIOD
 ) -> list[Fault]:
     """Check that events have the deliveries they should have."""
     between = _SQL.all_between if batch.is_whole else _SQL.some_between
     event_ids = between.replace("{id}", "e.id")
     query = (
         _SQL.events
-        .replace("{rules}", _union_of_rules_sql(RuleTarget.EVENT))
+        .replace("{rules}", _union_of_rules_sql(InvariantScope.EVENT))
         .replace("{event_ids}", event_ids)
         .replace("{event_ids_in_outbox}", between.replace("{id}", "o.event_id"))
         .replace("{event_ids_of_deliveries}", between.replace("{id}", "d.event_id"))
@@ -132,17 +132,17 @@ def verify_events(
 
 
 def verify_global_rules(
-    conn: Connection[Any], *, grace: timedelta = EDIT_GRACE_PERIOD
+    conn: Connection[Any], *, grace: timedelta = CONFIG_EDIT_GRACE_PERIOD
 ) -> list[Fault]:
     """Check the data that stays small in any database: leases, limits, outbox and bulk jobs."""
     return _find_violations(
         conn,
-        _union_of_rules_sql(RuleTarget.WHOLE),
+        _union_of_rules_sql(InvariantScope.WHOLE),
         {"grace": grace, "newest": _MAX_ROWS_PER_GLOBAL_RULE},
     )
 
 
-def _union_of_rules_sql(subject: RuleTarget) -> LiteralString:
+def _union_of_rules_sql(subject: InvariantScope) -> LiteralString:
     """Combine the rules for one kind of target into one query, so that they share a snapshot."""
     return "\nUNION ALL\n".join(
         f"SELECT '{rule.name}' AS rule, to_jsonb(r) AS row FROM (\n{rule.query}\n) r"
@@ -163,7 +163,7 @@ def _find_violations(
         return cur.execute(query, params, prepare=False).fetchall()
 
 
-_BatchCheck: TypeAlias = Callable[[Connection[Any], IdBatch], list[Fault]]
+_BatchCheckFunction: TypeAlias = Callable[[Connection[Any], IdBatch], list[Fault]]
 
 
 @dataclass(slots=True)
@@ -206,8 +206,8 @@ def verify_database(
     *,
     since: datetime | None = None,
     maximum: int | None = None,
-    grace: timedelta = EDIT_GRACE_PERIOD,
-    watch: ProgressDisplay = lambda _what, _total: nullcontext(lambda _done: None),
+    grace: timedelta = CONFIG_EDIT_GRACE_PERIOD,
+    watch: ProgressBarFactory = lambda _what, _total: nullcontext(lambda _done: None),
     rest: Callable[[float], object] = lambda _took: None,
 ) -> VerificationResult:
     """Check all invariants, in short read-only statements on an autocommit connection.
@@ -216,7 +216,7 @@ def verify_database(
     than ``maximum`` rows is sampled. The last argument is called after each batch, with the
     seconds that it took.
     """
-    checks: dict[str, _BatchCheck] = {
+    checks: dict[str, _BatchCheckFunction] = {
         "deliveries": verify_deliveries,
         "events": partial(verify_events, grace=grace),
     }
@@ -258,7 +258,10 @@ class _BatchVerifier:
     """Runs checks in batches, sized so that each takes about ``_TARGET_BATCH_SECONDS``."""
 
     def __init__(
-        self, conn: Connection[Any], check: _BatchCheck, after_batch: Callable[[float], object]
+        self,
+        conn: Connection[Any],
+        check: _BatchCheckFunction,
+        after_batch: Callable[[float], object],
     ) -> None:
         self._conn = conn
         self._check = check

@@ -12,9 +12,9 @@ from psycopg.rows import class_row
 
 from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
-_SQL = load_sql_file("installation/checks.sql")
+_SQL = load_named_statements("installation/checks.sql")
 
 MAX_DEAD_TUPLES: Final = 50_000
 """The number of dead rows tolerated in a table of any size."""
@@ -25,7 +25,7 @@ MAX_RETAINED_WAL_BYTES: Final = 1024**3
 
 
 @dataclass(frozen=True, slots=True)
-class ServerInfo:
+class PostgresServerInfo:
     """The server's version, clock (Unix time) and durability settings."""
 
     version: int
@@ -55,9 +55,9 @@ class SealedUrl:
     endpoint_sealed: bytes = field(repr=False)
 
 
-def read_server_info(conn: Connection[Any]) -> ServerInfo:
+def read_server_info(conn: Connection[Any]) -> PostgresServerInfo:
     """Return the server's version, clock and durability settings."""
-    return cast("ServerInfo", fetch_one(conn, ServerInfo, _SQL.read_server))
+    return cast("PostgresServerInfo", fetch_one(conn, PostgresServerInfo, _SQL.read_server))
 
 
 def list_disabled_triggers(conn: Connection[Any]) -> list[str]:
@@ -95,13 +95,13 @@ def oldest_expired_lease_age(conn: Connection[Any]) -> float | None:
     return cast("float | None", fetch_value(conn, _SQL.oldest_expired_lease))
 
 
-def read_sealed_endpoints(conn: Connection[Any], *, maximum: int = 1000) -> list[SealedUrl]:
+def read_sealed_urls(conn: Connection[Any], *, maximum: int = 1000) -> list[SealedUrl]:
     """Read the sealed URLs of subscriptions that were not removed."""
     with conn.cursor(row_factory=class_row(SealedUrl), binary=True) as cur:
         return cur.execute(_SQL.read_sealed_endpoints, {"maximum": maximum}).fetchall()
 
 
-def list_needed_key_ids(conn: Connection[Any], *, maximum: int = 1000) -> list[str]:
+def list_waiting_payload_key_ids(conn: Connection[Any], *, maximum: int = 1000) -> list[str]:
     """List the encryption keys that the payloads of a sample of the waiting deliveries need."""
     return fetch_column(conn, _SQL.waiting_key_ids, {"maximum": maximum})
 
@@ -119,7 +119,7 @@ class UnderVacuumedTable:
 
 
 @dataclass(frozen=True, slots=True)
-class OversizedObject:
+class OversizedIndexOrSlot:
     """An index or replication slot that uses too much space."""
 
     name: str
@@ -127,7 +127,7 @@ class OversizedObject:
 
 
 @dataclass(frozen=True, slots=True)
-class ReplicationStatus:
+class StandbyReplicationStatus:
     """The server's role, ``synchronous_standby_names`` and number of connected standbys."""
 
     is_standby: bool
@@ -136,7 +136,7 @@ class ReplicationStatus:
 
 
 @dataclass(frozen=True, slots=True)
-class NetworkOutcomeCount:
+class DeliveriesByNetworkError:
     """How many deliveries had one network error (None for a response), and one subscription."""
 
     error: str | None
@@ -145,7 +145,7 @@ class NetworkOutcomeCount:
     is_blocked_for_tenants: bool
 
 
-def list_tenant_ip_origins(conn: Connection[Any]) -> list[str]:
+def list_tenant_ip_url_origins(conn: Connection[Any]) -> list[str]:
     """Return the origins of tenants' endpoints whose host may be an IP address or loopback."""
     return [origin for (origin,) in conn.execute(_SQL.list_tenant_addresses)]
 
@@ -155,7 +155,7 @@ def expiring_certificates(conn: Connection[Any]) -> list[tuple[str, str | None, 
     return conn.execute(_SQL.expiring_certificates).fetchall()
 
 
-def list_unrelated_tables(conn: Connection[Any]) -> list[str]:
+def list_non_fencepost_tables(conn: Connection[Any]) -> list[str]:
     """Return the names of up to three tables in our schema that are not ours."""
     return [name for (name,) in conn.execute(_SQL.other_tables)]
 
@@ -165,22 +165,24 @@ def list_under_vacuumed_tables(conn: Connection[Any]) -> list[UnderVacuumedTable
     return fetch_all(conn, UnderVacuumedTable, _SQL.crowded_tables, {"maximum": MAX_DEAD_TUPLES})
 
 
-def list_bloated_indexes(conn: Connection[Any]) -> list[OversizedObject]:
+def list_bloated_indexes(conn: Connection[Any]) -> list[OversizedIndexOrSlot]:
     """List indexes over five times the size of their entries, plus ``MAX_INDEX_BLOAT_BYTES``."""
     return fetch_all(
-        conn, OversizedObject, _SQL.list_bloated_indexes, {"maximum": MAX_INDEX_BLOAT_BYTES}
+        conn, OversizedIndexOrSlot, _SQL.list_bloated_indexes, {"maximum": MAX_INDEX_BLOAT_BYTES}
     )
 
 
-def read_replication_status(conn: Connection[Any]) -> ReplicationStatus:
+def read_replication_status(conn: Connection[Any]) -> StandbyReplicationStatus:
     """Return whether this server is a standby, and whether commits wait for one."""
-    return cast("ReplicationStatus", fetch_one(conn, ReplicationStatus, _SQL.read_replication))
+    return cast(
+        "StandbyReplicationStatus", fetch_one(conn, StandbyReplicationStatus, _SQL.read_replication)
+    )
 
 
-def list_stalled_slots(conn: Connection[Any]) -> list[OversizedObject]:
+def list_stalled_slots(conn: Connection[Any]) -> list[OversizedIndexOrSlot]:
     """List inactive replication slots that retain over ``MAX_RETAINED_WAL_BYTES``."""
     return fetch_all(
-        conn, OversizedObject, _SQL.list_stalled_slots, {"maximum": MAX_RETAINED_WAL_BYTES}
+        conn, OversizedIndexOrSlot, _SQL.list_stalled_slots, {"maximum": MAX_RETAINED_WAL_BYTES}
     )
 
 
@@ -199,9 +201,9 @@ def read_worker_key_checksums(conn: Connection[Any]) -> list[list[str]]:
     return fetch_column(conn, _SQL.read_worker_keys)
 
 
-def count_network_outcomes(conn: Connection[Any]) -> list[NetworkOutcomeCount]:
+def count_by_network_error(conn: Connection[Any]) -> list[DeliveriesByNetworkError]:
     """Group the last hour's deliveries by network error, most frequent first."""
-    return fetch_all(conn, NetworkOutcomeCount, _SQL.read_ways_out)
+    return fetch_all(conn, DeliveriesByNetworkError, _SQL.read_ways_out)
 
 
 def read_wal_position(primary: Connection[Any]) -> str:

@@ -20,10 +20,10 @@ from fencepost.store.lists import fetch_column
 T = TypeVar("T")
 
 LOCK_TIMEOUT: Final = "100ms"
-LOCK_RETRY_TIMEOUT: Final = timedelta(minutes=1)
+TOTAL_LOCK_RETRY_TIME: Final = timedelta(minutes=1)
 
 _RETRY_DELAY_SECONDS: Final = 1.0
-_LOCK_ERRORS: Final = (errors.LockNotAvailable, errors.DeadlockDetected)
+_LOCK_CONFLICT_ERRORS: Final = (errors.LockNotAvailable, errors.DeadlockDetected)
 _TABLES_IN_VACUUM_SQL: Final = """
     SELECT c.oid::regclass::text
       FROM pg_locks l
@@ -48,8 +48,8 @@ def limit_lock_waits(conn: Connection[Any], timeout: str = LOCK_TIMEOUT) -> None
     conn.execute("SELECT set_config('lock_timeout', %s, true)", (timeout,))
 
 
-def run_with_lock_retries(
-    conn: Connection[Any], work: Callable[[], T], patience: timedelta = LOCK_RETRY_TIMEOUT
+def run_transaction_with_retries(
+    conn: Connection[Any], work: Callable[[], T], patience: timedelta = TOTAL_LOCK_RETRY_TIME
 ) -> T:
     """Run ``work`` in a transaction that waits only briefly for locks, and retry it."""
 
@@ -69,7 +69,7 @@ def retry_on_lock_timeout(
     while True:
         try:
             return attempt()
-        except _LOCK_ERRORS as error:
+        except _LOCK_CONFLICT_ERRORS as error:
             # Start the clock at the first lock timeout: an index build before it may take minutes.
             if deadline is None:
                 deadline = time.monotonic() + patience.total_seconds()
@@ -85,7 +85,7 @@ def _interrupt_autovacuum(conn: Connection[Any]) -> None:
     Autovacuum cancels itself only after it has blocked a lock request for a second.
     """
     with (
-        suppress(*_LOCK_ERRORS, errors.InsufficientPrivilege),
+        suppress(*_LOCK_CONFLICT_ERRORS, errors.InsufficientPrivilege),
         conn.transaction(force_rollback=True),
     ):
         limit_lock_waits(conn, "2s")

@@ -14,9 +14,9 @@ from psycopg import Connection
 
 from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
 from fencepost.store.lists import fetch_all, fetch_one, fetch_value
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
-_SQL: Final = load_sql_file("installation/environment.sql")
+_SQL: Final = load_named_statements("installation/environment.sql")
 
 IS_ENVIRONMENT_ACCEPTED_SQL: Final = _SQL.is_ours
 MISMATCH_ADVICE: Final = (
@@ -54,7 +54,7 @@ class AcceptedEnvironments:
         return explain_mismatch(self.name, self.names)
 
 
-class OutboundCounts(NamedTuple):
+class SubscriptionAndUnsentCounts(NamedTuple):
     """Counts of the subscriptions, and of the events, deliveries and mails waiting to be sent."""
 
     subscriptions: int
@@ -69,7 +69,7 @@ class OutboundCounts(NamedTuple):
         )
 
 
-def format_names(*names: str) -> str:
+def format_environment_names(*names: str) -> str:
     """Format environment names for use in a sentence."""
     return " and ".join(f'"{name}"' if name else "an unnamed environment" for name in names)
 
@@ -82,8 +82,9 @@ def explain_mismatch(name: str, names: Sequence[str]) -> str:
             " fencepost migrate"
         )
     return (
-        f"this database belongs to {format_names(*names)} and may be a copy, so workers of"
-        f" {format_names(name)} (FENCEPOST_ENVIRONMENT) send no request and no mail"
+        f"this database belongs to {format_environment_names(*names)} and may be a copy, so"
+        f" workers of {format_environment_names(name)} (FENCEPOST_ENVIRONMENT) send no request and"
+        " no mail"
     )
 
 
@@ -99,9 +100,9 @@ def read_accepted_environments(conn: Connection[Any], name: str) -> AcceptedEnvi
     )
 
 
-def count_outbound(conn: Connection[Any]) -> OutboundCounts:
+def count_subscriptions_and_unsent(conn: Connection[Any]) -> SubscriptionAndUnsentCounts:
     """Count the subscriptions and what waits to be sent."""
-    return fetch_all(conn, OutboundCounts, _SQL.count_outbound)[0]
+    return fetch_all(conn, SubscriptionAndUnsentCounts, _SQL.count_outbound)[0]
 
 
 def accept_environment(conn: Connection[Any], name: str, *, is_only: bool) -> None:
@@ -109,7 +110,7 @@ def accept_environment(conn: Connection[Any], name: str, *, is_only: bool) -> No
     conn.execute(_SQL.confirm, {"name": name, "is_only": is_only})
 
 
-def detach_database_copy(conn: Connection[Any], name: str) -> None:
+def isolate_cloned_database(conn: Connection[Any], name: str) -> None:
     """Stop a copied database from contacting customers, and assign it to environment ``name``."""
     conn.execute(_SQL.detach)
     accept_environment(conn, name, is_only=True)

@@ -18,16 +18,16 @@ from psycopg import Connection, sql
 
 from fencepost.resources import resource_path
 from fencepost.store.installation import ddl
-from fencepost.store.installation.objects import VERSION_TABLE, SchemaObject
+from fencepost.store.installation.objects import ALEMBIC_VERSION_TABLE, SchemaObject
 from fencepost.store.installation.rights import OWNER_ROLE, TENANT_ROLE
 from fencepost.store.lists import fetch_all, fetch_column, fetch_value
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
-_SQL: Final = load_sql_file("installation/grants.sql")
+_SQL: Final = load_named_statements("installation/grants.sql")
 
 _TENANT_VIEWS_TOML_SECTION: Final = "tenant_views"
 _PRIVILEGE_PATTERN: Final = re.compile(r"([A-Z]+)(?: \(([^)]*)\))?")
-_OWNER_CHANGE_ORDER: Final = ("FUNCTION", "VIEW", "STATISTICS", "SEQUENCE", "TABLE")
+_ALTER_OWNER_KIND_ORDER: Final = ("FUNCTION", "VIEW", "STATISTICS", "SEQUENCE", "TABLE")
 """Tables change owner last, because functions and views access them with their owner's rights."""
 
 
@@ -90,7 +90,9 @@ def restore_owners(
     misowned = list_misowned_objects(objects)
     # Change the version table's owner last, because list_objects uses that owner to tell
     # Fencepost's functions from the application's.
-    misowned.sort(key=lambda obj: (_OWNER_CHANGE_ORDER.index(obj.kind), obj.name == VERSION_TABLE))
+    misowned.sort(
+        key=lambda obj: (_ALTER_OWNER_KIND_ORDER.index(obj.kind), obj.name == ALEMBIC_VERSION_TABLE)
+    )
     if not misowned:
         return 0
     with conn.transaction():
@@ -99,7 +101,7 @@ def restore_owners(
                 conn.execute(f"GRANT ALL ON {_grant_target_sql(obj)} TO {OWNER_ROLE}".encode())
     for obj in misowned:
         statement = f"ALTER {obj.kind} {obj.address} OWNER TO {OWNER_ROLE}".encode()
-        ddl.run_with_lock_retries(conn, partial(conn.execute, statement), patience)
+        ddl.run_transaction_with_retries(conn, partial(conn.execute, statement), patience)
     return len(misowned)
 
 
@@ -136,7 +138,9 @@ def list_logins(
     return fetch_all(conn, LoginPrivileges, _SQL.list_logins, params)
 
 
-def list_locked_out_readers(conn: Connection[Any], objects: Sequence[SchemaObject]) -> list[str]:
+def list_readers_missing_select(
+    conn: Connection[Any], objects: Sequence[SchemaObject]
+) -> list[str]:
     """Return the roles that may read new tables by default privileges, but cannot read ours."""
     tables = [each.oid for each in objects if each.kind == "TABLE"]
     return fetch_column(conn, _SQL.list_locked_out_readers, {"tables": tables})
@@ -170,7 +174,7 @@ def _read_grants(conn: Connection[Any], objects: Sequence[SchemaObject]) -> Iter
 
 
 def _grant_target_sql(obj: SchemaObject) -> str:
-    return f"{obj.grant_keyword} {obj.address}"
+    return f"{obj.object_type_in_grant} {obj.address}"
 
 
 def _grant_or_revoke(conn: Connection[Any], template: str, grants: Iterable[Grant]) -> None:

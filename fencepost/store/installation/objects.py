@@ -17,11 +17,11 @@ from psycopg import Connection
 from fencepost.resources import resource_path
 from fencepost.store.connections import views_of
 from fencepost.store.lists import fetch_all, fetch_column
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
-_SQL: Final = load_sql_file("installation/objects.sql")
+_SQL: Final = load_named_statements("installation/objects.sql")
 
-VERSION_TABLE: Final = "fencepost_schema_version"
+ALEMBIC_VERSION_TABLE: Final = "fencepost_schema_version"
 
 _CREATE_OR_DROP_PATTERN: Final = re.compile(
     r"^(CREATE|DROP) (?:OR REPLACE |UNLOGGED )?(TABLE|VIEW|SEQUENCE|FUNCTION) (\w+)", re.MULTILINE
@@ -48,7 +48,7 @@ class SchemaObject:
     columns: Sequence[str] = field(compare=False)
 
     @property
-    def grant_keyword(self) -> str:
+    def object_type_in_grant(self) -> str:
         """The keyword for this kind of object in GRANT and REVOKE."""
         return "TABLE" if self.kind == "VIEW" else self.kind
 
@@ -76,7 +76,7 @@ def list_name_clashes(
 
 def _names_at_revision(revision: str, *, of_functions: bool) -> set[str]:
     """Return the names that were created up to a revision, and not dropped by a later one."""
-    names = set() if of_functions else {VERSION_TABLE}  # Alembic creates the version table
+    names = set() if of_functions else {ALEMBIC_VERSION_TABLE}  # Alembic creates the version table
     for number, is_created, kind, name in _read_creates_and_drops():
         if number > revision or (kind == "FUNCTION") != of_functions:
             continue

@@ -17,8 +17,13 @@ from psycopg import Connection, errors, sql
 from fencepost.errors import SchemaError
 from fencepost.store.connections import views_of
 
-ROLES: Final = ("fencepost_owner", "fencepost_worker", "fencepost_dashboard", "fencepost_producer")
-OWNER_ROLE: Final = ROLES[0]
+NON_TENANT_ROLES: Final = (
+    "fencepost_owner",
+    "fencepost_worker",
+    "fencepost_dashboard",
+    "fencepost_producer",
+)
+OWNER_ROLE: Final = NON_TENANT_ROLES[0]
 TENANT_ROLE: Final = "fencepost_tenant"
 
 _ROLE_EXISTS_SQL: Final = "SELECT FROM pg_roles WHERE rolname = %s"
@@ -66,7 +71,9 @@ def create_roles_and_schemas(conn: Connection[Any], schema: str) -> None:
     # crashes a Supabase server whose supautils is older than 3.2.3.
     ((login,),) = conn.execute("SELECT current_user::text").fetchall()
     failed_steps = [
-        step for step in _setup_statements(conn, login, schema) if not _ensure_step_done(conn, step)
+        step
+        for step in _setup_statements(conn, login, schema)
+        if not _run_and_verify_step(conn, step)
     ]
     if any(step.is_required for step in failed_steps):
         rights = "; ".join(dict.fromkeys(step.right for step in failed_steps if step.right))
@@ -83,7 +90,7 @@ def create_roles_and_schemas(conn: Connection[Any], schema: str) -> None:
     admin_of_stats = (login, "pg_read_all_stats", "MEMBER WITH ADMIN OPTION")
     if _has_row(conn, _IS_ROLE_MEMBER_SQL, admin_of_stats):
         _execute_if_permitted(
-            conn, _sql_with_identifiers("GRANT pg_read_all_stats TO {}, {}", *ROLES[1:3])
+            conn, _sql_with_identifiers("GRANT pg_read_all_stats TO {}, {}", *NON_TENANT_ROLES[1:3])
         )
 
 
@@ -93,7 +100,7 @@ def _setup_statements(conn: Connection[Any], login: str, schema: str) -> Iterato
     # creator can grant it but cannot SET ROLE to it.
     is_16_or_later = conn.info.server_version >= 160000  # noqa: PLR2004 - libpq's number for version 16
     membership_kind = "SET" if is_16_or_later else "MEMBER"
-    roles = (*ROLES, TENANT_ROLE)
+    roles = (*NON_TENANT_ROLES, TENANT_ROLE)
     existing = [role for role in roles if _has_row(conn, _ROLE_EXISTS_SQL, (role,))]
     for role in roles:
         yield _SetupStep(
@@ -102,7 +109,7 @@ def _setup_statements(conn: Connection[Any], login: str, schema: str) -> Iterato
             _ROLE_EXISTS_SQL,
             (role,),
         )
-    memberships = [(role, login) for role in ROLES]
+    memberships = [(role, login) for role in NON_TENANT_ROLES]
     memberships.append((TENANT_ROLE, "fencepost_dashboard"))
     for role, member in memberships:
         right = "CREATEROLE"
@@ -135,7 +142,7 @@ def _setup_statements(conn: Connection[Any], login: str, schema: str) -> Iterato
             )
 
 
-def _ensure_step_done(conn: Connection[Any], step: _SetupStep) -> bool:
+def _run_and_verify_step(conn: Connection[Any], step: _SetupStep) -> bool:
     """Run a statement if necessary, and check its effect: a refused GRANT may only warn."""
     if step.is_repeated or not _has_row(conn, step.query, step.params):
         _execute_if_permitted(conn, step.statement)

@@ -12,18 +12,18 @@ from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
 from fencepost.store.connections import views_of
 from fencepost.store.installation import ddl
 from fencepost.store.installation.objects import SchemaObject
-from fencepost.store.installation.rights import ROLES, TENANT_ROLE
+from fencepost.store.installation.rights import NON_TENANT_ROLES, TENANT_ROLE
 from fencepost.store.lists import fetch_all, fetch_column
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
-_SQL: Final = load_sql_file("installation/uninstall.sql")
+_SQL: Final = load_named_statements("installation/uninstall.sql")
 
-ALL_ROLES: Final = (*ROLES, TENANT_ROLE)
+ALL_ROLES: Final = (*NON_TENANT_ROLES, TENANT_ROLE)
 DROP_ORDER: Final = ("VIEW", "TABLE", "FUNCTION", "SEQUENCE")
 """The order in which objects are dropped. Indexes, triggers and statistics go with their tables."""
 
 
-class ActivityCounts(NamedTuple):
+class UnsentAndWorkerCounts(NamedTuple):
     """Counts of the undelivered events and deliveries, and of the running workers."""
 
     waiting_events: int
@@ -32,16 +32,16 @@ class ActivityCounts(NamedTuple):
     workers: int
 
 
-def count_activity(conn: Connection[Any]) -> ActivityCounts:
+def count_unsent_and_workers(conn: Connection[Any]) -> UnsentAndWorkerCounts:
     """Count the undelivered events and deliveries, and the running workers."""
     return fetch_all(
-        conn, ActivityCounts, _SQL.count_contents, {"silence": WORKER_HEARTBEAT_TIMEOUT}
+        conn, UnsentAndWorkerCounts, _SQL.count_contents, {"silence": WORKER_HEARTBEAT_TIMEOUT}
     )[0]
 
 
 def require_installation_unused(conn: Connection[Any], schema: str) -> None:
     """Raise ConflictError if events wait, or if the application's functions publish."""
-    activity = count_activity(conn)
+    activity = count_unsent_and_workers(conn)
     if activity.waiting_events or activity.waiting_deliveries:
         raise ConflictError(
             "events are waiting to be sent; let a worker finish them, or lose them with --force"
@@ -67,7 +67,7 @@ def drop_objects(
             conn.execute(f"DROP {kind} {', '.join(addresses)}".encode())
 
     try:
-        ddl.run_with_lock_retries(conn, drop_all)
+        ddl.run_transaction_with_retries(conn, drop_all)
     except errors.DependentObjectsStillExist as error:
         dependents = "; ".join((error.diag.message_detail or "").splitlines())
         raise ConflictError(

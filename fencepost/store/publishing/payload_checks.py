@@ -11,9 +11,14 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.rows import args_row, tuple_row
 
-from fencepost.store.queries import fetch_rows_fast, load_sql_file, text_array, uuid_array
+from fencepost.store.queries import (
+    fetch_all_with_raw_cursor,
+    load_named_statements,
+    text_array,
+    uuid_array,
+)
 
-_SQL = load_sql_file("publishing/payload_checks.sql")
+_SQL = load_named_statements("publishing/payload_checks.sql")
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +37,7 @@ def claim_unchecked_events(
     conn: Connection[Any], batch_size: int, *, is_slow: bool
 ) -> list[UncheckedEvent]:
     """Return the oldest unchecked events, and hide them from other workers for a minute."""
-    return fetch_rows_fast(
+    return fetch_all_with_raw_cursor(
         conn, _SQL.take_checks, {"batch": batch_size, "is_slow": is_slow}, args_row(UncheckedEvent)
     )
 
@@ -42,14 +47,16 @@ def requeue_as_slow_checks(conn: Connection[Any], event_ids: Collection[UUID]) -
     conn.execute(_SQL.put_off_checks, {"ids": uuid_array(event_ids)})
 
 
-def read_schemas(conn: Connection[Any], event_types: Collection[str]) -> dict[str, str]:
+def read_payload_schemas(conn: Connection[Any], event_types: Collection[str]) -> dict[str, str]:
     """Return the JSON schemas of those event types that have validation turned on."""
     return dict(
-        fetch_rows_fast(conn, _SQL.read_schemas, {"types": text_array(event_types)}, tuple_row)
+        fetch_all_with_raw_cursor(
+            conn, _SQL.read_schemas, {"types": text_array(event_types)}, tuple_row
+        )
     )
 
 
-def finish_checks(
+def record_check_results(
     conn: Connection[Any], results: Sequence[tuple[UncheckedEvent, str | None]]
 ) -> None:
     """Remove events from the queue, and store the message of each check that found a problem."""

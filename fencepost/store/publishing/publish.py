@@ -13,24 +13,24 @@ from psycopg.pq import ExecStatus, Format
 from psycopg.pq.abc import PGresult
 
 from fencepost.errors import ConflictError, InvalidInputError
-from fencepost.events import TEST_EVENT_TYPE, check_event_type, require_text
+from fencepost.events import TEST_EVENT_TYPE, check_event_type, require_str_argument
 from fencepost.publish import NewEvent, Producer, SealedEvent
 from fencepost.publish import publish_test_to_subscription as publish_to_one
 from fencepost.store.configuration.event_types import get_event_types
 from fencepost.store.configuration.subscriptions import lock_subscription
-from fencepost.store.history.audit import log_change
+from fencepost.store.history.audit import log_single_object_action
 from fencepost.store.lists import fetch_all
 from fencepost.store.queries import (
     bigint_array,
     bytea_array,
-    load_sql_file,
+    load_named_statements,
     text_array,
     to_positional_params,
     uuid_array,
 )
 from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, Conventions
 
-_SQL = load_sql_file("publishing/publish.sql")
+_SQL = load_named_statements("publishing/publish.sql")
 _CONNS_WITH_PREPARED_PUBLISH: Final[WeakSet[Connection[Any]]] = WeakSet()
 
 
@@ -49,7 +49,7 @@ def save_publish_settings(
     conn.execute(_SQL.write_publish_settings, params)
 
 
-def read_settings(conn: Connection[Any]) -> PublishSettings:
+def read_publish_settings(conn: Connection[Any]) -> PublishSettings:
     """Return the stored settings."""
     return fetch_all(conn, PublishSettings, _SQL.read_publish_settings)[0]
 
@@ -142,7 +142,7 @@ def publish_test_event(
     subscription = lock_subscription(conn, subscription_id)
     if subscription.off_at:
         raise ConflictError("It is turned off, and gets no events.")
-    customer_test_type = conventions.event_type_for_customer(TEST_EVENT_TYPE)
+    customer_test_type = conventions.white_label_event_type(TEST_EVENT_TYPE)
     is_default_type = event_type == TEST_EVENT_TYPE or (
         event_type == customer_test_type and not get_event_types(conn, [customer_test_type])
     )
@@ -160,16 +160,18 @@ def publish_test_event(
     event_id = publish_to_one(
         conn, subscription_id, payload, producer=producer, event_type=event_type
     )
-    log_change(conn, actor, "subscription.test", subscription.id, {"event_id": str(event_id)})
+    log_single_object_action(
+        conn, actor, "subscription.test", subscription.id, {"event_id": str(event_id)}
+    )
     return event_id
 
 
 def _read_example_payload(conn: Connection[Any], event_type: str, tenant: str | None) -> object:
-    require_text("event_type", event_type)
+    require_str_argument("event_type", event_type)
     check_event_type(event_type)
     entries = get_event_types(conn, [event_type])
     if not entries:
         raise InvalidInputError("event_type", f"the catalogue has no event type {event_type}")
     if conn.execute(_SQL.is_closed, {"tenant": tenant, "type": event_type}).fetchone():
         raise InvalidInputError("event_type", f"{event_type} is not open to tenant {tenant!r}")
-    return entries[0].example_or_generated
+    return entries[0].stored_or_generated_example

@@ -11,18 +11,18 @@ from psycopg import sql
 from fencepost.errors import ConflictError, SettingsError
 from fencepost.store.connections import connect, connect_without_role
 from fencepost.store.lists import fetch_value
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 from fencepost.store.relay.outbox import create_table_sql
 from fencepost.store.schema import migrate
 
-_SQL: Final = load_sql_file("publishing/testing.sql")
-_OPEN_TRANSACTION_MESSAGE: Final = (
+_SQL: Final = load_named_statements("publishing/testing.sql")
+_RESET_BLOCKED_MESSAGE: Final = (
     "An open transaction is using the events: end it before testing.reset()."
 )
 _TEST_DB_NAME_PATTERN: Final = re.compile(r"(?<![a-z])(py)?test(s|ing|db)?(?![a-z])", re.IGNORECASE)
 
 
-def install_test_schema(url: str, schema: str) -> None:
+def migrate_test_database(url: str, schema: str) -> None:
     """Migrate, and mark the database for tests if Fencepost is new in it or its name says test."""
     with connect_without_role(url) as conn:
         is_new = not fetch_value(conn, _SQL.is_installed, {"schema": schema})
@@ -33,7 +33,7 @@ def install_test_schema(url: str, schema: str) -> None:
             conn.execute(_SQL.mark)
 
 
-def delete_test_events(url: str, schema: str) -> None:
+def delete_all_events_in_test_db(url: str, schema: str) -> None:
     """Delete all events of a test database, and every row that refers to an event or delivery."""
     with connect_without_role(url) as conn:
         if not fetch_value(conn, _SQL.is_marked, {"schema": schema}):
@@ -46,7 +46,7 @@ def delete_test_events(url: str, schema: str) -> None:
                 conn.execute(sql.SQL(_SQL.empty_table).format(table=sql.Identifier(table)))
             conn.execute(_SQL.enable_guards)
     except psycopg.errors.LockNotAvailable as error:
-        raise ConflictError(_OPEN_TRANSACTION_MESSAGE) from error
+        raise ConflictError(_RESET_BLOCKED_MESSAGE) from error
 
 
 def install_outbox(url: str, schema: str) -> None:
@@ -72,7 +72,7 @@ def reset_outbox(url: str, schema: str) -> None:
             table = sql.Identifier(schema, "fencepost_outbox")
             conn.execute(sql.SQL(_SQL.empty_table).format(table=table))
     except psycopg.errors.LockNotAvailable as error:
-        raise ConflictError(_OPEN_TRANSACTION_MESSAGE) from error
+        raise ConflictError(_RESET_BLOCKED_MESSAGE) from error
 
 
 def _not_test_database_error(conn: psycopg.Connection[Any]) -> SettingsError:

@@ -12,7 +12,7 @@ from psycopg import Connection
 from psycopg.rows import TupleRow, tuple_row
 
 from fencepost.errors import IdempotencyConflictError
-from fencepost.models import RELAYED_EVENT_NODE_PREFIX
+from fencepost.models import RELAYED_EVENT_HOST_PREFIX
 from fencepost.publish import Producer, SealedEvent
 from fencepost.relay.rows import RefusalCode, Row, RowRefusedError, ValidationRules, tenant_if_valid
 from fencepost.store.encodings import python_codec_for
@@ -21,16 +21,16 @@ from fencepost.store.lists import fetch_one, fetch_value
 from fencepost.store.queries import (
     bigint_array,
     bytea_array,
-    fetch_rows_fast,
+    fetch_all_with_raw_cursor,
     float_array,
-    load_sql_file,
+    load_named_statements,
     text_array,
     uuid_array,
 )
 from fencepost.store.relay.sources import Lease, LeaseLostError
 
-_SQL: Final = load_sql_file("relay/intake.sql")
-_BATCH_CONTEXT_SQL: Final = _SQL.prepare.format(
+_SQL: Final = load_named_statements("relay/intake.sql")
+_OWNER_FACTS_SQL: Final = _SQL.prepare.format(
     is_our_environment=environments.IS_ENVIRONMENT_ACCEPTED_SQL
 )
 _PUBLISH_SQL: Final = _SQL.publish.format(server=_SQL.server)
@@ -38,7 +38,7 @@ _MAX_EVENT_TYPE_LENGTH: Final = 128
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class BatchContext:
+class OwnerFactsForBatch:
     """What the owner node knows about a batch of a source's outbox rows.
 
     Attributes:
@@ -56,9 +56,9 @@ class BatchContext:
     is_fleet: bool
 
 
-def read_batch_context(
+def read_owner_facts(
     conn: Connection[Any], lease: Lease, rows: Sequence[Row], *, environment: str | None
-) -> BatchContext:
+) -> OwnerFactsForBatch:
     """Read what the owner node knows about a batch of outbox rows. Raises LeaseLostError."""
     codec = python_codec_for(conn.info.parameter_status("server_encoding") or "UTF8")
     by_tenant = {row.tenant: row for row in rows}
@@ -69,11 +69,11 @@ def read_batch_context(
         "types": text_array(name for name in types if name.isascii()),
         "environment": environment,
     }
-    results = fetch_rows_fast(conn, _BATCH_CONTEXT_SQL, params, tuple_row)
+    results = fetch_all_with_raw_cursor(conn, _OWNER_FACTS_SQL, params, tuple_row)
     if not results:
         raise LeaseLostError
     now, max_bytes, require_sealed, done_ids, homes, removals, schemas, is_fleet = results[0]
-    return BatchContext(
+    return OwnerFactsForBatch(
         now=now,
         rules=ValidationRules(max_bytes, require_sealed, schemas or {}, codec),
         done=set(done_ids),
@@ -83,7 +83,7 @@ def read_batch_context(
     )
 
 
-class SourceStateOnNode(NamedTuple):
+class NodeRecordOfSource(NamedTuple):
     """A node's record of a source. Unless ``is_intact``, the node may have lost recent events."""
 
     server: str
@@ -91,18 +91,18 @@ class SourceStateOnNode(NamedTuple):
     relayed_at: datetime | None
 
 
-def node_accepts_lease(conn: Connection[Any], lease: Lease) -> bool:
+def node_accepts_source_lease(conn: Connection[Any], lease: Lease) -> bool:
     """Return whether this node would accept events written under this lease."""
     return bool(fetch_value(conn, _SQL.read_mark.format(server=_SQL.server), lease.fencing_params))
 
 
-def store_fencing_token(conn: Connection[Any], lease: Lease) -> SourceStateOnNode:
+def store_fencing_token(conn: Connection[Any], lease: Lease) -> NodeRecordOfSource:
     """Store the lease's fencing token on a node, so that the node refuses earlier lease holders.
 
     Raises LeaseLostError if the node already has a higher token.
     """
     source_state = fetch_one(
-        conn, SourceStateOnNode, _SQL.raise_token.format(server=_SQL.server), lease.fencing_params
+        conn, NodeRecordOfSource, _SQL.raise_token.format(server=_SQL.server), lease.fencing_params
     )
     if source_state is None:
         raise LeaseLostError
@@ -110,7 +110,7 @@ def store_fencing_token(conn: Connection[Any], lease: Lease) -> SourceStateOnNod
 
 
 def resume_accepting_events(
-    conn: Connection[Any], lease: Lease, source_state: SourceStateOnNode
+    conn: Connection[Any], lease: Lease, source_state: NodeRecordOfSource
 ) -> None:
     """Let a node accept events again, once the rows that it may have lost have been requeued."""
     conn.execute(_SQL.confirm_server, lease.fencing_params | {"server": source_state.server})
@@ -145,7 +145,7 @@ def publish_rows(
     """
     events = [accepted.sealed.event for accepted in batch]
     params = lease.fencing_params | {
-        "node": RELAYED_EVENT_NODE_PREFIX + lease.name,
+        "node": RELAYED_EVENT_HOST_PREFIX + lease.name,
         "ids": uuid_array(accepted.sealed.id for accepted in batch),
         "event_types": text_array(event.event_type for event in events),
         "content_types": text_array(event.content_type for event in events),
@@ -162,13 +162,13 @@ def publish_rows(
         "ages": float_array(max(0.0, now - accepted.row.published) for accepted in batch),
         "traceparents": text_array(accepted.traceparent for accepted in batch),
     }
-    results = fetch_rows_fast(conn, _PUBLISH_SQL, params, tuple_row)
+    results = fetch_all_with_raw_cursor(conn, _PUBLISH_SQL, params, tuple_row)
     if not results:
         return None
-    return CommittedBatch(results[0][0], list(_refused_rows(batch, results, producer)))
+    return CommittedBatch(results[0][0], list(_rows_refused_on_publish(batch, results, producer)))
 
 
-def _refused_rows(
+def _rows_refused_on_publish(
     batch: Sequence[AcceptedRow], results: Sequence[TupleRow], producer: Producer
 ) -> Iterator[tuple[Row, RowRefusedError]]:
     """Yield the rows that the database refused, or whose idempotency key is another event's."""

@@ -18,19 +18,19 @@ from fencepost.relay import times
 from fencepost.relay.cursor import OutboxCursor
 from fencepost.relay.rows import Row
 from fencepost.relay.sources import MAX_EXACT_BACKLOG_COUNT
-from fencepost.relay.times import ClockReadings
+from fencepost.relay.times import LocalAndSourceTime
 from fencepost.store.connections import connect_to_source
 from fencepost.store.encodings import python_codec_for
-from fencepost.store.queries import load_sql_file, read_sql_text
+from fencepost.store.queries import load_named_statements, read_whole_sql_file
 
-_SQL: Final = load_sql_file("relay/outbox.sql")
+_SQL: Final = load_named_statements("relay/outbox.sql")
 
 MAX_BATCH_ROWS: Final = 400
 MAX_BATCH_BYTES: Final = 2 * 1024**2
 STATEMENT_TIMEOUT_SECONDS: Final = 10.0
 _REQUEUE_BATCH_ROWS: Final = 10_000
 _MIN_POSTGRES_VERSION: Final = 130000
-_UUID_VERSION: Final = 7
+_EVENT_ID_UUID_VERSION: Final = 7
 _MAX_UUID7_MILLISECONDS: Final = 2**48 - 1
 _REQUIRED_COLUMNS: Final = (
     "id", "event_type", "tenant", "payload", "binary_payload", "content_type", "idempotency_key",
@@ -45,22 +45,22 @@ class SourceError(FencepostError):
 def create_table_sql(schema: str | None = None) -> str:
     """Return the statement that creates a source's outbox table."""
     name = "fencepost_outbox" if schema is None else f'"{schema}".fencepost_outbox'
-    return read_sql_text("relay/table.sql").replace("{table}", name)
+    return read_whole_sql_file("relay/table.sql").replace("{table}", name)
 
 
 @dataclass(frozen=True, slots=True)
-class ReadResult:
+class OutboxReadResult:
     """One read of the outbox table. ``began`` and ``ended.ours`` are on the monotonic clock."""
 
     rows: Sequence[Row]
     open_transactions: Collection[int]
     is_full: bool
     began: float
-    ended: ClockReadings
+    ended: LocalAndSourceTime
 
 
 @dataclass(frozen=True, slots=True)
-class ReadParams:
+class OutboxReadParams:
     """The parameters that all reads of the outbox table share.
 
     Attributes:
@@ -71,7 +71,7 @@ class ReadParams:
 
     held: Collection[str]
     max_row_bytes: int
-    caught_up: ClockReadings | None
+    caught_up: LocalAndSourceTime | None
 
 
 class Outbox:
@@ -117,30 +117,34 @@ class Outbox:
                 " sql`"
             )
 
-    def read_waiting_rows(self, cursor: OutboxCursor, read_params: ReadParams) -> ReadResult:
+    def read_waiting_rows(
+        self, cursor: OutboxCursor, read_params: OutboxReadParams
+    ) -> OutboxReadResult:
         """Read the oldest rows that have not been relayed."""
         return self._read_batch(
             _SQL.waiting,
             read_params,
-            start=cursor.read_after_id,
+            start=cursor.next_read_lower_bound,
             transactions=_array_literal(cursor.floors),
             floors=_array_literal(cursor.floors.values()),
         )
 
-    def read_relayed_before(
-        self, read_params: ReadParams, *, after: int, before: datetime
-    ) -> ReadResult:
+    def read_rows_relayed_before(
+        self, read_params: OutboxReadParams, *, after: int, before: datetime
+    ) -> OutboxReadResult:
         """Read the oldest rows that were relayed before ``before`` and are still kept."""
         return self._read_batch(_SQL.expired, read_params, after=after, before=before)
 
-    def measure_backlog(self, first_id: int, caught_up: ClockReadings | None) -> tuple[int, float]:
+    def measure_backlog(
+        self, first_id: int, caught_up: LocalAndSourceTime | None
+    ) -> tuple[int, float]:
         """Return how many rows wait from the given id on, and the oldest one's age in seconds."""
         ((count, id_span, oldest, now),) = self._run_statement(
             _SQL.measure, first=first_id, limit=MAX_EXACT_BACKLOG_COUNT + 1
         )
         if not count:
             return 0, 0.0
-        clocks = ClockReadings(self._clock(), now)
+        clocks = LocalAndSourceTime(self._clock(), now)
         oldest_age = clocks.ours - times.estimate_publish_time(
             oldest, read=clocks, caught_up=caught_up
         )
@@ -174,17 +178,17 @@ class Outbox:
         params = {"after": after, "forgotten": cutoff, "limit": MAX_BATCH_ROWS}
         return len(self._run_statement(_SQL.delete_forgotten, **params))
 
-    def read_oversized(self, reading: ReadParams, id_: int) -> ReadResult:
+    def read_oversized_row(self, reading: OutboxReadParams, id_: int) -> OutboxReadResult:
         """Read a row that was left in the source because it was too large to copy."""
         return self._read_batch(_SQL.oversized, reading, id=id_)
 
-    def delete_oversized(self, ids: Collection[int]) -> None:
+    def delete_oversized_rows(self, ids: Collection[int]) -> None:
         """Delete rows that were too large to copy."""
         self._run_statement(_SQL.delete_left, ids=_array_literal(ids))
 
     def _read_batch(
-        self, rows_sql: LiteralString, read_params: ReadParams, **params: object
-    ) -> ReadResult:
+        self, rows_sql: LiteralString, read_params: OutboxReadParams, **params: object
+    ) -> OutboxReadResult:
         began = self._clock()
         results = self._run_statement(
             _SQL.read.replace("{rows}", rows_sql),
@@ -195,7 +199,7 @@ class Outbox:
             encoding=self._encoding,
             **params,
         )
-        ended = ClockReadings(self._clock(), results[0][1])
+        ended = LocalAndSourceTime(self._clock(), results[0][1])
         snapshot = next(columns[0] for columns in results if columns[0])
         open_transactions = [int(xid) for xid in snapshot.split(":")[2].split(",") if xid]
         batch = [
@@ -205,10 +209,10 @@ class Outbox:
         ]
         batch.sort(key=lambda row: row.id)
         is_full = len(batch) == MAX_BATCH_ROWS or sum(row.size for row in batch) >= MAX_BATCH_BYTES
-        return ReadResult(batch, open_transactions, is_full, began, ended)
+        return OutboxReadResult(batch, open_transactions, is_full, began, ended)
 
     def _parse_row(
-        self, columns: Sequence[Any], clocks: ClockReadings, read_params: ReadParams
+        self, columns: Sequence[Any], clocks: LocalAndSourceTime, read_params: OutboxReadParams
     ) -> Row:
         _, _, id_, stored_id, published_at, size, subscription, binary, encrypted, text, *texts = (
             columns
@@ -250,7 +254,7 @@ class Outbox:
 
 def _event_id_for_row(stored_id: UUID, row_id: int, published_at: float) -> UUID:
     """Return the row's id if it is a UUIDv7, as events need. Otherwise derive a stable UUIDv7."""
-    if stored_id.version == _UUID_VERSION:
+    if stored_id.version == _EVENT_ID_UUID_VERSION:
         return stored_id
     digest = hashlib.sha256(f"{stored_id} {row_id}".encode()).digest()
     return uuid7(int(min(max(published_at * 1000, 0), _MAX_UUID7_MILLISECONDS)), digest[:10])

@@ -23,7 +23,7 @@ from fencepost.store.queries import (
     bigint_array,
     bytea_array,
     float_array,
-    load_sql_file,
+    load_named_statements,
     text_array,
     uuid_array,
 )
@@ -31,7 +31,7 @@ from fencepost.store.relay.outbox import MAX_BATCH_BYTES, MAX_BATCH_ROWS
 from fencepost.store.relay.sources import Lease, LeaseLostError, audit_source_action
 from fencepost.text import escape_to_one_line
 
-_SQL: Final = load_sql_file("relay/refusals.sql")
+_SQL: Final = load_named_statements("relay/refusals.sql")
 
 TENANT_REMOVED_REASON: Final = "its tenant was removed"
 
@@ -50,7 +50,7 @@ def store_refused_rows(
 ) -> None:
     """Store refused rows, or raise LeaseLostError. ``now`` is on the clock of ``Row.published``."""
 
-    def seal_row_if_kept(row: Row, code: RefusalCode) -> bytes | None:
+    def seal_copy_to_store(row: Row, code: RefusalCode) -> bytes | None:
         is_kept = not row.is_left and code is not RefusalCode.TENANT_REMOVED
         return rows.seal_refused_row(row, keyring) if is_kept else None
 
@@ -60,7 +60,7 @@ def store_refused_rows(
         "event_types": text_array(rows.event_type_if_valid(row) for row, _ in refused),
         "codes": text_array(error.code for _, error in refused),
         "reasons": text_array(escape_to_one_line(str(error)) for _, error in refused),
-        "sealed": bytea_array(seal_row_if_kept(row, error.code) for row, error in refused),
+        "sealed": bytea_array(seal_copy_to_store(row, error.code) for row, error in refused),
         "left_row_ids": bigint_array(row.id if row.is_left else None for row, _ in refused),
         "ages": float_array(max(0.0, now - row.published) for row, _ in refused),
     }
@@ -86,7 +86,7 @@ def read_rows_to_retry(
     return decrypted_rows
 
 
-class OversizedRow(NamedTuple):
+class OversizedSourceRow(NamedTuple):
     """An oversized row that was left in its source, and is now to be retried or deleted there."""
 
     id: UUID
@@ -95,10 +95,12 @@ class OversizedRow(NamedTuple):
     published: float  # on the clock of ``Row.published``
 
 
-def list_oversized_rows(conn: Connection[Any], lease: Lease, now: float) -> list[OversizedRow]:
+def list_oversized_rows(
+    conn: Connection[Any], lease: Lease, now: float
+) -> list[OversizedSourceRow]:
     """Return the oversized rows left in the source that are now to be retried or discarded."""
     return [
-        OversizedRow(id_, row_id, is_retrying, published=now - age)
+        OversizedSourceRow(id_, row_id, is_retrying, published=now - age)
         for id_, row_id, is_retrying, age in conn.execute(_SQL.list_left, lease.fencing_params)
     ]
 
@@ -108,12 +110,12 @@ def mark_oversized_deleted(conn: Connection[Any], ids: Collection[UUID]) -> None
     conn.execute(_SQL.forget_left, {"ids": uuid_array(ids)})
 
 
-def delete_retried_refusals(conn: Connection[Any], ids: Collection[UUID]) -> None:
+def delete_resolved_refusals(conn: Connection[Any], ids: Collection[UUID]) -> None:
     """Delete the refusals whose retry has succeeded."""
     conn.execute(_SQL.forget_retried, {"ids": uuid_array(ids)})
 
 
-def retry_missing_key_rows(conn: Connection[Any], lease: Lease) -> None:
+def retry_rows_that_lacked_key(conn: Connection[Any], lease: Lease) -> None:
     """Retry the rows whose encryption key was missing, since the lease's new holder may have it."""
     conn.execute(_SQL.retry_keyless, lease.fencing_params)
 
@@ -123,7 +125,7 @@ def erase_for_removed_tenants(conn: Connection[Any]) -> None:
     conn.execute(_SQL.erase, {"reason": TENANT_REMOVED_REASON})
 
 
-def delete_old_discarded(conn: Connection[Any], *, keep: timedelta) -> None:
+def prune_discarded_refusals(conn: Connection[Any], *, keep: timedelta) -> None:
     """Delete a batch of the records of rows that were discarded more than ``keep`` ago."""
     conn.execute(_SQL.forget_discarded, {"keep": keep})
 
@@ -162,7 +164,7 @@ def list_refusals(
     )
 
 
-def explain_missing_event(conn: Connection[Any], event_id: UUID) -> str | None:
+def explain_refused_event(conn: Connection[Any], event_id: UUID) -> str | None:
     """Explain why an event does not exist, if the relay refused its row. Otherwise return None."""
     refusal = conn.execute(_SQL.find, {"id": event_id}).fetchone()
     if refusal is None:

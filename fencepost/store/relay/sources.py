@@ -13,14 +13,14 @@ from psycopg.conninfo import conninfo_to_dict
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, NotFoundError
-from fencepost.relay.sources import Source, SourceSpec
+from fencepost.relay.sources import Source, SourceSettings
 from fencepost.store.history.audit import log_action, require_transaction
 from fencepost.store.installation import environment
 from fencepost.store.lists import fetch_all, fetch_one, fetch_value
-from fencepost.store.queries import load_sql_file, text_array
+from fencepost.store.queries import load_named_statements, text_array
 from fencepost.text import escape_to_one_line
 
-_SQL: Final = load_sql_file("relay/sources.sql")
+_SQL: Final = load_named_statements("relay/sources.sql")
 _TAKE_LEASE_SQL: Final = _SQL.take.format(
     is_our_environment=environment.IS_ENVIRONMENT_ACCEPTED_SQL
 )
@@ -42,11 +42,11 @@ def get_source(conn: Connection[Any], name: str) -> Source:
     return source
 
 
-def read_source_settings(conn: Connection[Any], keyring: Keyring, source: Source) -> SourceSpec:
+def read_source_settings(conn: Connection[Any], keyring: Keyring, source: Source) -> SourceSettings:
     """Return a source's settings with its URL. Raises like ``Keyring.unseal``."""
     sealed = fetch_value(conn, _SQL.read_url, {"id": source.id}) or b""
     url = decrypt_url(keyring, source.id, sealed)
-    return SourceSpec(
+    return SourceSettings(
         name=source.name, url=url, schema=source.schema, keep_seconds=source.keep_seconds
     )
 
@@ -61,7 +61,7 @@ def decrypt_url(keyring: Keyring, source_id: UUID, sealed: bytes) -> str:
     return keyring.unseal(sealed, context=url_encryption_context(source_id)).decode()
 
 
-def database_address_of(url: str) -> str:
+def host_port_and_database(url: str) -> str:
     """Return a database URL's ``host:port/database``, without its login and options."""
     parts = conninfo_to_dict(url)
     host = parts.get("host") or parts.get("hostaddr") or "localhost"
@@ -69,38 +69,42 @@ def database_address_of(url: str) -> str:
     return escape_to_one_line(f"{host}:{parts.get('port') or 5432}/{database}")
 
 
-def add_source(conn: Connection[Any], keyring: Keyring, spec: SourceSpec, *, actor: str) -> Source:
+def add_source(
+    conn: Connection[Any], keyring: Keyring, spec: SourceSettings, *, actor: str
+) -> Source:
     """Add a source. Raises ConflictError if its name is taken."""
     require_transaction(conn)
     if not conn.execute(_SQL.add, _source_column_values(keyring, uuid4(), spec)).rowcount:
         raise ConflictError(
             f"There is already a source {spec.name!r}; change it with: fencepost source edit"
         )
-    return _get_and_audit_source(conn, "add", spec, actor)
+    return _audit_and_return_source(conn, "add", spec, actor)
 
 
 def update_source(
-    conn: Connection[Any], keyring: Keyring, source: Source, spec: SourceSpec, *, actor: str
+    conn: Connection[Any], keyring: Keyring, source: Source, spec: SourceSettings, *, actor: str
 ) -> Source:
     """Replace a source's settings."""
     require_transaction(conn)
     statement = _SQL.update.format(end_lease=_SQL.end_lease)
     conn.execute(statement, _source_column_values(keyring, source.id, spec))
-    return _get_and_audit_source(conn, "update", spec, actor)
+    return _audit_and_return_source(conn, "update", spec, actor)
 
 
-def _source_column_values(keyring: Keyring, id_: UUID, spec: SourceSpec) -> dict[str, object]:
+def _source_column_values(keyring: Keyring, id_: UUID, spec: SourceSettings) -> dict[str, object]:
     return {
         "id": id_,
         "name": spec.name,
         "url_sealed": keyring.seal(spec.url.encode(), context=url_encryption_context(id_)),
-        "address": database_address_of(spec.url),
+        "address": host_port_and_database(spec.url),
         "schema": spec.schema,
         "keep_seconds": spec.keep_seconds,
     }
 
 
-def _get_and_audit_source(conn: Connection[Any], verb: str, spec: SourceSpec, actor: str) -> Source:
+def _audit_and_return_source(
+    conn: Connection[Any], verb: str, spec: SourceSettings, actor: str
+) -> Source:
     source = get_source(conn, spec.name)
     params = {"address": source.address, "schema": spec.schema, "keep_seconds": spec.keep_seconds}
     audit_source_action(conn, actor, verb, source, params=params)
@@ -188,7 +192,7 @@ class RelayStatus:
     caught_up_by_source: float | None = None
 
 
-def has_active_source(conn: Connection[Any]) -> bool:
+def has_unpaused_source(conn: Connection[Any]) -> bool:
     """Return whether there is a source that is not paused."""
     return bool(fetch_value(conn, _SQL.any_active))
 

@@ -15,13 +15,13 @@ from psycopg.rows import args_row, scalar_row, tuple_row
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError, UndecryptableError
-from fencepost.events import EVERY_TENANT, glob_to_sql_like
+from fencepost.events import TENANT_WILDCARD, glob_to_sql_like
 from fencepost.expressions import lanes
 from fencepost.expressions.sandbox import (
     EvaluationFailed,
     EvaluationJob,
     EvaluationPostponed,
-    FilterRejected,
+    FilterNotMatched,
     InputEvent,
     TransformedBody,
 )
@@ -30,8 +30,8 @@ from fencepost.store.lists import fetch_all
 from fencepost.store.queries import (
     bigint_array,
     bytea_array,
-    fetch_rows_fast,
-    load_sql_file,
+    fetch_all_with_raw_cursor,
+    load_named_statements,
     text_array,
     uuid_array,
 )
@@ -40,18 +40,18 @@ from fencepost.store.sending.refused_rows import write_batch_bisecting
 from fencepost.subscriptions import chat
 from fencepost.subscriptions.options import SendingOptions
 
-_SQL = load_sql_file("sending/bodies.sql")
+_SQL = load_named_statements("sending/bodies.sql")
 
-DEFAULT_SAMPLE_EVENTS = 10
-MAX_SAMPLE_EVENTS = 100
-EXPRESSION_TRIAL_SECONDS = 5.0
+DEFAULT_SAMPLE_EVENT_COUNT = 10
+MAX_SAMPLE_EVENT_COUNT = 100
+TRIAL_RUN_TIMEOUT_SECONDS = 5.0
 """After this many seconds, a trial run of expressions reports the remaining events as not tried."""
 SAMPLE_EVENT_SCAN_LIMIT: Final = 5000
 """How many of the newest events are searched for samples to try a filter or transformation on."""
 
 
 @dataclass(slots=True)
-class ExpressionContext:
+class DeliveryExpressionInput:
     """What a filter or transformation needs to know about a delivery, and any stored body."""
 
     delivery_id: UUID
@@ -62,14 +62,17 @@ class ExpressionContext:
     sealed: bytes | None = field(repr=False)
 
 
-def read_expression_contexts(
+def read_expression_inputs(
     conn: Connection[Any], delivery_ids: Collection[UUID]
-) -> dict[UUID, ExpressionContext]:
-    """Return the ExpressionContext of each delivery, by delivery id."""
+) -> dict[UUID, DeliveryExpressionInput]:
+    """Return the DeliveryExpressionInput of each delivery, by delivery id."""
     if not delivery_ids:
         return {}
-    rows = fetch_rows_fast(
-        conn, _SQL.read_contexts, {"ids": uuid_array(delivery_ids)}, args_row(ExpressionContext)
+    rows = fetch_all_with_raw_cursor(
+        conn,
+        _SQL.read_contexts,
+        {"ids": uuid_array(delivery_ids)},
+        args_row(DeliveryExpressionInput),
     )
     return {row.delivery_id: row for row in rows}
 
@@ -98,7 +101,7 @@ def store_transformed_bodies(
                 for claimed, body in batch
             ),
         }
-        return fetch_rows_fast(conn, _SQL.store_bodies, params, scalar_row)
+        return fetch_all_with_raw_cursor(conn, _SQL.store_bodies, params, scalar_row)
 
     stored, refused = write_batch_bisecting(conn, bodies, write_batch)
     return set(stored), {claimed.lease.delivery_id: error for (claimed, _), error in refused}
@@ -118,7 +121,7 @@ def read_transformed_body(
     conn: Connection[Any], keyring: Keyring, delivery_id: UUID
 ) -> TransformedBody | None:
     """Return a delivery's transformed body, if it has one. The caller logs the access."""
-    rows = fetch_rows_fast(conn, _SQL.get_body, {"id": delivery_id}, tuple_row)
+    rows = fetch_all_with_raw_cursor(conn, _SQL.get_body, {"id": delivery_id}, tuple_row)
     if not rows:
         return None
     content_type, sealed = rows[0]
@@ -170,7 +173,7 @@ def try_expressions_on_samples(
     This needs no database connection.
     """
     trials: list[ExpressionTrialResult] = []
-    deadline = time.monotonic() + EXPRESSION_TRIAL_SECONDS
+    deadline = time.monotonic() + TRIAL_RUN_TIMEOUT_SECONDS
     for sample in samples:
         if isinstance(sample, ExpressionTrialResult):
             trials.append(sample)
@@ -195,7 +198,7 @@ def read_sample_events(
     limit: int,
 ) -> list[InputEvent | ExpressionTrialResult]:
     """Return the newest events of these types. An undecryptable event becomes ``not_tried``."""
-    has_tenant = tenant not in (None, EVERY_TENANT)
+    has_tenant = tenant not in (None, TENANT_WILDCARD)
     query = _SQL.list_samples.format(
         whose="e.tenant = %(tenant)s" if has_tenant else "true",
         kind="e.tenant IS NULL" if tenant is None else "true",
@@ -204,7 +207,7 @@ def read_sample_events(
         "tenant": tenant,
         "patterns": [glob_to_sql_like(glob) for glob in event_types],
         "searched": SAMPLE_EVENT_SCAN_LIMIT,
-        "limit": min(limit, MAX_SAMPLE_EVENTS),
+        "limit": min(limit, MAX_SAMPLE_EVENT_COUNT),
     }
     samples: list[InputEvent | ExpressionTrialResult] = []
     rows = conn.execute(query, params).fetchall()
@@ -236,13 +239,13 @@ def try_expressions_on_event(
     event_fields = input_event.id, input_event.event_type, input_event.created_at
     jobs = [EvaluationJob("filter", options.filter, input_event, owner)] if options.filter else []
     if options.transform:
-        text = chat.resolve_transform(options.transform)
+        text = chat.expand_transform_template(options.transform)
         jobs.append(
             EvaluationJob("transform", text, input_event, owner, options.transform_content_type)
         )
-    for job, result in zip(jobs, lanes.shared_scheduler.run(jobs), strict=True):
+    for job, result in zip(jobs, lanes.shared_scheduler.run_jobs_and_wait(jobs), strict=True):
         match result:
-            case FilterRejected(condition):
+            case FilterNotMatched(condition):
                 return ExpressionTrialResult(*event_fields, "filtered", condition)
             case EvaluationFailed(message):
                 return ExpressionTrialResult(*event_fields, f"{job.purpose}_failed", message)

@@ -31,7 +31,7 @@ from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import glob_to_sql_like
 from fencepost.models import (
-    MAX_REPLAY_RATE,
+    MAX_REPLAY_RATE_PER_SECOND,
     BulkAction,
     Discard,
     Replay,
@@ -41,7 +41,7 @@ from fencepost.models import (
 from fencepost.publish import uuid7_timestamp
 from fencepost.store.configuration.subscriptions import get_subscription
 from fencepost.store.history.audit import log_action, require_transaction, validate_action_reason
-from fencepost.store.history.deliveries import count_capped, discard_params
+from fencepost.store.history.deliveries import count_capped, discard_sql_params
 from fencepost.store.lists import (
     fetch_column,
     fetch_page,
@@ -50,16 +50,16 @@ from fencepost.store.lists import (
     read_database_time,
     resolve_relative_times,
 )
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 from fencepost.store.sending import refused_rows
 
-_SQL = load_sql_file("sending/bulk.sql")
-_DELIVERIES_SQL = load_sql_file("history/deliveries.sql")
-_PAGING_SQL = load_sql_file("lists.sql")
+_SQL = load_named_statements("sending/bulk.sql")
+_DELIVERIES_SQL_FILE = load_named_statements("history/deliveries.sql")
+_PAGING_SQL_FILE = load_named_statements("lists.sql")
 
 DRAFT_LIFETIME: Final = timedelta(minutes=15)
 
-MAX_SKIPPED_DELIVERIES: Final = 10_000
+MAX_REFUSALS_PER_ACTION: Final = 10_000
 """The most deliveries that a bulk action skips after database errors, before the action fails."""
 
 MAX_REPLAY_PARTS_LISTED: Final = 20
@@ -73,18 +73,18 @@ DISCARD_BATCH_SIZE: Final = 500
 BACKFILL_EVENTS_PER_BATCH: Final = 1000
 """How many events one batch of a backfill scans for missing deliveries."""
 
-FAILED_SINCE_KEY: Final = "failed_since"
-MISSED_SINCE_KEY: Final = "missed_since"
-"""Keys that only a bulk action's stored filter has. ``MISSED_SINCE_KEY`` marks a backfill."""
+FAILED_SINCE_FILTER_KEY: Final = "failed_since"
+MISSED_SINCE_FILTER_KEY: Final = "missed_since"
+"""Keys of bulk actions' stored filters only. ``MISSED_SINCE_FILTER_KEY`` marks a backfill."""
 
 AUTO_PAUSE_SAMPLE_SIZE: Final = 50
 AUTO_PAUSE_MAX_FAILURES: Final = 40
 """A replay pauses itself when more than this many attempts in its latest sample have failed."""
 
-ActionCommand = Literal["pause", "resume", "cancel"]
+PauseResumeOrCancel = Literal["pause", "resume", "cancel"]
 """What an operator can do to a bulk action. Only replays can be paused and resumed."""
 
-ACTION_TRANSITIONS: Final[Mapping[ActionCommand, tuple[list[str], Mapping[str, object]]]] = {
+ACTION_TRANSITIONS: Final[Mapping[PauseResumeOrCancel, tuple[list[str], Mapping[str, object]]]] = {
     "pause": (["RUNNING"], {"state": "PAUSED"}),
     # Resuming clears the "recent" attempt outcomes, so old failures cannot pause the replay again.
     "resume": (["PAUSED"], {"state": "RUNNING", "paused_reason": None, "recent": []}),
@@ -134,7 +134,7 @@ def list_running_actions(
     return _query_actions(conn, kind, _SQL.list_running, {"maximum": maximum}, is_stuck=is_stuck)
 
 
-def list_started_actions(
+def list_non_draft_actions(
     conn: Connection[Any],
     kind: type[ActionT],
     *,
@@ -185,7 +185,7 @@ def draft_action(
     require_transaction(conn)
     _check_workers_support_filter(conn, scope)
     scope = _strip_plaintext_reference(
-        conn, resolve_relative_times(conn, scope.with_dlq_as_default())
+        conn, resolve_relative_times(conn, scope.with_dlq_as_default_state())
     )
     period: list[str] = []
     if failed_since:
@@ -193,7 +193,7 @@ def draft_action(
     conditions, params = _filter_to_sql(scope, period)
     if original is not None:
         conditions = sql.SQL(_SQL.unmoved_since_original).format(conditions=conditions)
-    period_filter = {FAILED_SINCE_KEY: period} if period else {}
+    period_filter = {FAILED_SINCE_FILTER_KEY: period} if period else {}
     params |= {
         "filter": Jsonb(scope.to_json() | period_filter),
         "reason": validate_action_reason(reason),
@@ -252,10 +252,12 @@ def _filter_to_sql(
     conditions = sql.SQL(_SQL.failed_since).format(conditions=conditions)
     if end:
         conditions = sql.SQL(_SQL.published_before).format(conditions=conditions)
-    return conditions, params | {FAILED_SINCE_KEY: since, "published_before": scope.until}
+    return conditions, params | {FAILED_SINCE_FILTER_KEY: since, "published_before": scope.until}
 
 
-def time_from_filter(stored_filter: Mapping[str, list[str]], name: str) -> datetime | None:
+def read_time_in_stored_filter(
+    stored_filter: Mapping[str, list[str]], name: str
+) -> datetime | None:
     """Return a time from a bulk action's filter."""
     return datetime.fromisoformat(stored_filter[name][0]) if name in stored_filter else None
 
@@ -289,7 +291,7 @@ def _strip_plaintext_reference(conn: Connection[Any], scope: DeliveryFilter) -> 
 def _delivery_filter_of(action: BulkAction) -> DeliveryFilter:
     """Return a bulk action's filter, limited to its tenant because workers see all tenants."""
     scope = DeliveryFilter.from_json(
-        {name: values for name, values in action.filter.items() if name != FAILED_SINCE_KEY}
+        {name: values for name, values in action.filter.items() if name != FAILED_SINCE_FILTER_KEY}
     )
     return scope if action.tenant is None else replace(scope, tenant=(action.tenant,))
 
@@ -326,7 +328,9 @@ def start_action(
         raise InvalidInputError("confirm", f"confirm must be {whole.eligible}, the eligible count")
     if action.state != "DRAFT":
         if requested_action != action or action.state == "CANCELLED":
-            raise ConflictError(f"{_action_label(action)} is {action.state}; draft a new one.")
+            raise ConflictError(
+                f"{_action_kind_and_id(action)} is {action.state}; draft a new one."
+            )
         return action
     if min(action.expires_at, whole.expires_at) <= read_database_time(conn):
         raise ConflictError(f"The draft {id_} has expired; draft a new one, with new counts.")
@@ -351,7 +355,7 @@ def start_action(
 
 
 def pause_resume_or_cancel(
-    conn: Connection[Any], kind: type[ActionT], id_: UUID, verb: ActionCommand, *, actor: str
+    conn: Connection[Any], kind: type[ActionT], id_: UUID, verb: PauseResumeOrCancel, *, actor: str
 ) -> ActionT:
     """Pause, resume or cancel a bulk action from its next batch on. This is idempotent.
 
@@ -363,11 +367,11 @@ def pause_resume_or_cancel(
     if action.state == values["state"]:
         return action
     updated_action = _update_action(conn, action, _SQL.move, values, from_states=from_states)
-    audit_action(conn, updated_action, verb, actor=actor, affected=updated_action.remaining)
+    audit_action(conn, updated_action, verb, actor=actor, affected=updated_action.remaining_count)
     return updated_action
 
 
-def unchanged_since_draft_sql(kind: type[BulkAction]) -> sql.Composed:
+def delivery_unchanged_sql(kind: type[BulkAction]) -> sql.Composed:
     """Return the SQL condition that a delivery has not changed state since the draft was made.
 
     The statement that embeds it must have the parameter ``replay_id`` or ``discard_id``.
@@ -377,7 +381,7 @@ def unchanged_since_draft_sql(kind: type[BulkAction]) -> sql.Composed:
     )
 
 
-def run_batch(
+def run_batch_skipping_refused(
     conn: Connection[Any],
     action: ActionT,
     statement: LiteralString,
@@ -402,7 +406,7 @@ def run_batch(
         with conn.transaction(), conn.cursor(row_factory=class_row(type(action))) as cur:
             updated_action = cur.execute(query, params).fetchone()
             if updated_action is None:
-                raise ConflictError(f"{_action_label(action)} is not running any more.")
+                raise ConflictError(f"{_action_kind_and_id(action)} is not running any more.")
             return updated_action
     except psycopg.errors.QueryCanceled:
         raise
@@ -425,9 +429,9 @@ def _skip_refused_deliveries(
     trial = sql.SQL(_SQL.try_moves).format(moves=update_sql)
     with conn.transaction(force_rollback=True), conn.cursor(row_factory=scalar_row) as cur:
         skipped_count = cur.execute(_SQL.count_set_aside, {"id": action.id}).fetchone() or 0
-        if skipped_count >= MAX_SKIPPED_DELIVERIES:
+        if skipped_count >= MAX_REFUSALS_PER_ACTION:
             return False
-        refused_rows.limit_lock_waits(conn)
+        refused_rows.set_short_lock_timeout(conn)
         ids = cur.execute(sql.SQL(_SQL.read_picked).format(picked=select_sql), params).fetchall()
         unlocked_ids = cur.execute(_SQL.lock_free, {"ids": ids}).fetchall()
         _, failed = refused_rows.write_batch_bisecting(
@@ -438,7 +442,7 @@ def _skip_refused_deliveries(
     locked_ids = list(set(ids) - set(unlocked_ids))
     errors = {id_: error for id_, error in failed if not refused_rows.is_transient_error(error)}
     errors |= dict.fromkeys(locked_ids, psycopg.Error("locked by another session"))
-    refused_rows.record_refused_rows(conn, cast("refused_rows.WorkerStep", action.thing), errors)
+    refused_rows.record_refused_rows(conn, cast("refused_rows.RefusableStep", action.thing), errors)
     conn.execute(
         _SQL.pass_over,
         {"id": action.id, "step": action.thing, "ids": list(errors), "locked": locked_ids},
@@ -501,7 +505,7 @@ def _table_identifier(kind: type[BulkAction]) -> sql.Identifier:
     return sql.Identifier(f"webhook_{kind.thing}s")
 
 
-def _action_label(action: BulkAction) -> str:
+def _action_kind_and_id(action: BulkAction) -> str:
     return f"{action.thing.capitalize()} {action.id}"
 
 
@@ -606,7 +610,7 @@ def redraft_replay(
     """
     original = get_action(conn, Replay, replay_id)
     check_can_redraft(original)
-    if MISSED_SINCE_KEY in original.filter:
+    if MISSED_SINCE_FILTER_KEY in original.filter:
         return redraft_backfill(conn, original, actor=actor, portion_of=portion_of)
     scope = _delivery_filter_of(original)
     if without_delivered and State.DELIVERED in scope.state:
@@ -628,7 +632,7 @@ def redraft_replay(
         scope,
         actor=actor,
         reason=original.reason,
-        failed_since=time_from_filter(original.filter, FAILED_SINCE_KEY),
+        failed_since=read_time_in_stored_filter(original.filter, FAILED_SINCE_FILTER_KEY),
         original=None if needs_new_snapshot else original.id,
         portion_of=portion_of,
         rate=original.rate_per_second,
@@ -641,7 +645,8 @@ def check_can_redraft(replay: Replay) -> None:
     """Raise ConflictError unless a replay can be redrafted."""
     if replay.state not in ("DRAFT", "CANCELLED", "FAILED"):
         raise ConflictError(
-            f"{_action_label(replay)} is {replay.state}; only a stopped replay can be continued."
+            f"{_action_kind_and_id(replay)} is {replay.state}; only a stopped replay can be"
+            " continued."
         )
 
 
@@ -680,7 +685,7 @@ def start_replay(
     whole: Replay | None = None,
 ) -> Replay:
     """Start a drafted replay, optionally with another order, another rate or no rate limit."""
-    if newest_first and MISSED_SINCE_KEY in get_action(conn, Replay, replay_id).filter:
+    if newest_first and MISSED_SINCE_FILTER_KEY in get_action(conn, Replay, replay_id).filter:
         raise InvalidInputError("order", "order must be oldest_first for a backfill")
     return start_action(
         conn,
@@ -702,9 +707,10 @@ def check_replay_rate(rate: object) -> float | None:
         return None
     if isinstance(rate, bool) or not isinstance(rate, int | float):
         raise InvalidInputError("rate_per_second", "rate_per_second must be a number")
-    if not (math.isfinite(rate) and 0 < rate <= MAX_REPLAY_RATE):
+    if not (math.isfinite(rate) and 0 < rate <= MAX_REPLAY_RATE_PER_SECOND):
         raise InvalidInputError(
-            "rate_per_second", f"rate_per_second must be above 0 and at most {MAX_REPLAY_RATE:.0f}"
+            "rate_per_second",
+            f"rate_per_second must be above 0 and at most {MAX_REPLAY_RATE_PER_SECOND:.0f}",
         )
     return float(rate)
 
@@ -741,29 +747,30 @@ def lock_due_replay(conn: Connection[Any]) -> Replay | None:
         return cur.execute(query).fetchone()
 
 
-def requeue_batch(conn: Connection[Any], replay: Replay, limit: int | None = None) -> Replay:
+def run_replay_batch(conn: Connection[Any], replay: Replay, limit: int | None = None) -> Replay:
     """Requeue one subscription's next batch, in the transaction of ``lock_due_replay``.
 
     Deliveries that changed state since the draft or can no longer be sent are skipped. Returns the
-    updated replay, which is unchanged if no part is due or ``run_batch`` set deliveries aside.
+    updated replay, which is unchanged if no part is due or ``run_batch_skipping_refused`` set
+    deliveries aside.
     """
     with conn.cursor(row_factory=class_row(_ReplayPartCursor)) as cur:
         part = cur.execute(_SQL.next_part, {"replay_id": replay.id}).fetchone()
     if part is None:
         return replay
     limit = limit or _replay_batch_size(replay, part)
-    if MISSED_SINCE_KEY in replay.filter:
+    if MISSED_SINCE_FILTER_KEY in replay.filter:
         return _run_backfill_batch(conn, replay, part, limit)
     part_params = {"replay_id": replay.id, "subscription_id": part.subscription_id}
     if conn.execute(_SQL.rewind_replay, part_params).rowcount:
         part = replace(part, last_at=None, last_id=None)
     scope = _delivery_filter_of(replay)
-    period = replay.filter.get(FAILED_SINCE_KEY, ())
+    period = replay.filter.get(FAILED_SINCE_FILTER_KEY, ())
     conditions, params = _filter_to_sql(scope, period)
     # With a failed_since period, bound the scan by all conditions. It can then use the indexes of
     # failed deliveries, instead of reading everything that was delivered.
-    scan_conditions = conditions if period else filter_to_sql(_indexed_part_of_filter(scope))[0]
-    guard = unchanged_since_draft_sql(Replay)
+    scan_conditions = conditions if period else filter_to_sql(_filter_for_index_scan(scope))[0]
+    guard = delivery_unchanged_sql(Replay)
     select_sql = sql.SQL(_SQL.pick_to_replay).format(
         conditions=conditions,
         stretch=scan_conditions,
@@ -781,9 +788,11 @@ def requeue_batch(conn: Connection[Any], replay: Replay, limit: int | None = Non
         "limit": limit,
         "looks": max(limit, MAX_REPLAY_BATCH_SIZE),
     }
-    update_sql = sql.SQL(_DELIVERIES_SQL.replay_moves).format(guard=guard)
+    update_sql = sql.SQL(_DELIVERIES_SQL_FILE.replay_moves).format(guard=guard)
     statement = f"{_SQL.requeue_batch}\n{_SQL.advance}"
-    return run_batch(conn, replay, statement, params, select_sql=select_sql, update_sql=update_sql)
+    return run_batch_skipping_refused(
+        conn, replay, statement, params, select_sql=select_sql, update_sql=update_sql
+    )
 
 
 def _replay_batch_size(replay: Replay, part: _ReplayPartCursor) -> int:
@@ -793,9 +802,9 @@ def _replay_batch_size(replay: Replay, part: _ReplayPartCursor) -> int:
     return max(1, min(MAX_REPLAY_BATCH_SIZE, int(replay.rate_per_second * part.fraction)))
 
 
-def _indexed_part_of_filter(scope: DeliveryFilter) -> DeliveryFilter:
+def _filter_for_index_scan(scope: DeliveryFilter) -> DeliveryFilter:
     """Return the part of a scope that bounds the index scan. The rest is checked row by row."""
-    scope = scope.with_indexable_times()
+    scope = scope.without_unindexable_bounds()
     states = scope.state if scope.is_sorted_by_dlq_time else ()
     return replace(
         DeliveryFilter(), id=scope.id, state=states, since=scope.since, until=scope.until
@@ -804,18 +813,24 @@ def _indexed_part_of_filter(scope: DeliveryFilter) -> DeliveryFilter:
 
 def _keyset_condition(replay: Replay, part: _ReplayPartCursor, scope: DeliveryFilter) -> str:
     if part.last_id is None:
-        return _PAGING_SQL.from_the_start
+        return _PAGING_SQL_FILE.from_the_start
     if scope.is_sorted_by_dlq_time:
-        return _PAGING_SQL.entered_before if replay.is_newest_first else _PAGING_SQL.entered_after
-    return _PAGING_SQL.older_than if replay.is_newest_first else _PAGING_SQL.newer_than
+        return (
+            _PAGING_SQL_FILE.entered_before
+            if replay.is_newest_first
+            else _PAGING_SQL_FILE.entered_after
+        )
+    return _PAGING_SQL_FILE.older_than if replay.is_newest_first else _PAGING_SQL_FILE.newer_than
 
 
 def _order_by_sql(replay: Replay, scope: DeliveryFilter) -> str:
     if scope.is_sorted_by_dlq_time:
         if replay.is_newest_first:
-            return _PAGING_SQL.last_entered_first
-        return _PAGING_SQL.first_entered_first
-    return _PAGING_SQL.newest_first if replay.is_newest_first else _PAGING_SQL.oldest_first
+            return _PAGING_SQL_FILE.last_entered_first
+        return _PAGING_SQL_FILE.first_entered_first
+    return (
+        _PAGING_SQL_FILE.newest_first if replay.is_newest_first else _PAGING_SQL_FILE.oldest_first
+    )
 
 
 def update_replay_counters(conn: Connection[Any]) -> None:
@@ -858,7 +873,7 @@ def draft_backfill(
     stored_filter = {
         "sub": [str(sub.id)],
         "type": list(sub.event_types),
-        MISSED_SINCE_KEY: format_time_bound(since),
+        MISSED_SINCE_FILTER_KEY: format_time_bound(since),
         "to": format_time_bound(until or read_database_time(conn)),
     }
     return _draft_backfill(
@@ -911,8 +926,8 @@ def _backfill_parameters(
         "tenant": sub.tenant,
         "patterns": [glob_to_sql_like(glob) for glob in sub.event_types],
         "drafted_patterns": [glob_to_sql_like(glob) for glob in stored_filter["type"]],
-        "since": time_from_filter(stored_filter, MISSED_SINCE_KEY),
-        "until": time_from_filter(stored_filter, "to"),
+        "since": read_time_in_stored_filter(stored_filter, MISSED_SINCE_FILTER_KEY),
+        "until": read_time_in_stored_filter(stored_filter, "to"),
     }
 
 
@@ -922,15 +937,15 @@ def _run_backfill_batch(
     """Create a backfill's next deliveries, up to the confirmed count. If locked out, postpone."""
     query = sql.SQL(f"{_SQL.backfill_batch}\n{_SQL.advance}").format(
         range=sql.SQL(_SQL.backfill_range),
-        wanted=sql.SQL(_SQL.wanted).format(range=sql.SQL(_DELIVERIES_SQL.any_row)),
+        wanted=sql.SQL(_SQL.wanted).format(range=sql.SQL(_DELIVERIES_SQL_FILE.any_row)),
         columns=column_list_sql(Replay, "r"),
     )
     params: dict[str, object] = {
         "replay_id": replay.id,
         "subscription_id": part.subscription_id,
         "after": part.last_id or UUID(int=0),
-        "remaining": replay.remaining,
-        "limit": min(limit, replay.remaining),
+        "remaining": replay.remaining_count,
+        "limit": min(limit, replay.remaining_count),
         "looks": BACKFILL_EVENTS_PER_BATCH,
     }
     try:
@@ -981,16 +996,16 @@ def run_discard_batch(
     """Discard the next batch, skipping deliveries that have changed state since the draft.
 
     Returns the updated discard, which is unchanged if only locked deliveries remain or
-    ``run_batch`` set some aside.
+    ``run_batch_skipping_refused`` set some aside.
     """
     conditions, params = filter_to_sql(_delivery_filter_of(discard))
-    guard = unchanged_since_draft_sql(Discard)
+    guard = delivery_unchanged_sql(Discard)
     select_sql = sql.SQL(_SQL.pick_to_discard).format(conditions=conditions, guard=guard)
-    update_sql = sql.SQL(_DELIVERIES_SQL.discard_moves).format(guard=guard)
+    update_sql = sql.SQL(_DELIVERIES_SQL_FILE.discard_moves).format(guard=guard)
     params |= {"discard_id": discard.id, "limit": limit}
-    params |= discard_params(discard.started_by, discard.reason)
+    params |= discard_sql_params(discard.started_by, discard.reason)
     conn.execute(_SQL.rewind_discard, params)
-    return run_batch(
+    return run_batch_skipping_refused(
         conn, discard, _SQL.discard_batch, params, select_sql=select_sql, update_sql=update_sql
     )
 
@@ -998,12 +1013,14 @@ def run_discard_batch(
 # A node's portion of a bulk action in a fleet. The caller writes one audit log entry for all nodes.
 
 
-def eligible_by_subscription(conn: Connection[Any], id_: UUID) -> Mapping[UUID, int]:
+def count_eligible_by_subscription(conn: Connection[Any], id_: UUID) -> Mapping[UUID, int]:
     """Return a replay's count of eligible deliveries by subscription. For a discard it is empty."""
     return dict(conn.execute(_SQL.count_parts, {"id": id_}).fetchall())
 
 
-def distinct_tenants_of(conn: Connection[Any], subs: Sequence[UUID]) -> Sequence[str | None]:
+def distinct_subscription_tenants(
+    conn: Connection[Any], subs: Sequence[UUID]
+) -> Sequence[str | None]:
     """Return the subscriptions' distinct tenants. None means deliveries may be on any node."""
     return fetch_column(conn, _SQL.sole_tenants, {"subs": list(subs)})
 
@@ -1044,7 +1061,7 @@ def start_portion(conn: Connection[Any], started: BulkAction) -> bool:
 
 
 def change_portion_state(
-    conn: Connection[Any], kind: type[BulkAction], id_: UUID, verb: ActionCommand
+    conn: Connection[Any], kind: type[BulkAction], id_: UUID, verb: PauseResumeOrCancel
 ) -> bool:
     """Pause, resume or cancel a portion. Return False if its state does not allow that."""
     from_states, values = ACTION_TRANSITIONS[verb]
@@ -1063,7 +1080,7 @@ def expire_tenant_drafts(conn: Connection[Any], tenant: str) -> None:
     """
     require_transaction(conn)
     for kind in (Replay, Discard):
-        covers = _covers_tenant_sql(kind, sql.Placeholder("tenant"))
+        covers = _action_affects_tenant_sql(kind, sql.Placeholder("tenant"))
         params = {"tenant": tenant}
         conn.execute(
             sql.SQL(_SQL.expire_covering).format(table=_table_identifier(kind), covers=covers),
@@ -1071,14 +1088,13 @@ def expire_tenant_drafts(conn: Connection[Any], tenant: str) -> None:
         )
         for action in _query_actions(conn, kind, _SQL.find_covering, params, covers=covers):
             raise ConflictError(
-                f"{_action_label(action)} is {action.state} and may include deliveries of this"
-                " tenant;"
-                " let it finish or cancel it, then move the tenant."
+                f"{_action_kind_and_id(action)} is {action.state} and may include deliveries of"
+                " this tenant; let it finish or cancel it, then move the tenant."
             )
 
 
 def _check_tenant_not_moving(conn: Connection[Any], action: BulkAction) -> None:
-    covers = _covers_tenant_sql(type(action), sql.Identifier("m", "tenant"))
+    covers = _action_affects_tenant_sql(type(action), sql.Identifier("m", "tenant"))
     query = sql.SQL(_SQL.find_moving).format(table=_table_identifier(type(action)), covers=covers)
     if tenant := fetch_value(conn, query, {"id": action.id}):
         tenant_label = f"tenant {tenant}" if action.tenant is None else "this account"
@@ -1087,7 +1103,7 @@ def _check_tenant_not_moving(conn: Connection[Any], action: BulkAction) -> None:
         )
 
 
-def _covers_tenant_sql(kind: type[BulkAction], tenant: sql.Composable) -> sql.Composed:
+def _action_affects_tenant_sql(kind: type[BulkAction], tenant: sql.Composable) -> sql.Composed:
     has_subscription = (
         _SQL.replay_has_subscription if kind is Replay else _SQL.discard_has_subscription
     )

@@ -17,42 +17,42 @@ from psycopg.rows import TupleRow, args_row, class_row, scalar_row, tuple_row
 
 from fencepost.models import Lease
 from fencepost.store.connections import SHORT_LOCK_TIMEOUT_SQL
-from fencepost.store.history.events import RefsIndex, StoredRefs
+from fencepost.store.history.events import RefsIndexUpdate, StoredRefs
 from fencepost.store.installation.environment import IS_ENVIRONMENT_ACCEPTED_SQL
 from fencepost.store.queries import (
     bigint_array,
     bytea_array,
-    fetch_rows_fast,
-    load_sql_file,
+    fetch_all_with_raw_cursor,
+    load_named_statements,
     text_array,
     uuid_array,
 )
 from fencepost.store.sending.leases import ClaimedDelivery, FreeCapacity, SealedPayload
 
-_SQL = load_sql_file("sending/fanout.sql")
-_IS_EVENT_READY_SQL: Final = _SQL.is_ready.format(tenant="o.tenant")
-_OUTBOX_SUBQUERIES: Final = {
+_SQL = load_named_statements("sending/fanout.sql")
+_CAN_FAN_OUT_EVENT_SQL: Final = _SQL.is_ready.format(tenant="o.tenant")
+_READY_ROWS_SQL_BY_OUTBOX: Final = {
     "in_outbox": _SQL.waiting.format(
         outbox="webhook_outbox", is_ready=_SQL.is_ready.format(tenant="NULL::text")
     ),
     "in_tenant_outbox": _SQL.waiting.format(
-        outbox="webhook_tenant_outbox", is_ready=_IS_EVENT_READY_SQL
+        outbox="webhook_tenant_outbox", is_ready=_CAN_FAN_OUT_EVENT_SQL
     ),
 }
-_POLL_OUTBOX_SQL = _SQL.look.format(held=_SQL.held, is_ready=_IS_EVENT_READY_SQL)
+_POLL_OUTBOX_SQL = _SQL.look.format(held=_SQL.held, is_ready=_CAN_FAN_OUT_EVENT_SQL)
 _FAN_OUT_SQL = _SQL.fan_out.format(is_our_environment=IS_ENVIRONMENT_ACCEPTED_SQL)
 
-TENANT_DELIVERIES_PER_BATCH: Final = 1000
+MAX_BATCH_DELIVERIES_PER_TENANT: Final = 1000
 """The most deliveries of one tenant in a fan-out batch. New events wait for a batch to end."""
 MAX_TENANTS_PER_BATCH: Final = 50
 
-MAX_INLINE_PAYLOAD_BYTES = 16 * 1024
+MAX_PREFETCHED_PAYLOAD_BYTES = 16 * 1024
 """The largest payload that is read together with its outbox row."""
 MAX_BATCH_BYTES = 2 * 1024 * 1024
 """The most bytes of larger payloads, which are read separately, in one fan-out batch."""
 
 _FIRST_FENCING_TOKEN: Final = 1
-_MAX_SHARES_SENT_TO_SQL: Final = 64
+_MAX_SHARES_PER_FAN_OUT: Final = 64
 """How many of the newest per-subscription shares a fan-out passes to the database. A larger share
 that is left out counts as the default, and a later claim leases the remaining deliveries."""
 
@@ -88,7 +88,7 @@ class OutboxRow:
     @property
     def must_load_payload(self) -> bool:
         """Whether the payload is large and has to be read, to encrypt it or to apply a filter."""
-        if self.size <= MAX_INLINE_PAYLOAD_BYTES:
+        if self.size <= MAX_PREFETCHED_PAYLOAD_BYTES:
             return False
         return self.payload is not None or self.may_be_filtered
 
@@ -115,11 +115,11 @@ def rows_within_delivery_limit(
     """Return the oldest rows whose deliveries fit within the limit, but at least one row.
 
     Unless an ordered subscription for every tenant forbids reordering, each tenant is limited to
-    ``TENANT_DELIVERIES_PER_BATCH`` deliveries, and tenants with few deliveries go first.
+    ``MAX_BATCH_DELIVERIES_PER_TENANT`` deliveries, and tenants with few deliveries go first.
     """
     if len(rows) <= 1:
         return list(rows)
-    delivery_counts = _count_deliveries(conn, rows)
+    delivery_counts = _count_matches_per_row(conn, rows)
     if any(row.tenant for row in rows) and not _has_ordered_global_subscription(conn):
         rows = _interleave_tenants(rows, delivery_counts)
     totals_within_limit = takewhile(
@@ -138,7 +138,7 @@ def load_large_payloads(conn: Connection[Any], rows: Sequence[OutboxRow]) -> Seq
     if not large_rows:
         return rows
     taken_event_ids = set()  # events that another worker has fanned out since the rows were read
-    for id_, payload, stored in fetch_rows_fast(
+    for id_, payload, stored in fetch_all_with_raw_cursor(
         conn, _SQL.read_payloads, {"ids": uuid_array(large_rows)}, tuple_row
     ):
         row = large_rows[id_]
@@ -151,9 +151,9 @@ def load_large_payloads(conn: Connection[Any], rows: Sequence[OutboxRow]) -> Seq
     return [row for row in rows if row.event_id not in taken_event_ids]
 
 
-def _count_deliveries(conn: Connection[Any], rows: Sequence[OutboxRow]) -> dict[int, int]:
+def _count_matches_per_row(conn: Connection[Any], rows: Sequence[OutboxRow]) -> dict[int, int]:
     counts = {
-        kind: count for kind, (count,) in _query_by_type_and_tenant(conn, _SQL.count_matches, rows)
+        kind: count for kind, (count,) in _query_per_type_and_tenant(conn, _SQL.count_matches, rows)
     }
     counts_by_row: dict[int, int] = {}
     for row in rows:
@@ -164,7 +164,7 @@ def _count_deliveries(conn: Connection[Any], rows: Sequence[OutboxRow]) -> dict[
     return counts_by_row
 
 
-def _query_by_type_and_tenant(
+def _query_per_type_and_tenant(
     conn: Connection[Any], query: LiteralString, rows: Sequence[OutboxRow]
 ) -> list[tuple[tuple[str, str | None], Sequence[Any]]]:
     """Run a query once per (event type, tenant), and pair each result row with that key."""
@@ -172,7 +172,7 @@ def _query_by_type_and_tenant(
         (row.event_type, row.tenant): row.event_id for row in rows if not row.is_for_one
     }
     keys = list(newest_event_ids)
-    results = fetch_rows_fast(
+    results = fetch_all_with_raw_cursor(
         conn, query, {"ids": uuid_array(newest_event_ids.values())}, tuple_row
     )
     return [(keys[place - 1], rest) for place, *rest in results]
@@ -187,7 +187,7 @@ def _interleave_tenants(
     for row in rows:
         is_first = row.tenant not in totals
         totals[row.tenant] += delivery_counts[row.id]
-        if is_first or totals[row.tenant] <= TENANT_DELIVERIES_PER_BATCH:
+        if is_first or totals[row.tenant] <= MAX_BATCH_DELIVERIES_PER_TENANT:
             running_totals[row.id] = totals[row.tenant]
     later_rows = (row for row in rows[1:] if row.id in running_totals)
     return [rows[0], *sorted(later_rows, key=lambda row: running_totals[row.id])]
@@ -213,7 +213,7 @@ def read_outbox(
     another session has locked are skipped. That preserves the order only under the fan-out lock.
     """
     params = {"batch": max_rows, "max_bytes": max_bytes}
-    return fetch_rows_fast(
+    return fetch_all_with_raw_cursor(
         conn, _outbox_rows_sql(_SQL.oldest, lock=lock), params, args_row(OutboxRow)
     )
 
@@ -221,10 +221,12 @@ def read_outbox(
 @cache
 def _outbox_rows_sql(rows: LiteralString, *, lock: bool) -> LiteralString:
     clause: LiteralString = "FOR UPDATE OF o SKIP LOCKED" if lock else ""
-    return _SQL.describe.format(held=_SQL.held, rows=rows.format(lock=clause, **_OUTBOX_SUBQUERIES))
+    return _SQL.describe.format(
+        held=_SQL.held, rows=rows.format(lock=clause, **_READY_ROWS_SQL_BY_OUTBOX)
+    )
 
 
-def add_other_tenants_rows(
+def add_rows_of_next_tenants(
     conn: Connection[Any],
     oldest: list[OutboxRow],
     *,
@@ -249,7 +251,7 @@ def add_other_tenants_rows(
         "max_bytes": max_bytes,
         "known": bigint_array(row.id for row in oldest),
     }
-    added_rows = fetch_rows_fast(
+    added_rows = fetch_all_with_raw_cursor(
         conn, _outbox_rows_sql(_SQL.turns, lock=lock), params, args_row(OutboxRow)
     )
     rows = sorted([*oldest, *added_rows], key=lambda row: row.id)
@@ -278,7 +280,7 @@ def list_filters_by_event(
 ) -> list[tuple[OutboxRow, list[SubscriptionFilter]]]:
     """Return the events that match a subscription with a filter, each with those filters."""
     filters = defaultdict(list)
-    for kind, columns in _query_by_type_and_tenant(conn, _SQL.list_filters, rows):
+    for kind, columns in _query_per_type_and_tenant(conn, _SQL.list_filters, rows):
         filters[kind].append(SubscriptionFilter(*columns))
     return [
         (row, event_filters)
@@ -288,11 +290,11 @@ def list_filters_by_event(
 
 
 @dataclass(frozen=True, slots=True)
-class LeaseAllowance:
+class FanOutLeaseLimits:
     """How many of a fan-out's new deliveries the worker may lease at once.
 
     The worker cannot claim while its fan-out takes leases. To keep that wait short, ``is_bounded``
-    limits the fan-out to ``TENANT_DELIVERIES_PER_BATCH`` deliveries.
+    limits the fan-out to ``MAX_BATCH_DELIVERIES_PER_TENANT`` deliveries.
     """
 
     room: FreeCapacity
@@ -306,13 +308,13 @@ class LeaseAllowance:
         slots_by_subscription = {
             id_: share for id_, share in capacity.shares.items() if share < capacity.share
         }
-        slots_by_subscription.update(list(capacity.shares.items())[-_MAX_SHARES_SENT_TO_SQL:])
+        slots_by_subscription.update(list(capacity.shares.items())[-_MAX_SHARES_PER_FAN_OUT:])
         slots_by_subscription |= {
             id_: capacity.shares.get(id_, capacity.share) - held
             for id_, held in capacity.held.items()
         }
         return {
-            "max_deliveries": TENANT_DELIVERIES_PER_BATCH if self.is_bounded else None,
+            "max_deliveries": MAX_BATCH_DELIVERIES_PER_TENANT if self.is_bounded else None,
             "lease": self.lease,
             "environment": self.environment,
             "slots": capacity.slots,
@@ -325,7 +327,7 @@ class LeaseAllowance:
         }
 
 
-NO_LEASE_ALLOWANCE: Final = LeaseAllowance(FreeCapacity(slots=0, share=0), is_bounded=False)
+FAN_OUT_WITHOUT_LEASING: Final = FanOutLeaseLimits(FreeCapacity(slots=0, share=0), is_bounded=False)
 
 
 @dataclass(slots=True)
@@ -350,9 +352,9 @@ def fan_out(
     rows: Sequence[tuple[OutboxRow, NewlySealedPayload | None]],
     *,
     worker_id: str,
-    refs: RefsIndex | None = None,
+    refs: RefsIndexUpdate | None = None,
     filtered: Sequence[FilteredOutEvent] = (),
-    leasing: LeaseAllowance = NO_LEASE_ALLOWANCE,
+    leasing: FanOutLeaseLimits = FAN_OUT_WITHOUT_LEASING,
 ) -> FanOutResult:
     """Turn outbox rows into deliveries, and lease the deliveries that can be sent at once.
 
@@ -366,14 +368,14 @@ def fan_out(
         "key_ids": text_array((sealed or row).key_id for row, sealed in rows),
         "payloads": bytea_array(sealed.sealed if sealed else None for _, sealed in rows),
         "macs": bytea_array(sealed.mac if sealed else None for _, sealed in rows),
-        **(refs or RefsIndex()).sql_params(),
+        **(refs or RefsIndexUpdate()).sql_params(),
         "checked": uuid_array(row.event_id for row, _ in rows if row.is_checked),
         "filtered_events": uuid_array(one.event_id for one in filtered),
         "filtered_subscriptions": uuid_array(one.subscription_id for one in filtered),
         "conditions": text_array(one.condition for one in filtered),
         **leasing.sql_params(),
     }
-    results = fetch_rows_fast(conn, _FAN_OUT_SQL, params, tuple_row)
+    results = fetch_all_with_raw_cursor(conn, _FAN_OUT_SQL, params, tuple_row)
     return _parse_fan_out_result(rows, results, worker_id)
 
 
@@ -395,11 +397,11 @@ def _parse_fan_out_result(
             )
         )  # fmt: skip
         fan_out_result.endpoint_versions[subscription] = version
-        fan_out_result.payloads[row.event_id] = _payload_to_send(row, sealed)
+        fan_out_result.payloads[row.event_id] = _to_sealed_payload(row, sealed)
     return fan_out_result
 
 
-def _payload_to_send(row: OutboxRow, sealed: NewlySealedPayload | None) -> SealedPayload:
+def _to_sealed_payload(row: OutboxRow, sealed: NewlySealedPayload | None) -> SealedPayload:
     payload = SealedPayload(
         row.event_id,
         row.content_type,
@@ -419,7 +421,7 @@ def _payload_to_send(row: OutboxRow, sealed: NewlySealedPayload | None) -> Seale
 
 
 @dataclass(frozen=True, slots=True)
-class OutboxPoll:
+class OutboxPollResult:
     """One poll of the outbox, from a single snapshot."""
 
     is_waiting: bool  # there are events to fan out
@@ -429,13 +431,13 @@ class OutboxPoll:
     last_silent: int | None = None
 
 
-def poll_outbox(conn: Connection[Any]) -> OutboxPoll:
+def poll_outbox(conn: Connection[Any]) -> OutboxPollResult:
     """Return whether events await fan-out, and the state of the producers' notifications."""
-    with conn.cursor(row_factory=class_row(OutboxPoll)) as cur:
-        return cast("OutboxPoll", cur.execute(_POLL_OUTBOX_SQL).fetchone())
+    with conn.cursor(row_factory=class_row(OutboxPollResult)) as cur:
+        return cast("OutboxPollResult", cur.execute(_POLL_OUTBOX_SQL).fetchone())
 
 
-def request_notifications(conn: Connection[Any], *, seconds: int) -> int:
+def ask_producers_to_notify(conn: Connection[Any], *, seconds: int) -> int:
     """Ask producers to NOTIFY for the next ``seconds``, and return a new transaction id.
 
     Only a producer with a lower transaction id can have missed the request.

@@ -26,10 +26,10 @@ from fencepost.models import Lease
 from fencepost.store.installation.environment import IS_ENVIRONMENT_ACCEPTED_SQL
 from fencepost.store.queries import (
     bigint_array,
-    fetch_rows_fast,
+    fetch_all_with_raw_cursor,
     float_array,
     jsonb_array,
-    load_sql_file,
+    load_named_statements,
     text_array,
     timestamp_array,
     to_positional_params,
@@ -44,7 +44,7 @@ from fencepost.store.sending.refused_rows import (
 )
 from fencepost.subscriptions.options import SendingOptions
 
-_SQL = load_sql_file("sending/leases.sql")
+_SQL = load_named_statements("sending/leases.sql")
 _CLAIM_SQL = _SQL.claim_due.format(
     visited=_SQL.visited_without_tenants,
     able=_SQL.able_without_tenants,
@@ -71,42 +71,42 @@ _READ_ENDPOINTS_SQL = _SQL.read_endpoints.format(
 SubscriptionOrTenant = UUID | str
 """The id of a subscription (a UUID) or of a tenant (a string). Claims serve these in turns."""
 
-FIRST_CLAIM_CURSOR = UUID(int=0)
+INITIAL_CLAIM_CURSOR = UUID(int=0)
 _MAX_UUID = UUID(int=2**128 - 1)
 
 _OVERDUE_AFTER = timedelta(seconds=1)
 """A subscription is behind when one of its deliveries has been due for this long."""
 
-_VISITS_PER_TENANT_TURN = 16
+_MAX_SUBS_PER_TENANT_TURN = 16
 """How many of a tenant's subscriptions with due deliveries one claim visits. A tenant with few free
 slots gets half as many: other tenants are waiting, and each endpoint must be read and decrypted."""
 
-_UNLIMITED_VISITS = 2**31 - 1
-"""Replaces ``_VISITS_PER_TENANT_TURN`` when a claim that leased nothing is repeated."""
+_UNLIMITED_SUBS_PER_TURN = 2**31 - 1
+"""Replaces ``_MAX_SUBS_PER_TENANT_TURN`` when a claim that leased nothing is repeated."""
 
 _MAX_IDLE_SUBS_SKIPPED = 32
 """A claim skips this many of a tenant's subscriptions with nothing due, then goes by due time."""
 
-_BACKLOG_END_SCAN_LIMIT = 10_000
-"""The most deliveries that one call of ``find_backlog_ends`` reads, over all its subscriptions."""
+_FIRST_LIVE_SCAN_LIMIT = 10_000
+"""The most deliveries that ``find_first_live_positions`` reads, over all its subscriptions."""
 
 
 # Claiming deliveries
 
 
-class SplitClaimCursor(NamedTuple):
+class TwoPartClaimCursor(NamedTuple):
     """Where the next claim resumes: among the tenants, and among subscriptions without one."""
 
     tenant: str
     subscription: UUID
 
 
-ClaimCursor = SubscriptionOrTenant | SplitClaimCursor
+ClaimCursor = SubscriptionOrTenant | TwoPartClaimCursor
 """Where a claim starts. Claims visit the subscriptions without a tenant first, then the tenants."""
 
 
 @dataclass(frozen=True, slots=True)
-class BacklogEnd:
+class FirstLivePosition:
     """Where a subscription's live (newly published) deliveries begin, after its backlog."""
 
     due_at: datetime | None = None  # no live delivery is due earlier; None before the first search
@@ -169,7 +169,7 @@ class ClaimResult:
 
     Attributes:
         visited: how many subscriptions and tenants with waiting deliveries were examined.
-        cursor: where the next claim starts, which is ``FIRST_CLAIM_CURSOR`` after a full pass.
+        cursor: where the next claim starts, which is ``INITIAL_CLAIM_CURSOR`` after a full pass.
         kept_back: the subscriptions and tenants held back by a limit that spans workers, each with
             the limit's name: ``slot``, ``rate`` or ``order``.
         ready_in: seconds until the next rate-limit token, if a delivery is waiting for one.
@@ -197,10 +197,10 @@ def claim_due_deliveries(
     worker_id: str,
     lease: timedelta,
     room: FreeCapacity,
-    cursor: ClaimCursor = FIRST_CLAIM_CURSOR,
+    cursor: ClaimCursor = INITIAL_CLAIM_CURSOR,
     visits: int = 200,
     turn: int = 0,
-    live: Mapping[UUID, BacklogEnd] | None = None,
+    live: Mapping[UUID, FirstLivePosition] | None = None,
     has_tenants: bool = False,
     environment: str | None = None,
 ) -> ClaimResult:
@@ -208,9 +208,9 @@ def claim_due_deliveries(
 
     A fifth of a subscription's slots is reserved for replays and backlog. ``turn``, from 0 to 4,
     decides whether that fifth is rounded up or down. It must be random: a counter could fall in
-    step with the cursor and starve some subscriptions. ``live`` comes from ``find_backlog_ends``
-    and marks the deliveries that overtake their subscription's backlog. Nothing is leased if
-    ``environment`` is not the database's.
+    step with the cursor and starve some subscriptions. ``live`` comes from
+    ``find_first_live_positions`` and marks the deliveries that overtake their subscription's
+    backlog. Nothing is leased if ``environment`` is not the database's.
     """
     params = {
         "worker_id": worker_id,
@@ -223,7 +223,7 @@ def claim_due_deliveries(
         "turn": turn,
         **_cursor_parameters(cursor, is_tenantless_full=has_tenants and room.common_room == 0),
         **_capacity_parameters(room),
-        **_subscription_tenant_params(room, live or {}),
+        **_per_sub_and_tenant_params(room, live or {}),
     }
 
     def run_claim(only_ids: Sequence[UUID] | None) -> tuple[dict[str, Any], list[TupleRow]]:
@@ -249,7 +249,7 @@ def claim_due_deliveries(
             if room.tenant_rooms.keys() >= set(unsearched_tenants):
                 summary["due_in"] = 0.0
             else:
-                params["depth"] = _UNLIMITED_VISITS
+                params["depth"] = _UNLIMITED_SUBS_PER_TURN
                 summary, rows = run_claim(None)
         return _parse_claim_result((summary, rows), worker_id, room, cursor, visits)
     except psycopg.Error as error:
@@ -267,8 +267,10 @@ def claim_due_deliveries(
     # Deliveries that the database refused used up their subscription's turn, and more may be due
     # behind them. So advance the cursor, and have the worker claim again at once.
     if tenant := dry_run_summary.get("picked_tenant"):
-        after_subscription, _ = _split_cursor(claim_result.cursor)
-        return replace(claim_result, cursor=_join_cursor(after_subscription, tenant), due_in=0.0)
+        after_subscription, _ = _unpack_claim_cursor(claim_result.cursor)
+        return replace(
+            claim_result, cursor=_pack_claim_cursor(after_subscription, tenant), due_in=0.0
+        )
     return replace(claim_result, cursor=max(subscription_by_delivery.values()), due_in=0.0)
 
 
@@ -278,7 +280,7 @@ def _cursor_parameters(cursor: ClaimCursor, *, is_tenantless_full: bool) -> dict
     Subscriptions without a tenant are skipped if they have no free slots, or if it is the tenants'
     turn.
     """
-    after, after_tenant = _split_cursor(cursor)
+    after, after_tenant = _unpack_claim_cursor(cursor)
     skips_tenantless = is_tenantless_full or after_tenant is not None
     if skips_tenantless:
         after = _MAX_UUID
@@ -286,14 +288,14 @@ def _cursor_parameters(cursor: ClaimCursor, *, is_tenantless_full: bool) -> dict
 
 
 def _capacity_parameters(capacity: FreeCapacity) -> dict[str, object]:
-    has_little_room = capacity.tenant_room and capacity.tenant_room <= _VISITS_PER_TENANT_TURN
+    has_little_room = capacity.tenant_room and capacity.tenant_room <= _MAX_SUBS_PER_TENANT_TURN
     return {
         "slots": capacity.slots,
         "share": capacity.share,
         "free": capacity.free,
         "common_room": capacity.common_room,
         "tenant_room": capacity.slots if capacity.tenant_room is None else capacity.tenant_room,
-        "depth": _VISITS_PER_TENANT_TURN // 2 if has_little_room else _VISITS_PER_TENANT_TURN,
+        "depth": _MAX_SUBS_PER_TENANT_TURN // 2 if has_little_room else _MAX_SUBS_PER_TENANT_TURN,
         "takes_replays": capacity.takes_replays,
         "suspects": crashes.MAX_SUSPECTS_PER_CLAIM if capacity.may_take_suspect else 0,
         "suspect_from": crashes.EXPIRIES_UNTIL_SUSPECT,
@@ -301,12 +303,12 @@ def _capacity_parameters(capacity: FreeCapacity) -> dict[str, object]:
     }
 
 
-def _subscription_tenant_params(
-    capacity: FreeCapacity, backlog_ends: Mapping[UUID, BacklogEnd]
+def _per_sub_and_tenant_params(
+    capacity: FreeCapacity, backlog_ends: Mapping[UUID, FirstLivePosition]
 ) -> dict[str, object]:
     """Return the worker's state per subscription and per tenant, as parallel array parameters."""
     waited = dict(capacity.waited)
-    tenant_params = _tenant_parameters(capacity, waited)
+    tenant_params = _per_tenant_claim_params(capacity, waited)
     subscription_ids = list({**capacity.held, **capacity.shares, **backlog_ends})
     # Subscriptions that appear only in ``waited`` come last, so that the other arrays can be
     # shorter: unnest pads them with NULL.
@@ -323,7 +325,7 @@ def _subscription_tenant_params(
     }
 
 
-def _tenant_parameters(
+def _per_tenant_claim_params(
     capacity: FreeCapacity, waited: dict[SubscriptionOrTenant, tuple[str, datetime]]
 ) -> dict[str, object]:
     """Return the per-tenant array parameters, and remove the tenants from ``waited``."""
@@ -337,9 +339,9 @@ def _tenant_parameters(
     }
 
 
-def find_backlog_ends(
-    conn: Connection[Any], starts: Mapping[UUID, BacklogEnd], *, since: datetime
-) -> dict[UUID, BacklogEnd]:
+def find_first_live_positions(
+    conn: Connection[Any], starts: Mapping[UUID, FirstLivePosition], *, since: datetime
+) -> dict[UUID, FirstLivePosition]:
     """Find the first new delivery of each active, unordered subscription with a backlog.
 
     ``starts`` holds the previous results and must not be empty. Events published before the
@@ -350,10 +352,10 @@ def find_backlog_ends(
         "starts": timestamp_array(start.due_at for start in starts.values()),
         "since": since,
         "late": _OVERDUE_AFTER,
-        "rows": max(1, _BACKLOG_END_SCAN_LIMIT // len(starts)),
+        "rows": max(1, _FIRST_LIVE_SCAN_LIMIT // len(starts)),
     }
     rows = conn.execute(_SQL.find_live, params)
-    return {id_: BacklogEnd(due_at, position) for id_, due_at, position in rows}
+    return {id_: FirstLivePosition(due_at, position) for id_, due_at, position in rows}
 
 
 def _skip_refused_deliveries(
@@ -375,19 +377,21 @@ def _skip_refused_deliveries(
     return accepted
 
 
-def _split_cursor(cursor: ClaimCursor) -> tuple[UUID, str | None]:
+def _unpack_claim_cursor(cursor: ClaimCursor) -> tuple[UUID, str | None]:
     """Return the subscription and the tenant (None before the tenants' turn) to start after."""
-    if isinstance(cursor, SplitClaimCursor):
+    if isinstance(cursor, TwoPartClaimCursor):
         return cursor.subscription, cursor.tenant
     if isinstance(cursor, str):
-        return FIRST_CLAIM_CURSOR, cursor
+        return INITIAL_CLAIM_CURSOR, cursor
     return cursor, None
 
 
-def _join_cursor(subscription: UUID, tenant: str | None) -> ClaimCursor:
+def _pack_claim_cursor(subscription: UUID, tenant: str | None) -> ClaimCursor:
     if tenant is None:
         return subscription
-    return tenant if subscription == FIRST_CLAIM_CURSOR else SplitClaimCursor(tenant, subscription)
+    return (
+        tenant if subscription == INITIAL_CLAIM_CURSOR else TwoPartClaimCursor(tenant, subscription)
+    )
 
 
 def _advance_cursor(
@@ -410,34 +414,34 @@ def _advance_cursor(
         return last_served or cursor
     is_pass_complete = summary["visited"] < visits
     if not summary["has_tenants"]:
-        return FIRST_CLAIM_CURSOR if is_pass_complete else summary["last"]
-    after, tenant = _split_cursor(cursor)
+        return INITIAL_CLAIM_CURSOR if is_pass_complete else summary["last"]
+    after, tenant = _unpack_claim_cursor(cursor)
     last_tenantless = max(
         (party for party in served.values() if isinstance(party, UUID)), default=None
     )
     if tenant is None:
         is_cut_short = is_tenantless_full or (is_full and last_served == last_tenantless)
-        after = _next_cursor_without_tenant(
+        after = _next_tenantless_sub_cursor(
             after, last_tenantless, summary, is_cut_short=is_cut_short
         )
     if is_full:
         last_tenant = last_served if isinstance(last_served, str) else ""
-        return _join_cursor(after, last_tenant)
+        return _pack_claim_cursor(after, last_tenant)
     if is_pass_complete or not (last_tenantless or summary["is_walk_over"]):
         return after
-    return _join_cursor(after, summary["last_tenant"])
+    return _pack_claim_cursor(after, summary["last_tenant"])
 
 
-def _next_cursor_without_tenant(
+def _next_tenantless_sub_cursor(
     after: UUID, last_served: UUID | None, summary: Mapping[str, Any], *, is_cut_short: bool
 ) -> UUID:
     """Return the subscription after which the subscriptions without a tenant resume."""
     if not is_cut_short:
-        return FIRST_CLAIM_CURSOR if summary["is_walk_over"] else cast("UUID", summary["last"])
+        return INITIAL_CLAIM_CURSOR if summary["is_walk_over"] else cast("UUID", summary["last"])
     if last_served is None:
         return after
     is_at_end = summary["is_walk_over"] and last_served == summary["last"]
-    return FIRST_CLAIM_CURSOR if is_at_end else last_served
+    return INITIAL_CLAIM_CURSOR if is_at_end else last_served
 
 
 def _parse_claim_result(
@@ -527,7 +531,9 @@ AttemptToRecord: TypeAlias = tuple[Lease, str, int] | tuple[Lease, str, int, str
 """A lease, the masked URL, the configuration's version, and the HTTP method if it is given."""
 
 
-def _attempt_detail(url: object, version: object, method: object = "POST") -> dict[str, object]:
+def _attempt_trail_row_detail(
+    url: object, version: object, method: object = "POST"
+) -> dict[str, object]:
     detail = {"attempt": 1, "url": url, "config_version": version}
     return detail if method == "POST" else detail | {"method": method}
 
@@ -559,9 +565,11 @@ def record_attempt_starts(
             "ids": uuid_array([attempt[0].delivery_id for attempt in batch]),
             "tokens": bigint_array([attempt[0].fencing_token for attempt in batch]),
             "endpoints": bigint_array(endpoints),
-            "details": jsonb_array(_attempt_detail(*target) for target in index_by_endpoint),
+            "details": jsonb_array(
+                _attempt_trail_row_detail(*target) for target in index_by_endpoint
+            ),
         }
-        return fetch_rows_fast(conn, query, params, args_row(AttemptStartResult))
+        return fetch_all_with_raw_cursor(conn, query, params, args_row(AttemptStartResult))
 
     rows, refused = write_batch_bisecting(conn, attempts, partial(write_batch, _SQL.attempt_many))
     missed: list[AttemptStartResult] = []
@@ -594,13 +602,15 @@ def renew_leases(
     conn: Connection[Any], leases: Sequence[Lease], *, worker_id: str, lease: timedelta
 ) -> frozenset[Lease]:
     """Renew leases and return the lost ones. Locked rows are left for the next heartbeat."""
-    missed = _select_leases(conn, _SQL.renew_many, leases, worker_id=worker_id, lease=lease)
+    missed = _run_statement_on_leases(
+        conn, _SQL.renew_many, leases, worker_id=worker_id, lease=lease
+    )
     if not missed:
         return missed
-    return _select_leases(conn, _SQL.list_lost, missed, worker_id=worker_id)
+    return _run_statement_on_leases(conn, _SQL.list_lost, missed, worker_id=worker_id)
 
 
-def _select_leases(
+def _run_statement_on_leases(
     conn: Connection[Any], query: LiteralString, leases: Collection[Lease], **params: object
 ) -> frozenset[Lease]:
     """Run a statement on leases and return those that it selects."""
@@ -639,7 +649,7 @@ class _ExpiredLease(NamedTuple):
             base = timedelta(seconds=self.base_seconds)
             cap = timedelta(seconds=self.cap_seconds)
             policy = RetryPolicy(self.max_attempts, base, cap, self.preset)
-        wait = crashes.wait_after_lease_expiry(
+        wait = crashes.backoff_after_lease_expiry(
             policy, expiries=self.expiries, crashes=self.crashes, random=rng
         )
         return None if wait is None else wait.total_seconds()
@@ -666,7 +676,7 @@ def reclaim_expired_leases(
         "silence": silence,
         "batch": batch,
     }
-    expired = fetch_rows_fast(conn, _SQL.find_expired, params, args_row(_ExpiredLease))
+    expired = fetch_all_with_raw_cursor(conn, _SQL.find_expired, params, args_row(_ExpiredLease))
     if not expired:
         return []
     jitter = rng or Random()  # noqa: S311 - no secret
@@ -679,7 +689,9 @@ def reclaim_expired_leases(
             "tokens": bigint_array(one.token for one in batch),
             "delays": float_array(one.retry_delay_seconds(jitter) for one in batch),
         }
-        return fetch_rows_fast(conn, _SQL.reap_expired, reclaim_params, args_row(ReclaimedDelivery))
+        return fetch_all_with_raw_cursor(
+            conn, _SQL.reap_expired, reclaim_params, args_row(ReclaimedDelivery)
+        )
 
     reaped, refused = write_batch_bisecting(conn, expired, reclaim_batch)
     record_refused_rows(conn, "reap", {one.id: error for one, error in refused})
@@ -746,7 +758,7 @@ def read_payloads(
 ) -> dict[UUID, SealedPayload]:
     """Read payloads by event id. For a payload above ``max_bytes``, read only its size."""
     params = {"event_ids": uuid_array(event_ids), "max_bytes": max_bytes}
-    rows = fetch_rows_fast(conn, _SQL.read_payloads, params, args_row(SealedPayload))
+    rows = fetch_all_with_raw_cursor(conn, _SQL.read_payloads, params, args_row(SealedPayload))
     return {row.event_id: row for row in rows}
 
 

@@ -21,20 +21,20 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import class_row
 
 from fencepost.store.connections import is_outage
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
 log = logging.getLogger(__name__)
 
-_SQL = load_sql_file("sending/refused_rows.sql")
+_SQL = load_named_statements("sending/refused_rows.sql")
 
 RowT = TypeVar("RowT")
 ResultT = TypeVar("ResultT")
 
-WorkerStep = Literal[
+RefusableStep = Literal[
     "claim", "attempt", "renew", "settle", "reap", "fan-out", "replay", "discard", "expire"
 ]
 
-_STEP_WORDING: Final[Mapping[str, str]] = {
+_VERB_PHRASE_BY_STEP: Final[Mapping[str, str]] = {
     "attempt": "start the attempt of",
     "renew": "renew the lease of",
     "settle": "record the outcome of",
@@ -75,17 +75,17 @@ class RefusedRowGroup:
     is_locked: bool = False
 
     @property
-    def row_kind(self) -> str:
+    def event_or_delivery(self) -> str:
         """Return the kind of the refused rows: "event" or "delivery"."""
         return "event" if self.step in {"fan-out", "expire"} else "delivery"
 
     @property
     def summary(self) -> str:
         """Return what failed and why, without a capital or a full stop."""
-        plural = "events" if self.row_kind == "event" else "deliveries"
-        noun = self.row_kind if self.count == 1 else plural
+        plural = "events" if self.event_or_delivery == "event" else "deliveries"
+        noun = self.event_or_delivery if self.count == 1 else plural
         rows = f"{self.count:,} {noun}"
-        return f"could not {_STEP_WORDING.get(self.step, self.step)} {rows}: {self.error}"
+        return f"could not {_VERB_PHRASE_BY_STEP.get(self.step, self.step)} {rows}: {self.error}"
 
     @property
     def advice(self) -> str:
@@ -115,7 +115,7 @@ def transient_retry_delay(count: int) -> timedelta:
     return timedelta(seconds=2 ** min(count - 1, 5))
 
 
-def limit_lock_waits(conn: Connection[Any]) -> None:
+def set_short_lock_timeout(conn: Connection[Any]) -> None:
     """Set a short lock timeout for the rest of the transaction."""
     conn.execute("SELECT set_config('lock_timeout', %s, true)", (_BISECT_LOCK_TIMEOUT,))
 
@@ -164,7 +164,7 @@ def write_batch_bisecting(
 
 
 def record_refused_rows(
-    conn: Connection[Any], step: WorkerStep, errors: Mapping[UUID, psycopg.Error]
+    conn: Connection[Any], step: RefusableStep, errors: Mapping[UUID, psycopg.Error]
 ) -> None:
     """Make ``step`` skip these deliveries or events for a while, and log why."""
     if not errors:
@@ -183,7 +183,7 @@ def record_refused_rows(
         log.error("row.refused step=%s count=%d first=%s error=%r", step, len(ids), ids[0], reason)
 
 
-def read_refused_groups(conn: Connection[Any]) -> Sequence[RefusedRowGroup]:
+def read_refused_row_groups(conn: Connection[Any]) -> Sequence[RefusedRowGroup]:
     """Return the refused rows grouped by step and error, the largest groups first."""
     with conn.cursor(row_factory=class_row(RefusedRowGroup)) as cur:
         return cur.execute(_SQL.read_refused, {"few": _MAX_REASONS_LISTED}).fetchall()
@@ -193,11 +193,11 @@ def read_refusals_of_row(conn: Connection[Any], id_: UUID) -> Sequence[RefusedRo
     """Return the database errors for which workers currently skip one delivery or event."""
     with conn.cursor(row_factory=class_row(RefusedRowGroup)) as cur:
         return cur.execute(
-            _SQL.read_refusals, {"steps": [*get_args(WorkerStep)], "id": id_}
+            _SQL.read_refusals, {"steps": [*get_args(RefusableStep)], "id": id_}
         ).fetchall()
 
 
-def clear_refusals_of_rows(conn: Connection[Any], step: WorkerStep, ids: Sequence[UUID]) -> None:
+def clear_refusals_of_rows(conn: Connection[Any], step: RefusableStep, ids: Sequence[UUID]) -> None:
     """Delete the refusal records of rows that have now been written successfully."""
     if ids:
         conn.execute(_SQL.clear_refused, {"step": step, "ids": list(ids)})
@@ -220,7 +220,7 @@ def _write_sub_batch(
     write: Callable[[Sequence[RowT]], Iterable[ResultT]],
 ) -> list[ResultT]:
     with conn.transaction():
-        limit_lock_waits(conn)
+        set_short_lock_timeout(conn)
         return list(write(part))
 
 

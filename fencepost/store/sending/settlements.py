@@ -13,13 +13,13 @@ from psycopg.rows import args_row, class_row, scalar_row
 from psycopg.types.json import Jsonb
 
 from fencepost.deliveries.states import Cause, Fact, State, move
-from fencepost.models import MAX_ROWS_COUNTED, DeliveriesMissingKey, ErrorClass, Lease
+from fencepost.models import MAX_ROWS_COUNTED, ErrorClass, Lease, MissingKeyBacklog
 from fencepost.store import queries
 from fencepost.store.queries import (
     bigint_array,
     bool_array,
     bytea_array,
-    fetch_rows_fast,
+    fetch_all_with_raw_cursor,
     float_array,
     jsonb_array,
     text_array,
@@ -27,12 +27,12 @@ from fencepost.store.queries import (
 )
 from fencepost.store.sending.refused_rows import write_batch_bisecting
 
-_SQL = queries.load_sql_file("sending/settlements.sql")
+_SQL = queries.load_named_statements("sending/settlements.sql")
 
-_ATTEMPT_OUTCOME_CAUSES = frozenset(
+_CAUSES_THAT_END_ATTEMPT = frozenset(
     {Cause.SUCCEED, Cause.RETRY, Cause.EXHAUST, Cause.REJECT, Cause.REFUSE}
 )
-_PLAIN_SUCCESS_FIELDS: Final = (State.ATTEMPTED, Cause.SUCCEED, None, None)
+_SUCCESS_WITHOUT_DETAILS: Final = (State.ATTEMPTED, Cause.SUCCEED, None, None)
 
 _MAX_MISSING_KEYS_LISTED: Final = 5
 _MISSING_KEY_RECORD_TTL: Final = timedelta(hours=1)
@@ -99,7 +99,7 @@ def record_lease_outcomes(
     State and trail are written by one idempotent statement that skips locked rows. A lost lease
     only adds a fenced write. Pass each lease at most once; batches of 100 to 400 are cheapest.
     """
-    if not settlements or not all(map(_is_plain_success, settlements)):
+    if not settlements or not all(map(_is_success_without_details, settlements)):
         return _write_lease_outcomes(conn, settlements, worker_id)
     leases = [item.lease for item in settlements]
     params = {
@@ -111,7 +111,7 @@ def record_lease_outcomes(
         "latencies": bigint_array([item.latency_ms for item in settlements]),
         "details": Jsonb([item.detail for item in settlements], queries.to_json_bytes),
     }
-    (written_indexes,) = fetch_rows_fast(conn, _SQL.deliver_many, params, scalar_row)
+    (written_indexes,) = fetch_all_with_raw_cursor(conn, _SQL.deliver_many, params, scalar_row)
     results = [OutcomeWriteResult(lease.delivery_id, lease.fencing_token) for lease in leases]
     if len(written_indexes) < len(leases):
         written = {leases[n] for n in written_indexes}
@@ -122,13 +122,13 @@ def record_lease_outcomes(
     return results
 
 
-def _is_plain_success(outcome: LeaseOutcome) -> bool:
+def _is_success_without_details(outcome: LeaseOutcome) -> bool:
     return (
         outcome.state,
         outcome.cause,
         outcome.response,
         outcome.message,
-    ) == _PLAIN_SUCCESS_FIELDS
+    ) == _SUCCESS_WITHOUT_DETAILS
 
 
 def _write_lease_outcomes(
@@ -151,12 +151,12 @@ def _write_lease_outcomes(
         "from_states": text_array(item.state for item in settlements),
         "to_states": text_array(transition.to for transition in transitions),
         "facts": text_array(facts),
-        "is_outcomes": bool_array(item.cause in _ATTEMPT_OUTCOME_CAUSES for item in settlements),
+        "is_outcomes": bool_array(item.cause in _CAUSES_THAT_END_ATTEMPT for item in settlements),
         "delays": float_array(delays),
         "refunds": bigint_array(item.is_ours for item in settlements),
         "statuses": bigint_array(item.status for item in settlements),
         "latencies": bigint_array(item.latency_ms for item in settlements),
-        "errors": text_array(item.error and item.error.stored_as for item in settlements),
+        "errors": text_array(item.error and item.error.stored_error_class for item in settlements),
         "messages": text_array(item.message for item in settlements),
         "details": jsonb_array(_trail_row_detail(item) for item in settlements),
         "reasons": text_array(item.reason for item in settlements),
@@ -164,7 +164,7 @@ def _write_lease_outcomes(
         "pauses": bool_array(item.pauses for item in settlements),
         "notes": text_array(intended_writes),
     }
-    rows = fetch_rows_fast(conn, _SQL.settle_many, params, args_row(OutcomeWriteResult))
+    rows = fetch_all_with_raw_cursor(conn, _SQL.settle_many, params, args_row(OutcomeWriteResult))
     by_lease = {(row.id, row.token): row for row in rows}
     return [by_lease[item.lease.delivery_id, item.lease.fencing_token] for item in settlements]
 
@@ -187,7 +187,7 @@ def pause_after_410_gone(
         return set(rows.fetchall())
 
 
-def record_missing_keys(conn: Connection[Any], reasons: Mapping[UUID, str]) -> None:
+def record_missing_encryption_keys(conn: Connection[Any], reasons: Mapping[UUID, str]) -> None:
     """Record, for each delivery that could not be sent, which encryption key is missing."""
 
     def write_batch(ids: Sequence[UUID]) -> Sequence[UUID]:
@@ -198,9 +198,9 @@ def record_missing_keys(conn: Connection[Any], reasons: Mapping[UUID, str]) -> N
     write_batch_bisecting(conn, list(reasons), write_batch)
 
 
-def read_missing_keys(conn: Connection[Any]) -> Sequence[DeliveriesMissingKey]:
+def read_missing_encryption_keys(conn: Connection[Any]) -> Sequence[MissingKeyBacklog]:
     """Return the few missing keys that block the most deliveries."""
-    with conn.cursor(row_factory=class_row(DeliveriesMissingKey)) as cur:
+    with conn.cursor(row_factory=class_row(MissingKeyBacklog)) as cur:
         return cur.execute(
             _SQL.read_keyless, {"maximum": MAX_ROWS_COUNTED + 1, "few": _MAX_MISSING_KEYS_LISTED}
         ).fetchall()

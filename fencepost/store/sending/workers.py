@@ -13,13 +13,13 @@ from psycopg.types.json import Jsonb
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import KeyPurpose
-from fencepost.models import WORKER_HEARTBEAT_TIMEOUT, EndpointSlowdown, FencedWrite, Worker
+from fencepost.models import WORKER_HEARTBEAT_TIMEOUT, EndpointThrottling, FencedWrite, Worker
 from fencepost.store.lists import fetch_all, fetch_column, fetch_value
-from fencepost.store.queries import load_sql_file, uuid_array
+from fencepost.store.queries import load_named_statements, uuid_array
 from fencepost.store.schema import head_revision
 from fencepost.subscriptions.conventions import Conventions
 
-_SQL = load_sql_file("sending/workers.sql")
+_SQL = load_named_statements("sending/workers.sql")
 
 HEARTBEAT_LATE_AFTER: Final = timedelta(seconds=15)
 """A heartbeat older than this is late. Heartbeats are a third of a lease apart, 10 s by default."""
@@ -36,7 +36,7 @@ def list_fenced_writes(conn: Connection[Any], *, limit: int = 50) -> Sequence[Fe
     return fetch_all(conn, FencedWrite, _SQL.list_fenced, {"limit": limit})
 
 
-def health_of(worker: Worker, now: datetime) -> str:
+def heartbeat_status_of(worker: Worker, now: datetime) -> str:
     """Return ``alive``, ``late``, ``silent`` or ``stopped``. ``now`` is the database's time."""
     if worker.state == "stopped" and not worker.leases:
         return "stopped"
@@ -159,10 +159,10 @@ def write_slowdowns(
 
 def read_slowdowns(
     conn: Connection[Any], subscription_ids: Collection[UUID]
-) -> dict[UUID, EndpointSlowdown]:
+) -> dict[UUID, EndpointThrottling]:
     """Return the slowdown of each given subscription that a running worker has slowed down."""
     params = {"ids": uuid_array(subscription_ids), "silence": WORKER_HEARTBEAT_TIMEOUT}
-    slowdowns = fetch_all(conn, EndpointSlowdown, _SQL.read_slowdowns, params)
+    slowdowns = fetch_all(conn, EndpointThrottling, _SQL.read_slowdowns, params)
     return {slowdown.subscription_id: slowdown for slowdown in slowdowns}
 
 
@@ -171,7 +171,7 @@ def delete_stale_workers(conn: Connection[Any], *, after: timedelta = timedelta(
     conn.execute(_SQL.forget_workers, {"after": after})
 
 
-def find_workers_without_key(
+def find_workers_lacking_seal_key(
     conn: Connection[Any], keyring: Keyring, purpose: KeyPurpose
 ) -> list[str]:
     """Return the running workers that lack the sealing key, unless they can load it from KMS."""
@@ -181,11 +181,13 @@ def find_workers_without_key(
     return fetch_column(conn, _SQL.find_workers_without_key, params)
 
 
-def keyring_with_shared_key(
+def keyring_workers_can_decrypt(
     conn: Connection[Any], keyring: Keyring, purpose: KeyPurpose
 ) -> Keyring:
     """Return a keyring that encrypts with the first of its keys that the workers also have.
 
     Raises KeyUnavailableError if there is none.
     """
-    return keyring.with_workers_key_first(conn.execute(_SQL.read_worker_keys).fetchall(), purpose)
+    return keyring.with_sealing_key_workers_have(
+        conn.execute(_SQL.read_worker_keys).fetchall(), purpose
+    )

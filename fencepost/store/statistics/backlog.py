@@ -18,14 +18,14 @@ from psycopg import Connection, sql
 from psycopg.rows import dict_row
 
 from fencepost.deliveries.causes import RankedCauses, causes_from_tallies
-from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups, FailureTally
+from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups, DeadLetterTally
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.models import MAX_ROWS_COUNTED, WORKER_HEARTBEAT_TIMEOUT
 from fencepost.stats.figures import TimeWindow
 from fencepost.store import lists
 from fencepost.store.each_node import earliest_time, latest_time, merge_by_key, sum_capped_counts
-from fencepost.store.history.deliveries import count_capped, find_scan_end, scan_limit
+from fencepost.store.history.deliveries import count_capped, find_last_row_to_scan, max_rows_to_scan
 from fencepost.store.lists import (
     fetch_all,
     fetch_column,
@@ -33,22 +33,26 @@ from fencepost.store.lists import (
     fetch_value,
     read_database_time,
 )
-from fencepost.store.queries import load_sql_file, uuid_array
-from fencepost.store.statistics.figures import COUNTERS_ONLY, read_figures, read_rollup_ids
+from fencepost.store.queries import load_named_statements, uuid_array
+from fencepost.store.statistics.figures import (
+    NO_DURATIONS_OR_DLQ_REASONS,
+    read_counters_and_histograms,
+    read_rollup_subscriptions,
+)
 
-_SQL = load_sql_file("statistics/backlog.sql")
+_SQL = load_named_statements("statistics/backlog.sql")
 
 COUNT_CAP_PER_SUBSCRIPTION: Final = 1_000
 """Where counting stops for each subscription, when many subscriptions are counted separately."""
 
 BACKLOG_COUNT_FIELDS: Final = ("waiting", "held", "sleeping", "in_flight")
 MAX_EXACT_BACKLOG_SIZE: Final = 100_000
-SAMPLED_TABLE_PAGES: Final = 4_000
+BACKLOG_SAMPLE_PAGES: Final = 4_000
 """A backlog that is too large to count is estimated from this many table pages (32 MB)."""
 
 RECENT_FAILURE_WINDOW: Final = timedelta(hours=1)
 
-HEALTH_SCAN_DELIVERIES: Final = 50
+LAST_RESULT_SCAN_LIMIT: Final = 50
 """How many of a subscription's deliveries are searched for its last failure or response."""
 
 HTTP_STATUS_SAMPLE_SIZE: Final = 2_000
@@ -56,15 +60,15 @@ HTTP_STATUS_SAMPLE_SIZE: Final = 2_000
 
 _OLDEST_DLQ_SCAN_LIMIT: Final = 100
 
-MAX_UNCACHED_DLQ_COUNT: Final = 10_000
+DLQ_SIZE_CACHE_THRESHOLD: Final = 10_000
 """Up to this many dead letters are counted on request (10 ms). Workers cache larger counts."""
 
 MAX_DLQ_GROUPS: Final = 50
 
-MAX_DLQ_GROUPS_FOR_CAUSES: Final = 1_000
+FAILURE_CAUSE_SCAN_GROUPS: Final = 1_000
 """How many groups of dead letters are read to work out the causes of failures."""
 
-RETRYING_SCAN_LIMIT: Final = 3_000
+RETRYING_DELIVERY_SCAN_LIMIT: Final = 3_000
 """How many of the newest failed deliveries are searched for those that are being retried."""
 
 _LAST_SUCCESS_SCAN_LIMIT: Final = 1_000
@@ -293,7 +297,7 @@ def read_backlog(
     params = {
         "sub": sub,
         "tenant": tenant,
-        "subs": list(read_rollup_ids(conn, sub, tenant)),
+        "subs": list(read_rollup_subscriptions(conn, sub, tenant)),
         "maximum": maximum,
         "max_dead": maximum if counts_dead else 0,
         "lately": RECENT_FAILURE_WINDOW,
@@ -310,7 +314,7 @@ def count_or_estimate_backlog(conn: Connection[Any]) -> Backlog:
     ]
     if not capped_fields:
         return backlog
-    percent = cast("float", fetch_value(conn, _SQL.sample_percent, {"pages": SAMPLED_TABLE_PAGES}))
+    percent = cast("float", fetch_value(conn, _SQL.sample_percent, {"pages": BACKLOG_SAMPLE_PAGES}))
     with conn.cursor(row_factory=dict_row) as cur:
         (sample,) = cur.execute(_SQL.sample_backlog, {"percent": percent})
     estimates: dict[str, Any] = {
@@ -346,7 +350,7 @@ def count_due_by_subscription(
     query = sql.SQL(_SQL.count_waiting).format(
         lanes=sql.SQL(lanes).format(scope=sql.SQL(_SQL.everything)), lane=lane_column
     )
-    subs = list(read_rollup_ids(conn, None, tenant))
+    subs = list(read_rollup_subscriptions(conn, None, tenant))
     params = {"subs": subs, "tenant": tenant, "maximum": COUNT_CAP_PER_SUBSCRIPTION + 1}
     return fetch_all(conn, DueDeliveryCount, query, params)
 
@@ -357,7 +361,7 @@ def read_failure_streaks(
     """Return each subscription's failure streak. ``last_success_at`` may be rounded down."""
     params = {
         "subs": uuid_array(subs),
-        "newest": HEALTH_SCAN_DELIVERIES,
+        "newest": LAST_RESULT_SCAN_LIMIT,
         "rollups": _LAST_SUCCESS_SCAN_LIMIT,
     }
     return {row.id: row for row in fetch_all(conn, FailureStreak, _SQL.read_streaks, params)}
@@ -369,7 +373,7 @@ def read_last_failures(conn: Connection[Any], subs: Collection[UUID]) -> Mapping
         conn,
         LastFailure,
         _SQL.read_last_failures,
-        {"subs": uuid_array(subs), "newest": HEALTH_SCAN_DELIVERIES},
+        {"subs": uuid_array(subs), "newest": LAST_RESULT_SCAN_LIMIT},
     )
     return {row.id: row for row in rows}
 
@@ -382,7 +386,7 @@ def read_subscription_health(
         conn,
         SubscriptionHealth,
         _SQL.read_health,
-        {"subs": uuid_array(subs), "newest": HEALTH_SCAN_DELIVERIES},
+        {"subs": uuid_array(subs), "newest": LAST_RESULT_SCAN_LIMIT},
     )
     return {row.id: row for row in rows}
 
@@ -409,8 +413,12 @@ def count_fenced_writes(
     # count may be too low, so consult the rollups too.
     if (sub or tenant) and count_fenced_writes(conn).count > COUNT_CAP_PER_SUBSCRIPTION:
         now = read_database_time(conn)
-        rollup_count = read_figures(
-            conn, TimeWindow(now - RECENT_FAILURE_WINDOW, now), sub, of=COUNTERS_ONLY, tenant=tenant
+        rollup_count = read_counters_and_histograms(
+            conn,
+            TimeWindow(now - RECENT_FAILURE_WINDOW, now),
+            sub,
+            of=NO_DURATIONS_OR_DLQ_REASONS,
+            tenant=tenant,
         ).fenced
         return replace(
             fenced_writes,
@@ -475,16 +483,16 @@ def read_dead_letter_groups(
     is_complete_count = True
     conditions, params = _cached_count_conditions(scope)
     if _can_use_cached_counts(scope):
-        as_of = _read_cached_count_time(conn, conditions, params)
+        as_of = _read_dlq_counts_cached_at(conn, conditions, params)
     truncated_at = None
     if as_of is None:
         conditions, params = lists.filter_to_sql(scope)
         keyset, order = lists.first_page_clauses(is_by_entry=True)
-        scan_end = find_scan_end(conn, scope, keyset=keyset, order=order, place={})
+        scan_end = find_last_row_to_scan(conn, scope, keyset=keyset, order=order, place={})
         if scan_end is not None:
-            truncated_at = scan_limit(scope)
+            truncated_at = max_rows_to_scan(scope)
             params |= {"reach_id": scan_end.id, "reach_at": scan_end.at}
-            bound = lists.scan_end_condition(is_by_entry=True, ascending=False)
+            bound = lists.last_row_to_scan_condition(is_by_entry=True, ascending=False)
             conditions = sql.SQL("{} AND {}").format(conditions, bound)
     statement = _SQL.of_latest if as_of is None else _SQL.of_tally
     query = sql.SQL(statement).format(conditions=conditions)
@@ -492,7 +500,7 @@ def read_dead_letter_groups(
         params |= {
             "maximum": max(maximum + 1, tallies),
             "shown": maximum + 1,
-            "newest": MAX_UNCACHED_DLQ_COUNT,
+            "newest": DLQ_SIZE_CACHE_THRESHOLD,
         }
         rows = cur.execute(query, params, binary=True).fetchall()
         for row in rows:
@@ -506,9 +514,9 @@ def read_dead_letter_groups(
         for row in rows[:maximum]
         if row["sample_id"] in samples  # drop a group whose example delivery was just deleted
     ]
-    truncated_at = truncated_at if is_complete_count else MAX_UNCACHED_DLQ_COUNT
-    columns = itemgetter(*(field.name for field in fields(FailureTally)))
-    failure_tallies = [FailureTally(*columns(row)) for row in rows[:tallies]]
+    truncated_at = truncated_at if is_complete_count else DLQ_SIZE_CACHE_THRESHOLD
+    columns = itemgetter(*(field.name for field in fields(DeadLetterTally)))
+    failure_tallies = [DeadLetterTally(*columns(row)) for row in rows[:tallies]]
     return DeadGroups(
         groups,
         as_of=as_of,
@@ -533,13 +541,13 @@ def read_failure_causes(
     query = sql.SQL(_SQL.count_retrying).format(
         indexed=lists.filter_to_sql(indexed_filter)[0], conditions=conditions
     )
-    rows = conn.execute(query, params | {"newest": RETRYING_SCAN_LIMIT}).fetchall()
+    rows = conn.execute(query, params | {"newest": RETRYING_DELIVERY_SCAN_LIMIT}).fetchall()
     oldest_ids = uuid_array(id_ for *_, id_, _ in rows if id_)
     first_attempt_times = dict(
         conn.execute(_SQL.read_first_attempts, {"ids": oldest_ids}).fetchall()
     )
     retrying = [
-        FailureTally(
+        DeadLetterTally(
             sub,
             error,
             status,
@@ -556,7 +564,7 @@ def read_failure_causes(
     origins = {id_: origin for id_, origin, _ in origin_rows}
     removed = {id_ for id_, _, is_removed in origin_rows if is_removed}
     is_dlq_count_exact = (
-        not (dead.as_of or dead.newest) and len(dead.tallies) < MAX_DLQ_GROUPS_FOR_CAUSES
+        not (dead.as_of or dead.newest) and len(dead.tallies) < FAILURE_CAUSE_SCAN_GROUPS
     )
     is_exact = is_dlq_count_exact and all(row[-1] for row in rows)
     return RankedCauses(
@@ -567,13 +575,13 @@ def read_failure_causes(
 def count_dead_letters(conn: Connection[Any]) -> tuple[int, datetime | None]:
     """Return the number of undiscarded dead letters, and when a worker counted them.
 
-    The time is None for a live count, which stops at ``MAX_UNCACHED_DLQ_COUNT + 1``.
+    The time is None for a live count, which stops at ``DLQ_SIZE_CACHE_THRESHOLD + 1``.
     """
     conditions, params = _cached_count_conditions(DeliveryFilter())
-    as_of = _read_cached_count_time(conn, conditions, params)
+    as_of = _read_dlq_counts_cached_at(conn, conditions, params)
     if as_of is None:
         dead_letters = DeliveryFilter(state=(State.DLQ,), discarded=False)
-        return count_capped(conn, dead_letters, MAX_UNCACHED_DLQ_COUNT), None
+        return count_capped(conn, dead_letters, DLQ_SIZE_CACHE_THRESHOLD), None
     return int(fetch_value(conn, _SQL.count_counted) or 0), as_of
 
 
@@ -582,7 +590,7 @@ def read_last_dlq_entry_time(
 ) -> datetime | None:
     """Return the minute (the hour, for old data) of the latest entry into the DLQ."""
     return fetch_value(
-        conn, _SQL.read_last_entry, {"subs": list(read_rollup_ids(conn, None, tenant))}
+        conn, _SQL.read_last_entry, {"subs": list(read_rollup_subscriptions(conn, None, tenant))}
     )
 
 
@@ -602,16 +610,16 @@ def _cached_count_conditions(scope: DeliveryFilter) -> tuple[sql.Composed, dict[
     params = {
         "f_sub": list(scope.sub),
         "f_err": [str(error) for error in scope.stored_error_classes],
-        "f_answered": scope.requires_http_status,
+        "f_answered": scope.must_5xx_have_status,
         "f_code_low": [codes.low for codes in scope.code],
         "f_code_high": [codes.high for codes in scope.code],
     }
     return sql.SQL("\n AND ").join(map(sql.SQL, conditions)), params
 
 
-def _read_cached_count_time(
+def _read_dlq_counts_cached_at(
     conn: Connection[Any], conditions: sql.Composed, params: Mapping[str, Any]
 ) -> datetime | None:
-    """Return the time of the cached count, if that exceeds ``MAX_UNCACHED_DLQ_COUNT``."""
+    """Return the time of the cached count, if that exceeds ``DLQ_SIZE_CACHE_THRESHOLD``."""
     query = sql.SQL(_SQL.read_counted).format(conditions=conditions)
-    return fetch_value(conn, query, {**params, "few": MAX_UNCACHED_DLQ_COUNT})
+    return fetch_value(conn, query, {**params, "few": DLQ_SIZE_CACHE_THRESHOLD})

@@ -2,7 +2,8 @@
 
 A window's start is rounded down to the minute, or to the hour if it is more than a day ago.
 ``sub=None`` means all subscriptions. ``of`` selects the durations to read, and fewer are faster;
-the counters are always included, and so are the DLQ reasons unless ``of`` is ``COUNTERS_ONLY``.
+the counters are always included, and so are the DLQ reasons unless ``of`` is
+``NO_DURATIONS_OR_DLQ_REASONS``.
 
 A tenant's figures are the sum of its subscriptions' figures. A subscription that was assigned to
 the tenant later is included from the next whole minute (or hour).
@@ -28,9 +29,9 @@ from fencepost.stats.figures import (
     HALF_HOUR,
     HOUR,
     MINUTE,
+    DeliveryMetrics,
     DurationKind,
-    Figures,
-    PeriodRange,
+    RollupPeriodRange,
     Stats,
     TimeSeries,
     TimeWindow,
@@ -43,32 +44,32 @@ from fencepost.store.lists import (
     filter_to_sql,
     read_database_time,
 )
-from fencepost.store.queries import load_sql_file, timestamp_array, uuid_array
+from fencepost.store.queries import load_named_statements, timestamp_array, uuid_array
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID, MINUTE_ROLLUP_RETENTION
 
-_SQL = load_sql_file("statistics/figures.sql")
+_SQL = load_named_statements("statistics/figures.sql")
 
 ALL_DURATION_KINDS: Final = frozenset(DurationKind)
 
-COUNTERS_ONLY: Final = None
+NO_DURATIONS_OR_DLQ_REASONS: Final = None
 """Pass as ``of`` to read only the counters and no duration histograms, which is much faster."""
 
-_DLQ_REASON_CELL_COUNT: Final = len(figures.CELL_BY_DLQ_REASON) + 1
-"""How many of a rollup's array cells count DLQ reasons, including ``OTHER_DLQ_REASON_CELL``."""
+_DLQ_REASON_ARRAY_LENGTH: Final = len(figures.COUNTER_ID_BY_DLQ_REASON) + 1
+"""How many of a rollup's array cells count DLQ reasons, including the one for all other reasons."""
 
 DEFAULT_STATS_WINDOW: Final = timedelta(hours=24)
 
-_MAX_TRANSACTION_DURATION: Final = timedelta(hours=1)
+_ASSUMED_LONGEST_TRANSACTION: Final = timedelta(hours=1)
 """An upper bound on the duration of a transaction that creates deliveries."""
 
 _ROLLUP_PERIODS: Final = (HALF_HOUR, *figures.ROLLUP_PERIOD_LENGTHS)
 
-_RollupStartTimes: TypeAlias = Mapping[UUID, datetime | None]
+_CountedSinceByRollupId: TypeAlias = Mapping[UUID, datetime | None]
 """The subscription ids whose rollups to read, each with the earliest time to include, if any."""
 
 
 @dataclass(frozen=True, slots=True)
-class RollupCoverage:
+class RollupTimeCoverage:
     """The time range that the rollups cover.
 
     Attributes:
@@ -84,10 +85,10 @@ class RollupCoverage:
     as_of: datetime
 
 
-def read_rollup_coverage(conn: Connection[Any], subs: Iterable[UUID] = ()) -> RollupCoverage:
+def read_rollup_coverage(conn: Connection[Any], subs: Iterable[UUID] = ()) -> RollupTimeCoverage:
     """Return the time range that the rollups cover. A tenant's session must pass ``subs``."""
     params = {"everything": ALL_SUBSCRIPTIONS_ID, "subs": uuid_array(subs)}
-    return cast("RollupCoverage", fetch_one(conn, RollupCoverage, _SQL.read_reach, params))
+    return cast("RollupTimeCoverage", fetch_one(conn, RollupTimeCoverage, _SQL.read_reach, params))
 
 
 def read_rolled_up_until(conn: Connection[Any]) -> datetime:
@@ -99,27 +100,31 @@ def read_rollup_checksum(
     conn: Connection[Any], window: TimeWindow, sub: UUID | None = None, *, tenant: str | None = None
 ) -> int:
     """Return a cheap checksum that changes whenever the statistics of a time window do."""
-    params = _rollup_params(conn, read_rollup_ids(conn, sub, tenant), window)
+    params = _rollup_params(conn, read_rollup_subscriptions(conn, sub, tenant), window)
     column = _SQL.written_in if tenant is None else _SQL.activity
-    return cast("int", fetch_value(conn, _compose_sql(_SQL.read_pulse, column), params))
+    return cast(
+        "int", fetch_value(conn, _fill_rollup_query_template(_SQL.read_pulse, column), params)
+    )
 
 
-def read_all_time_counters(conn: Connection[Any]) -> Figures:
+def read_all_time_counters(conn: Connection[Any]) -> DeliveryMetrics:
     """Return the all-time counters, which never decrease, without durations."""
-    return fetch_all(conn, Figures, _SQL.read_totals, {"everything": ALL_SUBSCRIPTIONS_ID})[0]
+    return fetch_all(conn, DeliveryMetrics, _SQL.read_totals, {"everything": ALL_SUBSCRIPTIONS_ID})[
+        0
+    ]
 
 
-def read_figures(
+def read_counters_and_histograms(
     conn: Connection[Any],
     window: TimeWindow,
     sub: UUID | None = None,
     *,
     of: Collection[DurationKind] | None = ALL_DURATION_KINDS,
     tenant: str | None = None,
-) -> Figures:
+) -> DeliveryMetrics:
     """Return the counters and duration histograms of a time window."""
-    params = _rollup_params(conn, read_rollup_ids(conn, sub, tenant), window)
-    return _query_figures(conn, _SQL.together, params, of).get(True, Figures())
+    params = _rollup_params(conn, read_rollup_subscriptions(conn, sub, tenant), window)
+    return _query_figures(conn, _SQL.together, params, of).get(True, DeliveryMetrics())
 
 
 def read_subscription_figures(
@@ -129,12 +134,14 @@ def read_subscription_figures(
     *,
     of: Collection[DurationKind] | None = ALL_DURATION_KINDS,
     tenant: str | None = None,
-) -> Mapping[UUID, Figures]:
+) -> Mapping[UUID, DeliveryMetrics]:
     """Return a time window's statistics for each of the subscriptions, including idle ones."""
     subscription_ids = list(subs)
-    params = _rollup_params(conn, _query_rollup_ids(conn, subscription_ids, tenant), window)
+    params = _rollup_params(
+        conn, _query_rollup_subscriptions(conn, subscription_ids, tenant), window
+    )
     sums = _query_figures(conn, _SQL.by_subscription, params, of)
-    return {sub: sums.get(sub, Figures()) for sub in subscription_ids}
+    return {sub: sums.get(sub, DeliveryMetrics()) for sub in subscription_ids}
 
 
 def read_time_series(
@@ -158,40 +165,44 @@ def read_time_series(
         if length == HOUR
         or (not step % length and figures.round_down_to_period(begins_at, length) == begins_at)
     ]
-    sources = read_rollup_ids(conn, sub, tenant)
+    sources = read_rollup_subscriptions(conn, sub, tenant)
     params = _rollup_params(conn, sources, window, lengths)
     sums = _query_figures(conn, _SQL.by_time, params | {"step": step, "begins_at": begins_at}, of)
-    total = Figures.sum_of(sums.values())
+    total = DeliveryMetrics.sum_of(sums.values())
     step_count = -((begins_at - window.until) // step)  # ceiling division
     step_starts = (begins_at + n * step for n in range(step_count))
-    return TimeSeries(total, [(at, sums.get(at, Figures())) for at in step_starts])
+    return TimeSeries(total, [(at, sums.get(at, DeliveryMetrics())) for at in step_starts])
 
 
 def read_subscription_series(
     conn: Connection[Any], window: TimeWindow, step: timedelta, subs: Iterable[UUID], *, tenant: str
-) -> Mapping[tuple[UUID, int], Figures]:
+) -> Mapping[tuple[UUID, int], DeliveryMetrics]:
     """Return the counters of a tenant's subscriptions by id and step number, except empty steps."""
-    params = _rollup_params(conn, _query_rollup_ids(conn, list(subs), tenant), window, (HOUR,))
+    params = _rollup_params(
+        conn, _query_rollup_subscriptions(conn, list(subs), tenant), window, (HOUR,)
+    )
     steps = {"begins_at": window.since, "seconds": step.total_seconds()}
-    sums = _query_figures(conn, _SQL.by_subscription_and_time, params | steps, COUNTERS_ONLY)
-    series: dict[tuple[UUID, int], Figures] = {}
+    sums = _query_figures(
+        conn, _SQL.by_subscription_and_time, params | steps, NO_DURATIONS_OR_DLQ_REASONS
+    )
+    series: dict[tuple[UUID, int], DeliveryMetrics] = {}
     for key, counters in sums.items():
         subscription_id, step_number = key.split()
         series[UUID(subscription_id), int(step_number)] = counters
     return series
 
 
-def read_rollup_ids(
+def read_rollup_subscriptions(
     conn: Connection[Any], sub: UUID | None, tenant: str | None
-) -> _RollupStartTimes:
+) -> _CountedSinceByRollupId:
     """Return the ids of the rollups to read for a subscription, a tenant or everything."""
     subs = None if sub is None else [sub]
-    return _query_rollup_ids(conn, subs, tenant)
+    return _query_rollup_subscriptions(conn, subs, tenant)
 
 
-def _query_rollup_ids(
+def _query_rollup_subscriptions(
     conn: Connection[Any], subs: list[UUID] | None, tenant: str | None
-) -> _RollupStartTimes:
+) -> _CountedSinceByRollupId:
     if tenant is None:
         ids = [ALL_SUBSCRIPTIONS_ID] if subs is None else subs
         return dict.fromkeys(ids)
@@ -200,7 +211,7 @@ def _query_rollup_ids(
 
 def _rollup_params(
     conn: Connection[Any],
-    sources: _RollupStartTimes,
+    sources: _CountedSinceByRollupId,
     window: TimeWindow,
     lengths: Sequence[timedelta] = _ROLLUP_PERIODS,
 ) -> dict[str, Any]:
@@ -215,15 +226,15 @@ def _rollup_params(
         summed_upto = coverage.summed_upto
         since = max(since, coverage.kept_from or since)
         until = max(until, coverage.kept_from or until)
-    ranges = [PeriodRange(MINUTE, figures.round_down_to_period(first, MINUTE), last)]
+    ranges = [RollupPeriodRange(MINUTE, figures.round_down_to_period(first, MINUTE), last)]
     has_half_hour_sums = HALF_HOUR in lengths and list(sources) == [ALL_SUBSCRIPTIONS_ID]
     if has_half_hour_sums and last - first > 2 * HOUR:
-        ranges = _use_half_hour_rollups(conn, ranges[0])
+        ranges = _substitute_half_hour_sums(conn, ranges[0])
     whole_hours = [length for length in lengths if length >= HOUR]
     sums_end = min(max(since, summed_upto), until)
     ranges += [
         *figures.split_into_periods(since, sums_end, whole_hours),
-        PeriodRange(HOUR, sums_end, until),
+        RollupPeriodRange(HOUR, sums_end, until),
     ]
     return {
         "subs": uuid_array(sources),
@@ -234,7 +245,9 @@ def _rollup_params(
     }
 
 
-def _use_half_hour_rollups(conn: Connection[Any], minutes: PeriodRange) -> list[PeriodRange]:
+def _substitute_half_hour_sums(
+    conn: Connection[Any], minutes: RollupPeriodRange
+) -> list[RollupPeriodRange]:
     """Replace the middle of a range of minute rollups with half-hour sums, where those exist."""
     summed_range = cast(
         "TimeWindow",
@@ -244,15 +257,17 @@ def _use_half_hour_rollups(conn: Connection[Any], minutes: PeriodRange) -> list[
     last = min(summed_range.until, figures.round_down_to_period(minutes.until, HALF_HOUR))
     if first >= last:
         return [minutes]
-    halves = PeriodRange(HALF_HOUR, first, last)
+    halves = RollupPeriodRange(HALF_HOUR, first, last)
     return [minutes._replace(until=first), halves, minutes._replace(since=last)]
 
 
 @cache
-def _compose_sql(
+def _fill_rollup_query_template(
     text: LiteralString, columns: LiteralString, key: LiteralString = "", cells: str = ""
 ) -> bytes:
-    rows = sql.SQL(load_sql_file("statistics/rollups.sql").rows).format(columns=sql.SQL(columns))
+    rows = sql.SQL(load_named_statements("statistics/rollups.sql").rows).format(
+        columns=sql.SQL(columns)
+    )
     parts = {"runs": _SQL.runs, "sums": _SQL.sums, "key": key, "cells": cells}
     fragments = {name: sql.SQL(part) for name, part in parts.items()}
     return sql.SQL(text).format(rows=rows, **fragments).as_bytes()
@@ -263,25 +278,28 @@ def _query_figures(
     key: LiteralString,
     params: Mapping[str, Any],
     of: Collection[DurationKind] | None,
-) -> dict[Any, Figures]:
+) -> dict[Any, DeliveryMetrics]:
     if of is None:
-        query = _compose_sql(_SQL.read_counters, _SQL.counters, key)
+        query = _fill_rollup_query_template(_SQL.read_counters, _SQL.counters, key)
         with conn.cursor(row_factory=dict_row, binary=True) as cur:
-            return {row.pop("key"): Figures(**row) for row in cur.execute(query, params)}
+            return {row.pop("key"): DeliveryMetrics(**row) for row in cur.execute(query, params)}
     cells = _SQL.some_cells if of else _SQL.reasons_alone
     if ALL_DURATION_KINDS.issubset(of):
         cells = _SQL.all_cells
     low = int(min(of, default=0))
     high = int(max(of, default=0))
     cells_sql = sql.SQL(cells).format(
-        width=figures.CELLS_PER_MEASURE, reasons=_DLQ_REASON_CELL_COUNT, low=low, high=high
+        width=figures.BUCKETS_PER_DURATION_KIND,
+        reasons=_DLQ_REASON_ARRAY_LENGTH,
+        low=low,
+        high=high,
     )
-    query = _compose_sql(_SQL.read_figures, "r.*", key, cells_sql.as_string())
+    query = _fill_rollup_query_template(_SQL.read_figures, "r.*", key, cells_sql.as_string())
     arguments = {**params, "measures": [int(measure) for measure in of]}
     with conn.cursor(row_factory=dict_row, binary=True) as cur:
         rows = cur.execute(query, arguments).fetchall()
     return {
-        row.pop("key"): Figures(
+        row.pop("key"): DeliveryMetrics(
             cells=dict(zip(row.pop("cells"), row.pop("counts"), strict=True)), **row
         )
         for row in rows
@@ -323,31 +341,32 @@ def sum_stats_across_nodes(
     while their rollups stay. A node whose rollups begin later had no deliveries before then.
     """
     spans, times = zip(
-        *on_each_node(lambda conn: _find_rolled_up_hours(conn, window, sub, tenant)), strict=True
+        *on_each_node(lambda conn: _rolled_up_part_of_window(conn, window, sub, tenant)),
+        strict=True,
     )
     hours = TimeWindow(min(span.since for span in spans), min(span.until for span in spans))
     parts = on_each_node(
         lambda conn: (
             _count_deliveries_by_state(conn, window, hours, sub, tenant),
-            read_figures(conn, window, sub, tenant=tenant),
+            read_counters_and_histograms(conn, window, sub, tenant=tenant),
         )
     )
     states = {state: max(0, sum(counts[state] for counts, _ in parts)) for state in State}
-    return Stats(window, sub, min(times), states, Figures.sum_of(part for _, part in parts))
+    return Stats(window, sub, min(times), states, DeliveryMetrics.sum_of(part for _, part in parts))
 
 
-def _find_rolled_up_hours(
+def _rolled_up_part_of_window(
     conn: Connection[Any], window: TimeWindow, sub: UUID | None, tenant: str | None
 ) -> tuple[TimeWindow, datetime]:
     """Return a window's whole hours that have rollups, and how current the rollups are."""
-    sources = read_rollup_ids(conn, sub, tenant)
+    sources = read_rollup_subscriptions(conn, sub, tenant)
     coverage = read_rollup_coverage(conn, sources)
     begun_at = max([coverage.begun_at, *filter(None, sources.values())])
     # Hourly rollups outlive their deliveries by up to a day and an hour.
     kept_from = (coverage.kept_from or coverage.begun_at) + MINUTE_ROLLUP_RETENTION + HOUR
     since = figures.round_up_to_period(max(window.since, begun_at, kept_from), HOUR)
     until = figures.round_down_to_period(
-        min(window.until, coverage.as_of - _MAX_TRANSACTION_DURATION), HOUR
+        min(window.until, coverage.as_of - _ASSUMED_LONGEST_TRANSACTION), HOUR
     )
     return TimeWindow(since, until), coverage.as_of
 
@@ -388,7 +407,9 @@ def _count_deliveries_by_state(
         _SQL.count_all, TimeWindow(middle.since, min(hours.since, hours.until))
     )
     if hours.since < hours.until:
-        total += read_figures(conn, hours, sub, of=COUNTERS_ONLY, tenant=tenant).received
+        total += read_counters_and_histograms(
+            conn, hours, sub, of=NO_DURATIONS_OR_DLQ_REASONS, tenant=tenant
+        ).received
     counts[State.DELIVERED] = total - counts.total()
     for part in (TimeWindow(window.since, middle.since), TimeWindow(middle.until, window.until)):
         counts.update(to_state_counter(run_count_query(_SQL.count_made, part, conditions)))

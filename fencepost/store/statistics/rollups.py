@@ -34,7 +34,7 @@ from psycopg.rows import class_row
 from fencepost.deliveries.timeline import SEGMENT_RULES
 from fencepost.stats import figures
 from fencepost.stats.figures import (
-    CELLS_PER_MEASURE,
+    BUCKETS_PER_DURATION_KIND,
     DAY,
     DURATION_KIND_BY_SEGMENT,
     DURATION_KIND_BY_WAIT_REASON,
@@ -43,11 +43,15 @@ from fencepost.stats.figures import (
     DurationKind,
     round_down_to_period,
 )
-from fencepost.stats.histograms import LOG_BUCKET_RATIO, OVERFLOW_BUCKET, ZERO_THRESHOLD_MS
+from fencepost.stats.histograms import (
+    FIRST_BUCKET_MAX_MS,
+    LN_OF_BUCKET_GROWTH_FACTOR,
+    OVERFLOW_BUCKET,
+)
 from fencepost.store.lists import fetch_one, fetch_value
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 
-_SQL = load_sql_file("statistics/rollups.sql")
+_SQL = load_named_statements("statistics/rollups.sql")
 
 ALL_SUBSCRIPTIONS_ID: Final = UUID(int=0)
 """The subscription id under which the totals of all subscriptions are stored."""
@@ -139,7 +143,7 @@ def roll_up_new_trail_rows(conn: Connection[Any], *, transactions: int) -> Rollu
         "begun_at": progress.begun_at,
     }
     with conn.cursor(row_factory=class_row(RollupResult)) as cur:
-        result = cur.execute(_compose_sql("roll_up"), params, prepare=False).fetchone()
+        result = cur.execute(_fill_rollup_sql_template("roll_up"), params, prepare=False).fetchone()
     if result is None:
         raise LookupError("webhook_rollup_progress is empty")
     if progress.is_restored:
@@ -157,35 +161,36 @@ def compact_minutes_to_hours(conn: Connection[Any], *, before: datetime, keep: t
     After the last batch, hourly rollups that are older than ``keep`` are deleted.
     """
     params = {"before": before, "batch": COMPACTION_BATCH_SIZE}
-    compacted_count = fetch_value(conn, _compose_sql("fold_minutes"), params) or 0
+    compacted_count = fetch_value(conn, _fill_rollup_sql_template("fold_minutes"), params) or 0
     if compacted_count == COMPACTION_BATCH_SIZE:
         return False
-    conn.execute(_compose_sql("forget_hours"), {"before": before - keep})
+    conn.execute(_fill_rollup_sql_template("forget_hours"), {"before": before - keep})
     conn.execute(_SQL.note_folded, {"upto": before})
     return True
 
 
-def write_day_and_longer_sums(conn: Connection[Any], day: datetime) -> None:
+def write_sums_ending_with_day(conn: Connection[Any], day: datetime) -> None:
     """Write the rollups of a day, and of each longer period that ends with that day."""
     until = day + DAY
     for part, length in pairwise(ROLLUP_PERIOD_LENGTHS):
         if round_down_to_period(until, length) == until:
             params = {"part": part // MINUTE, "length": length // MINUTE, "of_each": True}
             conn.execute(
-                _compose_sql("sum_up"), {**params, "since": until - length, "until": until}
+                _fill_rollup_sql_template("sum_up"),
+                {**params, "since": until - length, "until": until},
             )
     conn.execute(_SQL.note_summed, {"upto": until})
 
 
 def write_half_hour_sums(conn: Connection[Any]) -> None:
     """Sum the rollups of all subscriptions by half hour, so that a day is 48 rows, not 1,440."""
-    ((since, until),) = conn.execute(_compose_sql("take_halves"))
+    ((since, until),) = conn.execute(_fill_rollup_sql_template("take_halves"))
     params = {"part": 1, "length": figures.HALF_HOUR // MINUTE, "of_each": False}
-    conn.execute(_compose_sql("sum_up"), {**params, "since": since, "until": until})
+    conn.execute(_fill_rollup_sql_template("sum_up"), {**params, "since": since, "until": until})
 
 
 @cache
-def _compose_sql(name: str) -> sql.Composed:
+def _fill_rollup_sql_template(name: str) -> sql.Composed:
     """Fill the timeline's segment rules and the histograms' layout into a named statement."""
     rules = sql.SQL(", ").join(
         sql.SQL("({}, {}, {})").format(
@@ -198,17 +203,17 @@ def _compose_sql(name: str) -> sql.Composed:
     parts = {
         "rules": rules,
         **{kind.name.lower(): int(measure) for kind, measure in DURATION_KIND_BY_SEGMENT.items()},
-        "waits": _case_branches_sql(DURATION_KIND_BY_WAIT_REASON.items(), DurationKind.WAITING),
-        "reasons": _case_branches_sql(
-            figures.CELL_BY_DLQ_REASON.items(), figures.OTHER_DLQ_REASON_CELL
+        "waits": _when_then_else_sql(DURATION_KIND_BY_WAIT_REASON.items(), DurationKind.WAITING),
+        "reasons": _when_then_else_sql(
+            figures.COUNTER_ID_BY_DLQ_REASON.items(), figures.OTHER_DLQ_REASON_COUNTER_ID
         ),
         "total": int(DurationKind.TOTAL),
-        "width": CELLS_PER_MEASURE,
+        "width": BUCKETS_PER_DURATION_KIND,
         "cell": sql.SQL(_SQL.cell).format(
-            width=CELLS_PER_MEASURE,
+            width=BUCKETS_PER_DURATION_KIND,
             last=OVERFLOW_BUCKET,
-            log_gamma=LOG_BUCKET_RATIO,
-            smallest=ZERO_THRESHOLD_MS / 1000,
+            log_gamma=LN_OF_BUCKET_GROWTH_FACTOR,
+            smallest=FIRST_BUCKET_MAX_MS / 1000,
         ),
         "everything": ALL_SUBSCRIPTIONS_ID,
         "lengths": [length // MINUTE for length in ROLLUP_PERIOD_LENGTHS],
@@ -218,7 +223,7 @@ def _compose_sql(name: str) -> sql.Composed:
     return sql.SQL(dict(_SQL)[name]).format(**parts)
 
 
-def _case_branches_sql(numbers: Iterable[tuple[str, int]], otherwise: int) -> sql.Composed:
+def _when_then_else_sql(numbers: Iterable[tuple[str, int]], otherwise: int) -> sql.Composed:
     """Build the branches of a ``CASE`` expression."""
     branch = sql.SQL("WHEN {} THEN {}")
     branches = [branch.format(sql.Literal(str(text)), int(number)) for text, number in numbers]

@@ -20,11 +20,15 @@ from fencepost.store.lists import (
     filter_to_sql,
     read_database_time,
 )
-from fencepost.store.queries import load_sql_file
-from fencepost.store.statistics.figures import read_figures, read_rolled_up_until, read_rollup_ids
+from fencepost.store.queries import load_named_statements
+from fencepost.store.statistics.figures import (
+    read_counters_and_histograms,
+    read_rolled_up_until,
+    read_rollup_subscriptions,
+)
 
-_SQL = load_sql_file("statistics/trends.sql")
-_BACKLOG_SQL = load_sql_file("statistics/backlog.sql")
+_SQL = load_named_statements("statistics/trends.sql")
+_BACKLOG_SQL_FILE = load_named_statements("statistics/backlog.sql")
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,8 +62,10 @@ def read_backlog_trend(
         return BacklogTrend(0)
     now = read_database_time(conn)
     window = TimeWindow(round_down_to_period(now - TREND_WINDOW, MINUTE), now)
-    recent_figures = read_figures(conn, window, sub, of=(DurationKind.PARKED,), tenant=tenant)
-    return BacklogTrend.of(
+    recent_figures = read_counters_and_histograms(
+        conn, window, sub, of=(DurationKind.PARKED,), tenant=tenant
+    )
+    return BacklogTrend.from_recent_metrics(
         min(size, MAX_BACKLOG_COUNTED + 1),
         recent_figures,
         read_rolled_up_until(conn) - window.since,
@@ -80,14 +86,14 @@ def list_overdue_deliveries(
     replays. With ``tenant``, replays are included, because the per-tenant index has no lanes.
     """
     scope, params = _filter_conditions(sub, None)
-    lanes = _BACKLOG_SQL.busy_lanes if tenant is None else _BACKLOG_SQL.tenant_lanes
+    lanes = _BACKLOG_SQL_FILE.busy_lanes if tenant is None else _BACKLOG_SQL_FILE.tenant_lanes
     lane_condition = _SQL.live_lane if is_live and tenant is None else "true"
     query = sql.SQL(_SQL.list_overdue).format(
         lanes=sql.SQL(lanes).format(scope=scope),
         due=sql.SQL(_SQL.due).format(lane=_lane_or_tenant_column(tenant)),
         wanted=sql.SQL(lane_condition),
     )
-    subs = list(read_rollup_ids(conn, sub, tenant))
+    subs = list(read_rollup_subscriptions(conn, sub, tenant))
     params |= {"subs": subs, "tenant": tenant, "is_live": is_live, "limit": limit}
     return fetch_all(conn, OverdueDelivery, query, params)
 

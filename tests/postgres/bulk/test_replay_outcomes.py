@@ -12,7 +12,7 @@ from psycopg import Connection
 
 from fencepost.deliveries.states import Cause, State
 from fencepost.models import Replay
-from fencepost.shapes.convert import replay_json
+from fencepost.shapes.convert import bulk_replay_json
 from fencepost.store.history import deliveries
 from fencepost.store.history.audit import list_actions
 from fencepost.store.sending import bulk
@@ -45,7 +45,7 @@ def test_outcomes_are_counted_as_they_come(
         replay_step()
         now = bulk.get_action(db, Replay, found.id)
         db.commit()
-        return now.delivered, now.failed, now.passed_on, now.in_flight
+        return now.delivered, now.failed, now.passed_on, now.unfinished_requeued_count
 
     assert counts() == (0, 0, 0, 6)
     deliver(db, make_due(db, dead[:3]))
@@ -61,7 +61,7 @@ def test_outcomes_are_counted_as_they_come(
     now = bulk.get_action(db, Replay, found.id)
     assert set(now.first_failures[:2]) == {dead[3], dead[4]}  # of one batch, in any order
     assert now.first_failures[2:] == [dead[0]]
-    shown = replay_json(now)
+    shown = bulk_replay_json(now)
     assert (shown["delivered"], shown["failed"], shown["in_flight"]) == (2, 3, 1)
     assert shown["first_failures"] == [str(id_) for id_ in now.first_failures]
 
@@ -84,8 +84,8 @@ def test_one_that_another_replay_takes_over_is_that_ones(
     db.commit()
     replay_step()
     before, after = (bulk.get_action(db, Replay, one.id) for one in (first, second))
-    assert (before.delivered, before.passed_on, before.in_flight) == (1, 1, 1)
-    assert (after.delivered, after.passed_on, after.in_flight) == (2, 0, 0)
+    assert (before.delivered, before.passed_on, before.unfinished_requeued_count) == (1, 1, 1)
+    assert (after.delivered, after.passed_on, after.unfinished_requeued_count) == (2, 0, 0)
 
 
 def test_what_is_not_an_answer_is_no_failure(
@@ -108,7 +108,12 @@ def test_what_is_not_an_answer_is_no_failure(
     db.commit()
     replay_step()
     now = bulk.get_action(db, Replay, found.id)
-    assert (now.delivered, now.failed, now.in_flight, now.first_failures) == (0, 0, 2, [])
+    assert (now.delivered, now.failed, now.unfinished_requeued_count, now.first_failures) == (
+        0,
+        0,
+        2,
+        [],
+    )
 
 
 def test_it_pauses_itself_when_most_of_its_last_attempts_failed(
@@ -136,7 +141,7 @@ def test_it_pauses_itself_when_most_of_its_last_attempts_failed(
     now = bulk.get_action(db, Replay, found.id)
     assert (now.state, now.paused_reason) == ("PAUSED", "41 of its last 50 attempts failed")
     assert len(set(now.first_failures) & set(dead[10:49])) == 5
-    assert replay_json(now)["paused_reason"] == now.paused_reason
+    assert bulk_replay_json(now)["paused_reason"] == now.paused_reason
     (noted, *_) = list_actions(db).rows
     assert (noted.actor, noted.action, noted.target) == ("worker w-1", "replay.pause", str(now.id))
     assert noted.params == {"reason": now.paused_reason}

@@ -17,7 +17,7 @@ from fencepost.store.history import audit
 from fencepost.store.history.audit import list_actions
 from fencepost.store.sending import bulk
 from fencepost.worker.bulk import IDLE_POLL_SECONDS, BulkReplayStep
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import make_deliveries, make_subscription, stop_time, trail
 from support.moves import DANA, EVE, acting_as, bury, draft, finish, make_step, start, states
 
@@ -56,7 +56,7 @@ def test_it_keeps_its_pace_across_workers_and_pauses(
     )
     found = draft(db, rate=2.0)
     start(db, found)
-    link = StepConnection(db_url, name="another worker")
+    link = ReconnectingDbConnection(db_url, name="another worker")
     another = make_step(link)
 
     def requeued() -> int:
@@ -128,11 +128,11 @@ def test_it_pauses_resumes_and_is_cancelled(
     replay_step()
     cancelled = bulk.pause_resume_or_cancel(db, Replay, found.id, "cancel", actor=DANA)
     db.commit()
-    assert (cancelled.state, cancelled.requeued, cancelled.remaining) == ("CANCELLED", 4, 2)
+    assert (cancelled.state, cancelled.requeued, cancelled.remaining_count) == ("CANCELLED", 4, 2)
     assert cancelled.finished_at is not None
     replay_step()
     with pytest.raises(ConflictError, match="not running"), db.transaction():
-        bulk.requeue_batch(db, found)
+        bulk.run_replay_batch(db, found)
     assert states(db, sorted(dead)) == [State.RETRIED] * 4 + [State.DLQ] * 2
     for verb in ("pause", "resume"):
         with pytest.raises(ConflictError, match=r"(?i)cancelled"):

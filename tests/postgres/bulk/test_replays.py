@@ -46,7 +46,7 @@ def test_a_draft_counts_exactly_and_touches_nothing(db: Connection[Any]) -> None
     before = {one: trail(db, one) for one in [*dead, *lost, *done]}
     found = draft(db)
     assert (found.state, found.matched, found.eligible) == ("DRAFT", 8, 4)
-    assert (found.requeued, found.skipped, found.remaining) == (0, 0, 4)
+    assert (found.requeued, found.skipped, found.remaining_count) == (0, 0, 4)
     assert found.filter == {"state": ["dlq"]}
     assert found.created_by == DANA
     assert found.expires_at - found.created_at == timedelta(minutes=15)
@@ -164,7 +164,7 @@ def test_replays_are_listed_newest_first_without_drafts(db: Connection[Any]) -> 
     found = [start(db, draft(db)) for _ in range(3)]
     draft(db)
     bulk.pause_resume_or_cancel(db, Replay, draft(db).id, "cancel", actor=DANA)
-    page = bulk.list_started_actions(db, Replay, limit=2)
+    page = bulk.list_non_draft_actions(db, Replay, limit=2)
     assert [one.id for one in page.rows] == [found[2].id, found[1].id]
-    rest = bulk.list_started_actions(db, Replay, limit=2, after=page.next)
+    rest = bulk.list_non_draft_actions(db, Replay, limit=2, after=page.next)
     assert [one.id for one in rest.rows] == [found[0].id]

@@ -15,7 +15,7 @@ from psycopg import Connection
 
 from fencepost.errors import NotFoundError, NotInTransactionError
 from fencepost.store.access import accounts, logins
-from fencepost.store.access.logins import ClientInfo, KnownBrowser
+from fencepost.store.access.logins import ClientInfo, RememberedDevice
 from fencepost.store.history.audit import list_actions
 from support.factories import ACTOR, HASH, HERE, PASSWORD, add, log_in, wait
 
@@ -124,14 +124,14 @@ def test_a_name_that_does_not_exist_is_throttled_alike(db: Connection[Any]) -> N
 @pytest.mark.usefixtures("clock")
 def test_nobody_is_locked_out_by_others_who_guess(db: Connection[Any]) -> None:
     user, other = add(db), add(db, "eve")
-    own = KnownBrowser(user.id, "the laptop at home")
+    own = RememberedDevice(user.id, "the laptop at home")
     for _ in range(30):
         log_in(db, "dana", "guess")
     assert log_in(db, "dana").wait_seconds > 0
     assert log_in(db, "dana", device=own).user == user
     assert log_in(db, "dana").wait_seconds > 0  # it has not opened the door to the others
     # A browser counts for its own user alone, and is throttled as well.
-    assert log_in(db, "dana", device=KnownBrowser(other.id, "eve's")).wait_seconds > 0
+    assert log_in(db, "dana", device=RememberedDevice(other.id, "eve's")).wait_seconds > 0
     waits = [log_in(db, "dana", "guess", device=own).wait_seconds for _ in range(6)]
     assert waits == [0, 0, 0, 0, 0, 1]
 

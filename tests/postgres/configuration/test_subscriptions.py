@@ -390,7 +390,7 @@ def test_a_test_event_meets_its_subscription_alone(
     event = events.get_event(db, event_id)
     assert (event.event_type, event.only_subscription_id) == ("fencepost.test", found.id)
     assert not event.is_fanned_out
-    payload = json.loads(events.read_payload(db, keyring, event_id))
+    payload = json.loads(events.read_decrypted_payload(db, keyring, event_id))
     assert payload["subscription"] == {"id": str(found.id), "name": "orders"}
     with acting_as(db, "worker"):
         rows = read_outbox(db, 10)
@@ -427,12 +427,12 @@ def test_a_payload_is_read_sealed_or_from_the_outbox_until_it_is_erased(
     assert row is not None
     with pytest.raises(NotFoundError):
         events.get_event(db, uuid4())
-    assert events.read_payload(db, keyring, row[0]) == body
+    assert events.read_decrypted_payload(db, keyring, row[0]) == body
     assert events.get_event(db, row[0]).payload_bytes == len(body)
     db.execute("RESET ROLE")
     db.execute("UPDATE webhook_outbox SET payload = NULL")
     with pytest.raises(NotFoundError, match="erased"):
-        events.read_payload(db, keyring, row[0])
+        events.read_decrypted_payload(db, keyring, row[0])
 
 
 def test_a_secret_that_was_generated_signs_in_every_hmac_scheme(add: Callable[..., Any]) -> None:

@@ -13,9 +13,13 @@ import pytest
 from psycopg import Connection
 
 from fencepost.store.history import deliveries
-from fencepost.store.history.retention import DeletedBatch, expire_events, expire_trail
-from fencepost.store.sending.refused_rows import read_refused_groups
-from fencepost.worker.loop import StepConnection
+from fencepost.store.history.retention import (
+    DeletedRowCounts,
+    delete_expired_events,
+    delete_expired_trails,
+)
+from fencepost.store.sending.refused_rows import read_refused_row_groups
+from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.upkeep import IDLE_POLL_SECONDS, RetentionStep
 from support.factories import fan_out, make_subscription, pass_time, publish, trail
 from support.invariants import check
@@ -23,7 +27,7 @@ from support.moves import acting_as, bury, deliver
 
 KEEP = timedelta(days=30)
 DAYS = 24 * 3600.0
-NOTHING = DeletedBatch(0, 0, is_over=True)
+NOTHING = DeletedRowCounts(0, 0, is_over=True)
 
 
 def deliveries_of(db: Connection[Any], event: UUID) -> list[UUID]:
@@ -40,9 +44,9 @@ def left(db: Connection[Any]) -> dict[str, int]:
     }
 
 
-def expire(db: Connection[Any]) -> DeletedBatch:
+def expire(db: Connection[Any]) -> DeletedRowCounts:
     with db.transaction(), acting_as(db, "worker"):
-        return expire_events(db, keep=KEEP)
+        return delete_expired_events(db, keep=KEEP)
 
 
 def expire_trails(db: Connection[Any]) -> int:
@@ -50,7 +54,7 @@ def expire_trails(db: Connection[Any]) -> int:
 
     def batch() -> bool:
         with db.transaction(), acting_as(db, "worker"):
-            return expire_trail(db, keep=KEEP)
+            return delete_expired_trails(db, keep=KEEP)
 
     return sum(iter(batch, False))
 
@@ -92,7 +96,7 @@ def test_what_is_finished_and_old_goes_with_all_that_belongs_to_it(db: Connectio
     pass_time(db, 29 * DAYS)
     assert expire(db) == NOTHING
     pass_time(db, 31 * DAYS)
-    assert expire(db) == DeletedBatch(1, 1, is_over=True)
+    assert expire(db) == DeletedRowCounts(1, 1, is_over=True)
     assert expire_trails(db)
     assert set(left(db).values()) == {0}
     assert make_event(db, key="invoice-1") != event  # the key held for as long as its event
@@ -112,7 +116,7 @@ def test_one_dead_letter_keeps_the_whole_story_until_it_is_given_up(db: Connecti
     with db.transaction():
         deliveries.discard_delivery(db, dead, actor="user dana")
     pass_time(db, 62 * DAYS)
-    assert expire(db) == DeletedBatch(1, 2, is_over=True)
+    assert expire(db) == DeletedRowCounts(1, 2, is_over=True)
 
 
 def test_what_was_never_sent_stays(db: Connection[Any]) -> None:
@@ -155,7 +159,7 @@ def test_a_dead_letter_keeps_its_trail_while_the_others_go(db: Connection[Any]) 
     deliver(db, others)
     db.execute("ANALYZE webhook_delivery_attempts")
     pass_time(db, 31 * DAYS)
-    assert expire(db) == DeletedBatch(7, 7, is_over=True)
+    assert expire(db) == DeletedRowCounts(7, 7, is_over=True)
     before = trail(db, dead)
     assert expire_trails(db)
     assert left(db)["delivery_attempts"] == len(before)
@@ -188,7 +192,7 @@ def test_one_worker_at_a_time_expires_the_trail(db: Connection[Any], superuser_u
 
 
 def test_less_than_a_day_is_refused(db: Connection[Any]) -> None:
-    for expiring in (expire_events, expire_trail):
+    for expiring in (delete_expired_events, delete_expired_trails):
         with pytest.raises(psycopg.errors.InvalidParameterValue, match="at least a day"):
             expiring(db, keep=timedelta(hours=23))
 
@@ -197,7 +201,7 @@ def test_the_step_goes_on_until_nothing_is_left(db: Connection[Any], db_url: str
     make_subscription(db)
     deliver(db, deliveries_of(db, make_event(db)))
     pass_time(db, 31 * DAYS)
-    link = StepConnection(db_url, name="test retention")
+    link = ReconnectingDbConnection(db_url, name="test retention")
     step = RetentionStep(link, keep=KEEP, clock=lambda: 0.0)
     waits = list(itertools.takewhile(lambda wait: wait < IDLE_POLL_SECONDS, iter(step, None)))
     link.close()
@@ -212,6 +216,6 @@ def test_an_event_that_cannot_be_deleted_keeps_no_other(db):
     pass_time(db, 31 * DAYS)
     assert any(expire(db).is_over for _ in range(6))
     assert db.execute("SELECT id FROM webhook_events").fetchall() == [(kept,)]
-    (note,) = read_refused_groups(db)
+    (note,) = read_refused_row_groups(db)
     assert (note.step, note.example) == ("expire", kept)
     assert "invoices" in note.error

@@ -11,9 +11,9 @@ from fencepost.errors import ConflictError
 from fencepost.store.configuration import tenants
 from fencepost.store.configuration.subscriptions import unseal_urls
 from fencepost.store.history.events import index_refs
-from fencepost.store.history.retention import expire_events
+from fencepost.store.history.retention import delete_expired_events
 from fencepost.store.sending import bulk
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.upkeep import ERASURE_POLL_SECONDS, TenantErasureStep
 from support.factories import fan_out, pass_time
 from support.invariants import check
@@ -99,7 +99,7 @@ def test_requests_in_flight_and_deliveries_to_all_finish_first(records):
     every = records.subscription(tenant="*")
     events = [sending, publish(records, "b"), records.value(PUBLISH, "c", "acme")]
     change(records, tenants.remove_tenant)
-    assert tenants.read_activity(records.conn, erase(records)).events_to_erase == 3
+    assert tenants.read_health_and_erasure(records.conn, erase(records)).events_to_erase == 3
     fan_out(records.conn)
     assert erase(records, hours=1).state == "removing"
     assert all("payloads" in kept(records, event) for event in events)
@@ -110,7 +110,7 @@ def test_requests_in_flight_and_deliveries_to_all_finish_first(records):
         records.send(delivery(records, event, every), 200)
     removed = erase(records, hours=2)
     assert removed.state == "removed"
-    assert tenants.read_activity(records.conn, removed).dead_letters == 0
+    assert tenants.read_health_and_erasure(records.conn, removed).dead_letters == 0
     assert not any(kept(records, event) for event in events)
     assert records.value("SELECT count(*) FROM webhook_responses") == 0
 
@@ -143,10 +143,10 @@ def test_a_worker_continues_where_a_batch_ended(records, db_url):
     records.deliveries(records.subscription(tenant="acme").id, 5)
     removed = change(records, tenants.remove_tenant)
     assert tenants.erase_batch(records.conn, "acme", maximum=2)
-    assert tenants.read_activity(records.conn, removed).events_to_erase == 3
+    assert tenants.read_health_and_erasure(records.conn, removed).events_to_erase == 3
     with pytest.raises(ConflictError, match="still erasing"):
         change(records, tenants.create_tenant, {})
-    db = StepConnection(db_url, name="test")
+    db = ReconnectingDbConnection(db_url, name="test")
     step = TenantErasureStep(db, clock=lambda: 0)
     assert step() < step() == ERASURE_POLL_SECONDS
     db.close()
@@ -169,6 +169,6 @@ def test_retention_deletes_references_and_keys_but_spares_the_outbox(records, ke
     index_refs(records.conn, keyring, [old])
     assert kept(records, old) == set(TABLES)
     pass_time(records.conn, 2 * 86_400)
-    assert expire_events(records.conn, keep=timedelta(days=1)).events == 1
+    assert delete_expired_events(records.conn, keep=timedelta(days=1)).events == 1
     assert not kept(records, old)
     assert records.value("SELECT id FROM webhook_events") == waiting

@@ -10,9 +10,9 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.publish import Producer, publish
 from fencepost.store.history.deliveries import search_exact_or_prefix
 from fencepost.store.sending import fanout
-from fencepost.store.sending.refused_rows import read_refused_groups
+from fencepost.store.sending.refused_rows import read_refused_row_groups
 from fencepost.worker.fanout import FanOut, OutboxPollScheduler
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.upkeep import IndexEventReferencesStep
 from support.factories import make_subscription, pass_time
 from support.invariants import check
@@ -32,7 +32,7 @@ def db(superuser_url, tenant):
 def link(db_url):
     with ExitStack() as stack:
         yield lambda: stack.enter_context(
-            closing(StepConnection(db_url, name="w", prefers_indexes=True))
+            closing(ReconnectingDbConnection(db_url, name="w", prefers_indexes=True))
         )
 
 
@@ -41,7 +41,7 @@ def worker(link, keyring):
     def make(name, meanwhile=lambda: None):
         def write_late(_, write):
             meanwhile()
-            return write(fanout.NO_LEASE_ALLOWANCE)
+            return write(fanout.FAN_OUT_WITHOUT_LEASING)
 
         return FanOut(
             link(),
@@ -84,15 +84,15 @@ def test_a_worker_that_freezes_there_holds_up_no_other(db, worker, send):
     events = [send(), send()]
     worker("frozen", meanwhile=worker("other"))()
     assert fanned_out(db) == [(event, "other") for event in events]
-    assert read_refused_groups(db) == []
+    assert read_refused_row_groups(db) == []
     check(db)
 
 
 def test_a_batch_that_another_worker_took_in_part_is_read_again(db, worker, send, monkeypatch):
     def take_one():
         with monkeypatch.context() as patch:
-            patch.setattr("fencepost.worker.fanout.MAX_BATCH_SIZE", 1)
-            patch.setattr(fanout, "add_other_tenants_rows", lambda _, rows, **__: (rows, ""))
+            patch.setattr("fencepost.worker.fanout.MAX_EVENTS_PER_BATCH", 1)
+            patch.setattr(fanout, "add_rows_of_next_tenants", lambda _, rows, **__: (rows, ""))
             other()
 
     first, second = send(), send()
@@ -120,7 +120,7 @@ def test_an_event_that_has_the_position_of_a_lost_one_is_not_taken_for_it(db, wo
 def test_locked_events_wait_while_more_than_a_batch_of_them_is_passed(
     db, superuser_url, worker, send, monkeypatch
 ):
-    monkeypatch.setattr("fencepost.worker.fanout.MAX_BATCH_SIZE", 2)
+    monkeypatch.setattr("fencepost.worker.fanout.MAX_EVENTS_PER_BATCH", 2)
     locked = [send() for _ in range(3)]
     step = worker("w")
     with psycopg.connect(superuser_url) as other:
@@ -131,7 +131,7 @@ def test_locked_events_wait_while_more_than_a_batch_of_them_is_passed(
         assert fanned_out(db) == [(free, "w")]
     step(), step()
     assert [event for event, _ in fanned_out(db)] == [free, *locked]
-    assert read_refused_groups(db) == []
+    assert read_refused_row_groups(db) == []
 
 
 def test_references_are_found_after_a_restore_has_lost_the_key_of_their_hashes(
@@ -178,11 +178,11 @@ def test_plans_from_an_empty_database_read_only_the_batch(db, link, keyring, ten
         step()
     publish_many(2)
     tables = ("events", "payloads", "references", "tenant_idempotency_keys", "idempotency_keys")
-    with connection.use() as conn:
+    with connection.borrow() as conn:
         conn.execute("BEGIN")
         before = [rows_read(conn, f"webhook_{table}") for table in tables]
     step()
-    with connection.use() as conn:
+    with connection.borrow() as conn:
         after = [rows_read(conn, f"webhook_{table}") for table in tables]
         conn.execute("COMMIT")
     assert len(fanned_out(db)) == 308

@@ -15,12 +15,12 @@ from fencepost.models import AttemptResult
 from fencepost.publish import Producer, publish
 from fencepost.store.configuration.subscriptions import rotate_secret
 from fencepost.store.history.deliveries import search_exact_or_prefix
-from fencepost.store.history.events import read_payload
+from fencepost.store.history.events import read_decrypted_payload
 from fencepost.store.sending import fanout
 from fencepost.store.sending.leases import FreeCapacity
-from fencepost.store.sending.refused_rows import read_refused_groups
+from fencepost.store.sending.refused_rows import read_refused_row_groups
 from fencepost.worker import hooks
-from fencepost.worker.loop import Loop, StepConnection
+from fencepost.worker.loop import Loop, ReconnectingDbConnection
 from support import factories
 from support.factories import make_deliveries, make_subscription, subscribe, trail
 from support.fan_outs import ROOM, fan_out_and_lease
@@ -125,11 +125,11 @@ def test_tenants_share_the_slots_and_keep_to_their_room(conn, send, limits, leas
 def test_a_batch_with_too_many_deliveries_to_lease_is_untouched(
     conn, send, monkeypatch, maximum, outcome
 ):
-    monkeypatch.setattr(fanout, "TENANT_DELIVERIES_PER_BATCH", maximum)
+    monkeypatch.setattr(fanout, "MAX_BATCH_DELIVERIES_PER_TENANT", maximum)
     make_subscription(conn)
     send(conn, 2)
     rows = [(row, None) for row in fanout.read_outbox(conn, 9)]
-    leasing = fanout.LeaseAllowance(ROOM, LEASE)
+    leasing = fanout.FanOutLeaseLimits(ROOM, LEASE)
     assert fanout.fan_out(conn, rows, worker_id="w", leasing=leasing).outcome == outcome
     is_written = conn.execute("SELECT FROM webhook_delivery_attempts").rowcount > 0
     assert (is_written, fanout.poll_outbox(conn).is_waiting) == (maximum == 2, maximum == 1)
@@ -162,7 +162,7 @@ def sent():
 
 @pytest.fixture
 def worker(db, db_url, settings, sent):
-    with closing(StepConnection(db_url, name="w")) as link:
+    with closing(ReconnectingDbConnection(db_url, name="w")) as link:
         worker = SteppedWorker(
             settings(db_url),
             link,
@@ -231,7 +231,7 @@ def test_an_event_as_the_readme_publishes_it_leaves_without_a_claim(
     assert [
         UUID(hit.id) for hit in search_exact_or_prefix(db, "order:7", keyring=keyring).hits
     ] == [event]
-    assert read_payload(db, keyring, event) == body
+    assert read_decrypted_payload(db, keyring, event) == body
     for table in ("webhook_filtered", "webhook_unchecked_events"):
         assert db.execute(f"SELECT event_id FROM {table}").fetchall() == [(event,)]
     with db.transaction(), pytest.raises(IdempotencyConflictError):
@@ -265,7 +265,7 @@ def test_a_refused_row_stops_no_other(db, worker, sent, send, endpoint_keyring, 
     worker.steps["fanout"]()
     worker.steps["claim"]()
     assert [request.body for request, _ in sent] == [b"[1]"]
-    assert [note.step for note in read_refused_groups(db)] == [step]
+    assert [note.step for note in read_refused_row_groups(db)] == [step]
     check(db)
 
 
@@ -283,7 +283,7 @@ def test_an_outage_between_lease_and_attempt_sends_the_event_once(
 ):
     subscribe(db, endpoint_keyring, URL, **terms)
     send(db)
-    with worker.link.use() as conn:
+    with worker.link.borrow() as conn:
         if is_undone:  # as a crash undoes an asynchronous commit
             conn.execute("BEGIN")
         end = f"SELECT pg_terminate_backend({conn.info.backend_pid}, 30000)"
@@ -306,13 +306,13 @@ def test_a_large_fan_out_keeps_no_claim_waiting_and_later_events_are_leased_agai
     db.execute(
         "INSERT INTO webhook_subscriptions (id, name, endpoint_sealed, endpoint_origin,"
         " endpoint_masked) SELECT gen_random_uuid(), n, '', '', '' FROM generate_series(0, %s) n",
-        [fanout.TENANT_DELIVERIES_PER_BATCH],
+        [fanout.MAX_BATCH_DELIVERIES_PER_TENANT],
     )
     subscribe(db, endpoint_keyring, URL, tenant="acme")
     send(db)
     deliver(worker)
     states = db.execute("SELECT current_state, count(*) FROM webhook_deliveries GROUP BY 1")
-    assert states.fetchall() == [("ENCRYPTED", fanout.TENANT_DELIVERIES_PER_BATCH + 1)]
+    assert states.fetchall() == [("ENCRYPTED", fanout.MAX_BATCH_DELIVERIES_PER_TENANT + 1)]
     send(db, tenant="nobody")
     deliver(worker)
     send(db, tenant="acme")

@@ -18,7 +18,7 @@ from fencepost.store.history.events import erase_event
 from fencepost.store.sending import bodies, bulk, fanout
 from fencepost.store.sending.leases import FreeCapacity, claim_due_deliveries
 from fencepost.subscriptions.options import SendingOptions
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from support import factories
 from support.factories import make_subscription, pass_time, subscribe, trail
 from support.invariants import check
@@ -49,7 +49,7 @@ def clock():
 
 @pytest.fixture
 def worker(db_url, settings, clock):
-    with closing(StepConnection(db_url, name="w")) as link:
+    with closing(ReconnectingDbConnection(db_url, name="w")) as link:
         worker = SteppedWorker(
             settings(db_url),
             link,
@@ -223,7 +223,7 @@ def try_expressions(db, keyring, condition, transform, **options):
     options = {
         "event_types": ["*"],
         "tenant": None,
-        "limit": bodies.DEFAULT_SAMPLE_EVENTS,
+        "limit": bodies.DEFAULT_SAMPLE_EVENT_COUNT,
     } | options
     samples = bodies.read_sample_events(db, keyring, **options)
     return bodies.try_expressions_on_samples(
@@ -338,7 +338,7 @@ def test_what_a_filter_leaves_out_of_a_backfill_is_no_failure(db, add, send, wor
         draft = bulk.draft_backfill(db, add(filter=LARGE), since, actor="dana")
         bulk.start_replay(db, draft.id, actor="dana", confirm=100, reason="new endpoint")
     with db.transaction():
-        bulk.requeue_batch(db, bulk.lock_due_replay(db), 90)
+        bulk.run_replay_batch(db, bulk.lock_due_replay(db), 90)
     assert len(work()) == 9
     with db.transaction():
         bulk.update_replay_counters(db)
@@ -415,7 +415,7 @@ def test_expressions_are_tried_on_the_events_that_the_subscription_would_get(db,
 
 
 def test_a_trial_ends_when_its_time_is_spent(db, send, keyring, monkeypatch):
-    monkeypatch.setattr(bodies, "EXPRESSION_TRIAL_SECONDS", 0)
+    monkeypatch.setattr(bodies, "TRIAL_RUN_TIMEOUT_SECONDS", 0)
     send({}), send({})
     trials = try_expressions(db, keyring, "true", None)
     assert [trial.outcome for trial in trials] == ["sent", "not_tried"]

@@ -22,8 +22,12 @@ from fencepost import (
 from fencepost.catalogue.json_schemas import compile_schema, find_schema_violation
 from fencepost.encryption.keyring import Keyring
 from fencepost.publish import NewEvent, Producer, publish_event_batch
-from fencepost.store.history.events import get_event, list_schema_findings, read_schema_finding
-from fencepost.store.history.retention import expire_events
+from fencepost.store.history.events import (
+    get_event,
+    list_payload_check_failures,
+    read_payload_check_failure,
+)
+from fencepost.store.history.retention import delete_expired_events
 from fencepost.store.publishing.publish import publish_test_event
 from fencepost.store.statistics import rollups
 from fencepost.worker import fanout, payload_checks
@@ -49,7 +53,7 @@ def producer(keyring):
 
 def fan_out(db, keyring):
     db.execute("SET ROLE fencepost_worker")
-    link = Mock(opened=0, use=lambda: nullcontext(db))
+    link = Mock(opened=0, borrow=lambda: nullcontext(db))
     fanout.FanOut(link, keyring=keyring, worker_id="w", on_new=Mock(), idle_wait=Mock())()
     check = payload_checks.PayloadSchemaCheckStep(link, keyring=keyring, clock=time.monotonic)
     while check() == 0:
@@ -186,8 +190,8 @@ def test_a_noted_event_is_delivered_and_only_checked_types_are_decrypted(db, pro
     ids = [each.id for each in publish_event_batch(db, events, producer=producer)]
     watched = Mock(wraps=keyring)
     fan_out(db, watched)
-    assert [read_schema_finding(db, id_) for id_ in ids] == [None, FINDING, None]
-    assert [(each.event_id, each.message) for each in list_schema_findings(db, TYPE)] == [
+    assert [read_payload_check_failure(db, id_) for id_ in ids] == [None, FINDING, None]
+    assert [(each.event_id, each.message) for each in list_payload_check_failures(db, TYPE)] == [
         (ids[1], FINDING)
     ]
     assert watched.unseal_payload.call_count == 2
@@ -208,10 +212,10 @@ def test_what_a_producer_cannot_refuse_is_noted_until_it_expires(
     db.execute("DROP FUNCTION webhook_refusing_schema")
     publish(db, TYPE, BAD, producer=Producer(keyring))
     fan_out(db, keyring)
-    assert [each.message for each in list_schema_findings(db, TYPE)] == [FINDING] * 4
+    assert [each.message for each in list_payload_check_failures(db, TYPE)] == [FINDING] * 4
     factories.pass_time(db, timedelta(days=3).total_seconds())
-    assert expire_events(db, keep=timedelta(days=1)).events == 4
-    assert not list_schema_findings(db, TYPE)
+    assert delete_expired_events(db, keep=timedelta(days=1)).events == 4
+    assert not list_payload_check_failures(db, TYPE)
 
 
 @pytest.mark.parametrize("lacking", ["key", "schema", "time"])
@@ -223,9 +227,9 @@ def test_a_check_that_cannot_run_says_so_and_holds_nothing_up(
     describe(db, schema=schema, validation="note" if lacking == "time" else "refuse")
     payload = ["a" * 16] * 10_000 if lacking == "time" else GOOD
     event_id = publish(db, TYPE, payload, producer=producer)
-    monkeypatch.setattr(payload_checks, "SECOND_TRY_CPU_SECONDS", 0.01)
+    monkeypatch.setattr(payload_checks, "SECOND_TRY_CPU_LIMIT_SECONDS", 0.01)
     fan_out(db, Keyring([("other", bytes(range(32)))]) if lacking == "key" else keyring)
-    assert read_schema_finding(db, event_id).startswith("not checked: ")
+    assert read_payload_check_failure(db, event_id).startswith("not checked: ")
     assert get_event(db, event_id).is_fanned_out
 
 
@@ -235,7 +239,7 @@ def test_a_slow_check_goes_after_the_others(db, producer, keyring, monkeypatch, 
         db, schema={"type": "array", "items": {"not": {"pattern": BACKTRACKING}}}, validation="note"
     )
     slow, quick = (publish(db, TYPE, each, producer=producer) for each in (["a" * 16] * 10_000, {}))
-    monkeypatch.setattr(payload_checks, "SECOND_TRY_CPU_SECONDS", 0.01)
+    monkeypatch.setattr(payload_checks, "SECOND_TRY_CPU_LIMIT_SECONDS", 0.01)
     fan_out(db, keyring)
     assert [each.args[1] for each in caplog.records if "findings" in each.msg] == [quick, slow]
 
@@ -247,7 +251,7 @@ def test_a_running_worker_checks_what_it_fans_out(db_url, settings, producer):
         for _ in range(2):  # the second finds the step asleep
             with conn.transaction():
                 event_id = publish(conn, TYPE, BAD, producer=producer)
-            assert eventually(partial(read_schema_finding, conn, event_id)) == FINDING
+            assert eventually(partial(read_payload_check_failure, conn, event_id)) == FINDING
 
 
 def test_published_types_include_history_and_late_events(db, producer, monkeypatch):

@@ -55,13 +55,13 @@ def since(superuser: Connection[Any], subscription: UUID) -> object:
 def test_a_drain_counts_neither_its_start_nor_its_end(
     superuser: Connection[Any], since: object
 ) -> None:
-    assert results.drained_per_second(superuser, since) == pytest.approx(100)
+    assert results.drain_deliveries_per_second(superuser, since) == pytest.approx(100)
 
 
 def test_an_arrival_counts_from_the_first_event_to_the_last_outcome(
     superuser: Connection[Any], since: object
 ) -> None:
-    assert results.end_to_end_per_second(superuser, since) == pytest.approx(101 / 4.8)
+    assert results.end_to_end_events_per_second(superuser, since) == pytest.approx(101 / 4.8)
 
 
 def test_waits_begin_when_a_delivery_could_be_sent(
@@ -76,6 +76,6 @@ def test_waits_begin_when_a_delivery_could_be_sent(
 
 def test_where_nothing_happened_there_is_no_figure(superuser: Connection[Any]) -> None:
     subscription = make_subscription(superuser)
-    assert results.drained_per_second(superuser, "infinity") is None
-    assert results.end_to_end_per_second(superuser, "infinity") is None
+    assert results.drain_deliveries_per_second(superuser, "infinity") is None
+    assert results.end_to_end_events_per_second(superuser, "infinity") is None
     assert results.queue_and_ingest_latency(superuser, "-infinity", [subscription]) is None

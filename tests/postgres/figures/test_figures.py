@@ -17,34 +17,34 @@ from psycopg import Connection, sql
 from fencepost.deliveries.timeline import SegmentKind, WaitReason
 from fencepost.models import ErrorClass
 from fencepost.stats.figures import (
-    CELL_BY_DLQ_REASON,
-    CELLS_PER_MEASURE,
+    BUCKETS_PER_DURATION_KIND,
+    COUNTER_ID_BY_DLQ_REASON,
     DAY,
     DURATION_KIND_BY_SEGMENT,
     DURATION_KIND_BY_WAIT_REASON,
     DURATION_KINDS_IN_SEGMENT,
     HOUR,
     MINUTE,
-    OTHER_DLQ_REASON_CELL,
+    OTHER_DLQ_REASON_COUNTER_ID,
     WEEK,
+    DeliveryMetrics,
     DurationKind,
-    Figures,
     TimeWindow,
     round_down_to_period,
 )
 from fencepost.stats.histograms import (
-    LOG_BUCKET_RATIO,
+    FIRST_BUCKET_MAX_MS,
+    LN_OF_BUCKET_GROWTH_FACTOR,
     OVERFLOW_BUCKET,
-    ZERO_THRESHOLD_MS,
     Histogram,
-    bucket_duration_ms,
     bucket_of_duration,
+    representative_ms_of_bucket,
 )
 from fencepost.store.lists import read_database_time
 from fencepost.store.statistics import rollups
 from fencepost.store.statistics.figures import (
-    COUNTERS_ONLY,
-    read_figures,
+    NO_DURATIONS_OR_DLQ_REASONS,
+    read_counters_and_histograms,
     read_rolled_up_until,
     read_rollup_checksum,
     read_subscription_figures,
@@ -89,7 +89,7 @@ def kept(db: Connection[Any]) -> list[tuple[int, datetime]]:
 
 
 def in_flight(ms: float) -> int:
-    return DurationKind.IN_FLIGHT * CELLS_PER_MEASURE + bucket_of_duration(ms)
+    return DurationKind.IN_FLIGHT * BUCKETS_PER_DURATION_KIND + bucket_of_duration(ms)
 
 
 def test_a_window_begins_with_a_whole_minute_and_ends_before_its_end(db: Connection[Any]) -> None:
@@ -97,9 +97,12 @@ def test_a_window_begins_with_a_whole_minute_and_ends_before_its_end(db: Connect
     for n in range(4):
         add(db, sub, NOON + n * MINUTE, delivered=10**n, cells={in_flight(5): 1})
     window = TimeWindow(NOON + timedelta(seconds=90), NOON + 3 * MINUTE)
-    assert read_figures(db, window, sub).delivered == 110
-    assert read_figures(db, TimeWindow(NOON, NOON), sub) == Figures()
-    assert read_figures(db, TimeWindow(NOON, NOON + MINUTE), uuid4()) == Figures()
+    assert read_counters_and_histograms(db, window, sub).delivered == 110
+    assert read_counters_and_histograms(db, TimeWindow(NOON, NOON), sub) == DeliveryMetrics()
+    assert (
+        read_counters_and_histograms(db, TimeWindow(NOON, NOON + MINUTE), uuid4())
+        == DeliveryMetrics()
+    )
 
 
 def test_minutes_become_hours_without_a_change_of_what_they_add_up_to(db: Connection[Any]) -> None:
@@ -117,11 +120,11 @@ def test_minutes_become_hours_without_a_change_of_what_they_add_up_to(db: Connec
     assert read_subscription_figures(db, window, subs) == before
     # What commits late goes to its minute, and joins the hour at the next turn.
     add(db, subs[0], NOON + 5 * MINUTE, delivered=1000, cells={in_flight(1): 1, 3: 1})
-    late = read_figures(db, window, subs[0])
+    late = read_counters_and_histograms(db, window, subs[0])
     assert late.delivered == before[subs[0]].delivered + 1000
     assert late.dead_letters_by_reason == {"tls": 1}
     assert fold(db, NOON + 2 * HOUR)
-    assert read_figures(db, window, subs[0]) == late
+    assert read_counters_and_histograms(db, window, subs[0]) == late
     assert (1, NOON + 5 * MINUTE) not in kept(db)
 
 
@@ -134,7 +137,7 @@ def test_folding_takes_turns_and_old_hours_go(
         add(db, sub, NOON + n * MINUTE, delivered=1, cells={in_flight(3): 2})
     window = TimeWindow(NOON, NOON + HOUR)
     assert [fold(db, NOON + HOUR) for _ in range(3)] == [False, False, True]
-    found = read_figures(db, window, sub)
+    found = read_counters_and_histograms(db, window, sub)
     assert (found.delivered, found.duration_histogram(DurationKind.IN_FLIGHT).total_count) == (
         60,
         120,
@@ -161,7 +164,7 @@ def sum_up(db: Connection[Any]) -> list[datetime]:
     while (day := rollups.read_rollup_progress(db).whole_day) is not None:
         with db.transaction(), acting_as(db, "worker"):
             assert rollups.try_lock_rollups(db)
-            rollups.write_day_and_longer_sums(db, day)
+            rollups.write_sums_ending_with_day(db, day)
         done.append(day)
     return done
 
@@ -203,10 +206,10 @@ def test_every_window_is_the_sum_of_its_minutes(db: Connection[Any], subs: list[
     for window, step in product(asked, (HOUR, DAY, 2 * DAY, WEEK, 4 * WEEK)):
         begins_at = round_down_to_period(window.since, step)
         course = read_time_series(db, window, step, subs[0], begins_at=begins_at)
-        assert course.whole == read_figures(db, window, subs[0])
+        assert course.whole == read_counters_and_histograms(db, window, subs[0])
         for at, figures in course.steps[:3]:
             exact = TimeWindow(max(at, window.since), min(at + step, window.until))
-            assert figures == read_figures(db, exact, subs[0])
+            assert figures == read_counters_and_histograms(db, exact, subs[0])
 
 
 @pytest.mark.slow
@@ -248,7 +251,7 @@ def test_what_is_forgotten_is_in_no_window(db: Connection[Any], subs: list[UUID]
             " WHERE minutes = 60 AND subscription_id = %s AND starts_at >= %s AND starts_at < %s",
             (subs[0], window.since, window.until),
         ).fetchone() or (None,)
-        assert read_figures(db, window, subs[0]).delivered == hours
+        assert read_counters_and_histograms(db, window, subs[0]).delivered == hours
 
 
 def test_a_course_has_every_step_and_adds_up_to_its_window(db: Connection[Any]) -> None:
@@ -261,17 +264,17 @@ def test_a_course_has_every_step_and_adds_up_to_its_window(db: Connection[Any]) 
     assert [(at, one.delivered) for at, one in found.steps] == [
         (NOON, 3), (NOON + 5 * MINUTE, 0), (NOON + 10 * MINUTE, 4),
     ]  # fmt: skip
-    assert found.steps[0][1].duration_histogram(DurationKind.IN_FLIGHT) == Histogram.of(
+    assert found.steps[0][1].duration_histogram(DurationKind.IN_FLIGHT) == Histogram.from_durations(
         [1, 100, 100]
     )
     assert found.steps[2][1].dead_letters_by_reason == {"http_5xx": 4}
-    assert found.whole == read_figures(db, window, sub)
+    assert found.whole == read_counters_and_histograms(db, window, sub)
     assert found.whole.delivered == 7
     assert found.whole.duration_histogram(DurationKind.IN_FLIGHT).total_count == 7
     assert fold(db, NOON + HOUR)
     folded = read_time_series(db, window, 5 * MINUTE, sub, begins_at=NOON)
     assert [one.delivered for _, one in folded.steps] == [7, 0, 0]
-    assert folded.whole == found.whole == read_figures(db, window, sub)
+    assert folded.whole == found.whole == read_counters_and_histograms(db, window, sub)
 
 
 def test_the_first_step_of_a_course_has_only_what_is_in_the_window(db: Connection[Any]) -> None:
@@ -282,14 +285,14 @@ def test_the_first_step_of_a_course_has_only_what_is_in_the_window(db: Connectio
     for of in (DURATION_KINDS_IN_SEGMENT[SegmentKind.IN_FLIGHT], ()):
         found = read_time_series(db, window, 5 * MINUTE, sub, begins_at=NOON, of=of)
         assert [one.delivered for _, one in found.steps] == [11000, 11100000]
-        assert found.whole == read_figures(db, window, sub, of=of)
+        assert found.whole == read_counters_and_histograms(db, window, sub, of=of)
         assert found.whole.delivered == 11111000
         assert found.whole.dead_letters_by_reason == {"http_5xx": 5}
-    counters = read_figures(db, window, sub, of=COUNTERS_ONLY)
+    counters = read_counters_and_histograms(db, window, sub, of=NO_DURATIONS_OR_DLQ_REASONS)
     assert counters == replace(found.whole, cells={})
     early = TimeWindow(NOON + 3 * MINUTE, NOON + 4 * MINUTE)
     alone = read_time_series(db, early, 5 * MINUTE, uuid4(), begins_at=NOON)
-    assert (alone.whole, alone.steps) == (Figures(), [(NOON, Figures())])
+    assert (alone.whole, alone.steps) == (DeliveryMetrics(), [(NOON, DeliveryMetrics())])
 
 
 def test_a_pulse_beats_with_whatever_is_counted(db: Connection[Any]) -> None:
@@ -308,12 +311,14 @@ def test_a_pulse_beats_with_whatever_is_counted(db: Connection[Any]) -> None:
 
 def test_only_the_durations_that_are_asked_for_are_read(db: Connection[Any]) -> None:
     sub = make_subscription(db)
-    waiting = DurationKind.WAITING_WORKER * CELLS_PER_MEASURE + 5
+    waiting = DurationKind.WAITING_WORKER * BUCKETS_PER_DURATION_KIND + 5
     add(db, sub, NOON, delivered=1, cells={8: 1, waiting: 2, in_flight(5): 3})
     window = TimeWindow(NOON, NOON + MINUTE)
-    found = read_figures(db, window, sub, of=DURATION_KINDS_IN_SEGMENT[SegmentKind.WAITING])
-    assert [one.kind for one in found.segment_percentiles()] == ["waiting"]
-    assert [(one.kind, one.count) for one in found.wait_percentiles()] == [("worker", 2)]
+    found = read_counters_and_histograms(
+        db, window, sub, of=DURATION_KINDS_IN_SEGMENT[SegmentKind.WAITING]
+    )
+    assert [one.kind for one in found.percentiles_by_timeline_segment()] == ["waiting"]
+    assert [(one.kind, one.count) for one in found.percentiles_by_wait_reason()] == [("worker", 2)]
     assert (found.delivered, found.dead_letters_by_reason) == (1, {"http_4xx": 1})
 
 
@@ -326,7 +331,7 @@ def test_everything_together_is_the_sum_of_all_subscriptions(db: Connection[Any]
     window = TimeWindow(now - HOUR, now + HOUR)
     with db.transaction(), acting_as(db, "dashboard"):
         each = read_subscription_figures(db, window, subs)
-        whole = read_figures(db, window)
+        whole = read_counters_and_histograms(db, window)
         assert now - read_rolled_up_until(db) < MINUTE
     assert [each[sub].delivered for sub in subs] == [1, 2, 3]
     assert whole.delivered == 6
@@ -339,18 +344,23 @@ def test_postgresql_and_python_agree_on_buckets(db: Connection[Any]) -> None:
     query = sql.SQL(
         "SELECT least({last}, ceil(ln(greatest(1, ms / {smallest})) / {log_gamma}))::integer"
         " FROM unnest(%s::double precision[]) AS ms"
-    ).format(last=OVERFLOW_BUCKET, smallest=ZERO_THRESHOLD_MS, log_gamma=LOG_BUCKET_RATIO)
+    ).format(
+        last=OVERFLOW_BUCKET, smallest=FIRST_BUCKET_MAX_MS, log_gamma=LN_OF_BUCKET_GROWTH_FACTOR
+    )
     chance = random.Random(3)
-    durations = [0.0, ZERO_THRESHOLD_MS, 1e300, *map(bucket_duration_ms, range(800))]
+    durations = [0.0, FIRST_BUCKET_MAX_MS, 1e300, *map(representative_ms_of_bucket, range(800))]
     durations += [10 ** chance.uniform(-4, 12) for _ in range(2000)]
     found = [row[0] for row in db.execute(query, (durations,))]
     assert found == [bucket_of_duration(ms) for ms in durations]
 
 
 def test_every_number_means_one_thing() -> None:
-    assert set(CELL_BY_DLQ_REASON) == set(ErrorClass)
-    assert len({OTHER_DLQ_REASON_CELL, *CELL_BY_DLQ_REASON.values()}) == len(CELL_BY_DLQ_REASON) + 1
-    assert max(CELL_BY_DLQ_REASON.values()) < CELLS_PER_MEASURE
+    assert set(COUNTER_ID_BY_DLQ_REASON) == set(ErrorClass)
+    assert (
+        len({OTHER_DLQ_REASON_COUNTER_ID, *COUNTER_ID_BY_DLQ_REASON.values()})
+        == len(COUNTER_ID_BY_DLQ_REASON) + 1
+    )
+    assert max(COUNTER_ID_BY_DLQ_REASON.values()) < BUCKETS_PER_DURATION_KIND
     assert set(DURATION_KIND_BY_WAIT_REASON) == set(WaitReason)
     assert set(DURATION_KIND_BY_SEGMENT) == set(SegmentKind) - {SegmentKind.FENCED}
     shown = [measure for parts in DURATION_KINDS_IN_SEGMENT.values() for measure in parts]

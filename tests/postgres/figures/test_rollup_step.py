@@ -17,10 +17,14 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.stats.figures import TimeWindow, round_down_to_period
 from fencepost.store.lists import read_database_time
 from fencepost.store.statistics import rollups
-from fencepost.store.statistics.figures import read_figures, read_rolled_up_until, read_time_series
+from fencepost.store.statistics.figures import (
+    read_counters_and_histograms,
+    read_rolled_up_until,
+    read_time_series,
+)
 from fencepost.worker import upkeep
-from fencepost.worker.loop import StepConnection
-from fencepost.worker.upkeep import ROLLUP_INTERVAL, StatisticsRollupStep
+from fencepost.worker.loop import ReconnectingDbConnection
+from fencepost.worker.upkeep import STATISTICS_ROLLUP_RUN_INTERVAL, StatisticsRollupStep
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time, subscribe
 from support.moves import deliver
@@ -39,10 +43,10 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 
 @pytest.fixture
 def make_step(db_url: str) -> Iterator[MakeStep]:
-    links: list[StepConnection] = []
+    links: list[ReconnectingDbConnection] = []
 
     def make() -> StatisticsRollupStep:
-        links.append(StepConnection(db_url, name="rollup"))
+        links.append(ReconnectingDbConnection(db_url, name="rollup"))
         return StatisticsRollupStep(links[-1], keep=timedelta(days=30))
 
     yield make
@@ -52,7 +56,7 @@ def make_step(db_url: str) -> Iterator[MakeStep]:
 
 def delivered(db: Connection[Any]) -> int:
     now = read_database_time(db)
-    return read_figures(
+    return read_counters_and_histograms(
         db, TimeWindow(now - timedelta(hours=2), now + timedelta(hours=2))
     ).delivered
 
@@ -66,10 +70,10 @@ def test_it_runs_every_few_seconds_over_all_workers(
         pass
     assert delivered(db) == 3
     deliver(db, make_deliveries(db, make_subscription(db)))
-    assert 0 < other() <= ROLLUP_INTERVAL.total_seconds()
+    assert 0 < other() <= STATISTICS_ROLLUP_RUN_INTERVAL.total_seconds()
     assert delivered(db) == 3
-    pass_time(db, ROLLUP_INTERVAL.total_seconds())
-    assert other() == ROLLUP_INTERVAL.total_seconds()
+    pass_time(db, STATISTICS_ROLLUP_RUN_INTERVAL.total_seconds())
+    assert other() == STATISTICS_ROLLUP_RUN_INTERVAL.total_seconds()
     assert delivered(db) == 4
 
 
@@ -78,7 +82,7 @@ def test_who_comes_second_leaves_it_to_the_first(db: Connection[Any], make_step:
     step = make_step()
     with db.transaction():
         assert rollups.try_lock_rollups(db)
-        assert step() == ROLLUP_INTERVAL.total_seconds()
+        assert step() == STATISTICS_ROLLUP_RUN_INTERVAL.total_seconds()
         assert delivered(db) == 0
     while step() == 0:  # transactions since the template was made, of which there may be many
         pass
@@ -112,15 +116,15 @@ def test_days_that_are_over_are_added_up(db: Connection[Any], make_step: MakeSte
         (rollups.ALL_SUBSCRIPTIONS_ID, day),
     )
     window = TimeWindow(day, day + timedelta(days=2))
-    step, found = make_step(), read_figures(db, window)
+    step, found = make_step(), read_counters_and_histograms(db, window)
     assert found.delivered == 144
     for _ in range(3):
         while step() == 0:
             pass
-        pass_time(db, ROLLUP_INTERVAL.total_seconds())
+        pass_time(db, STATISTICS_ROLLUP_RUN_INTERVAL.total_seconds())
     query = "SELECT starts_at, delivered FROM webhook_rollup_sums WHERE minutes = 1440 ORDER BY 1"
     assert db.execute(query).fetchall() == [(day, 72), (day + timedelta(days=1), 72)]
-    assert read_figures(db, window) == found
+    assert read_counters_and_histograms(db, window) == found
 
 
 def test_half_hours_are_summed_and_again_when_a_minute_changes(db, make_step):
@@ -137,7 +141,7 @@ def test_half_hours_are_summed_and_again_when_a_minute_changes(db, make_step):
 
     def read():
         steps = (timedelta(minutes=n) for n in (10, 30, 120))
-        return [read_figures(db, window) for window in windows] + [
+        return [read_counters_and_histograms(db, window) for window in windows] + [
             read_time_series(
                 db, window, length, begins_at=round_down_to_period(window.since, length)
             )
@@ -146,7 +150,7 @@ def test_half_hours_are_summed_and_again_when_a_minute_changes(db, make_step):
 
     def catch_up():
         for _ in range(3):
-            pass_time(db, next(runs) * ROLLUP_INTERVAL.total_seconds())
+            pass_time(db, next(runs) * STATISTICS_ROLLUP_RUN_INTERVAL.total_seconds())
             while step() == 0:
                 pass
 
@@ -160,7 +164,7 @@ def test_half_hours_are_summed_and_again_when_a_minute_changes(db, make_step):
     catch_up()
     assert read() == found
     db.execute("DELETE FROM webhook_rollups WHERE minutes = 1 AND delivered = 100")
-    assert read_figures(db, windows[-1]).dead == 1  # so it came from a sum
+    assert read_counters_and_histograms(db, windows[-1]).dead == 1  # so it came from a sum
 
 
 @pytest.mark.slow
@@ -186,7 +190,7 @@ def test_parts_that_bring_too_much_or_take_too_long_become_smaller(
     for _ in range(30):
         deliver(db, make_deliveries(db, sub, 5))
     asked.clear()
-    pass_time(db, ROLLUP_INTERVAL.total_seconds())
+    pass_time(db, STATISTICS_ROLLUP_RUN_INTERVAL.total_seconds())
     while step() == 0:
         pass
     assert asked[:2] == [64, 32]
@@ -194,7 +198,7 @@ def test_parts_that_bring_too_much_or_take_too_long_become_smaller(
     limit, small = 1000, asked[-1]
     for _ in range(300):  # more than a millisecond's work
         make_deliveries(db, sub, 20)
-    pass_time(db, 2 * ROLLUP_INTERVAL.total_seconds())
+    pass_time(db, 2 * STATISTICS_ROLLUP_RUN_INTERVAL.total_seconds())
     with pytest.raises(psycopg.errors.QueryCanceled):
         step()
     limit = 0

@@ -13,11 +13,20 @@ import pytest
 from psycopg import Connection
 
 from fencepost.deliveries.timeline import WaitReason
-from fencepost.stats.figures import DURATION_KINDS_IN_SEGMENT, DurationKind, Figures, TimeWindow
-from fencepost.stats.histograms import MAX_PERCENTILE_ERROR, ZERO_THRESHOLD_MS, Histogram
+from fencepost.stats.figures import (
+    DURATION_KINDS_IN_SEGMENT,
+    DeliveryMetrics,
+    DurationKind,
+    TimeWindow,
+)
+from fencepost.stats.histograms import FIRST_BUCKET_MAX_MS, MAX_RELATIVE_ERROR, Histogram
 from fencepost.store.lists import read_database_time
 from fencepost.store.sending.leases import reclaim_expired_leases
-from fencepost.store.statistics.figures import read_figures, read_stats, read_subscription_figures
+from fencepost.store.statistics.figures import (
+    read_counters_and_histograms,
+    read_stats,
+    read_subscription_figures,
+)
 from fencepost.store.statistics.rollups import (
     RollupResult,
     read_rollup_progress,
@@ -52,13 +61,13 @@ def db(connect: Connect) -> Connection[Any]:
     return connection
 
 
-def figures(conn: Connection[Any], sub: UUID | None = None) -> Figures:
+def figures(conn: Connection[Any], sub: UUID | None = None) -> DeliveryMetrics:
     now = read_database_time(conn)
     window = TimeWindow(now - timedelta(days=365), now + timedelta(days=365))
-    return read_figures(conn, window, sub)
+    return read_counters_and_histograms(conn, window, sub)
 
 
-def agree(found: Figures, told: Told) -> None:
+def agree(found: DeliveryMetrics, told: Told) -> None:
     """Compare counts exactly, percentiles within the stated error."""
     for name, count in told.counts.items():
         assert getattr(found, name) == count, name
@@ -76,8 +85,8 @@ def compare(histogram: Histogram, told: Told, kind: str) -> None:
     for share in SHARES if histogram.total_count else ():
         assert histogram.percentile(share) == pytest.approx(
             told.nearest_rank(kind, share),
-            rel=MAX_PERCENTILE_ERROR * (1 + 1e-6),
-            abs=ZERO_THRESHOLD_MS,
+            rel=MAX_RELATIVE_ERROR * (1 + 1e-6),
+            abs=FIRST_BUCKET_MAX_MS,
         ), (kind, share)
 
 
@@ -176,7 +185,7 @@ def test_a_commit_that_comes_late_is_added_to_its_own_minute(
     roll(db)
     assert not read_rollup_progress(db).pending
     then = TimeWindow(began, began + timedelta(minutes=2))
-    found = read_figures(db, then, sub)
+    found = read_counters_and_histograms(db, then, sub)
     assert (found.failed, found.attempts, found.retries) == (1, 2, 0)
     roll(db)
     assert figures(db, sub).failed == 1
@@ -235,8 +244,8 @@ def test_a_crash_between_leaves_all_of_it_to_the_next(
 def test_nothing_new_changes_nothing(db: Connection[Any]) -> None:
     sub = make_subscription(db)
     assert roll(db).is_caught_up
-    assert figures(db, sub) == figures(db) == Figures()
-    assert figures(db).segment_percentiles() == ()
+    assert figures(db, sub) == figures(db) == DeliveryMetrics()
+    assert figures(db).percentiles_by_timeline_segment() == ()
     deliver(db, make_deliveries(db, sub))
     roll(db)
     before = figures(db)
@@ -272,7 +281,11 @@ def test_every_visit_counts_by_itself(db: Connection[Any]) -> None:
     assert found.duration_histogram(DurationKind.SLEEPING).total_count == 3
     assert found.duration_histogram(DurationKind.TOTAL).total_count == 1
     assert (found.ended, found.retries, found.first_delivered) == (4, 3, 0)
-    assert (found.retry_rate, found.first_try_rate, found.tries_per_delivery) == (0.75, 0, 4)
+    assert (found.retry_rate, found.first_try_success_rate, found.tries_per_delivery) == (
+        0.75,
+        0,
+        4,
+    )
     agree(found, tell(db, ids))
 
 
@@ -293,7 +306,7 @@ def test_expiries_and_refused_writes_are_counted(db: Connection[Any]) -> None:
     window = TimeWindow(now - timedelta(hours=1), now + timedelta(hours=1))
     found = read_subscription_figures(db, window, [sub, other])
     assert (found[sub].lease_expiries, found[sub].fenced, found[sub].ended) == (2, 1, 2)
-    assert found[other] == Figures()
+    assert found[other] == DeliveryMetrics()
     assert figures(db).fenced == 1
 
 
@@ -327,7 +340,7 @@ def test_what_an_older_version_wrote_is_left_out(db: Connection[Any]) -> None:
     ids = make_deliveries(db, make_subscription(db))
     db.execute("UPDATE webhook_rollup_progress SET begun_at = fencepost_now()")
     roll(db)
-    assert figures(db) == Figures()
+    assert figures(db) == DeliveryMetrics()
     deliver(db, ids)
     roll(db)
     assert (figures(db).received, figures(db).delivered) == (0, 1)

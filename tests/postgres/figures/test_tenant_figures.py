@@ -25,12 +25,12 @@ def test_history_from_before_the_tenant_is_left_out(records):
     for sub, hours, count in ((old, -1, 1000), (every, 1, 100), (old, 2, 10), (new, -2, 1)):
         add_minute(records, sub.id, noon + hours * HOUR, delivered=count)
     assert rollups.compact_minutes_to_hours(conn, before=now - DAY, keep=30 * DAY)
-    rollups.write_day_and_longer_sums(conn, round_down_to_period(noon, DAY))
+    rollups.write_sums_ending_with_day(conn, round_down_to_period(noon, DAY))
     stats = figures.read_stats(conn, since=timedelta(days=7), tenant="acme")
-    assert (stats.figures.delivered, stats.received) == (11, 1)
+    assert (stats.figures.delivered, stats.deliveries_created) == (11, 1)
     week = TimeWindow(now - 7 * DAY, now)
-    assert figures.read_figures(conn, week, old.id).delivered == 1010
-    assert figures.read_figures(conn, week, every.id, tenant="acme").delivered == 0
+    assert figures.read_counters_and_histograms(conn, week, old.id).delivered == 1010
+    assert figures.read_counters_and_histograms(conn, week, every.id, tenant="acme").delivered == 0
     standing = backlog.read_backlog(conn, tenant="acme")
     assert (standing.waiting, standing.dead, standing.oldest_dead_at) == (1, 0, None)
 

@@ -6,9 +6,9 @@ from datetime import timedelta
 
 import pytest
 
-from fencepost.stats.figures import HOUR, MINUTE, DurationKind, Figures, TimeWindow
+from fencepost.stats.figures import HOUR, MINUTE, DeliveryMetrics, DurationKind, TimeWindow
 from fencepost.stats.trends import MAX_BACKLOG_COUNTED, BacklogTrend, past_backlog_sizes
-from fencepost.store.statistics.figures import read_figures
+from fencepost.store.statistics.figures import read_counters_and_histograms
 from fencepost.store.statistics.trends import read_backlog_trend
 from support.factories import stop_time
 from support.moves import roll
@@ -35,7 +35,7 @@ def test_the_rollups_add_up_to_the_backlog_after_every_kind_of_move(records: Rec
     for move, size in moves:
         move()
         roll(records.conn)
-        figures = read_figures(
+        figures = read_counters_and_histograms(
             records.conn, TimeWindow(now - HOUR, now + HOUR), of=(DurationKind.PARKED,)
         )
         assert (figures.backlog_growth, read_backlog_trend(records.conn).size) == (size, size)
@@ -62,16 +62,16 @@ def test_each_subscription_has_its_own_trend(records: Records) -> None:
 @pytest.mark.parametrize(
     ("size", "recent", "words"),
     [
-        (200, Figures(received=300_000, delivered=299_900), "steady"),
-        (900, Figures(received=6_000), "growing by 1,200 a minute"),
-        (MAX_BACKLOG_COUNTED + 1, Figures(delivered=500),
+        (200, DeliveryMetrics(received=300_000, delivered=299_900), "steady"),
+        (900, DeliveryMetrics(received=6_000), "growing by 1,200 a minute"),
+        (MAX_BACKLOG_COUNTED + 1, DeliveryMetrics(delivered=500),
          "shrinking by 100 a minute, empty in more than 17 h"),
     ],
 )  # fmt: skip
 def test_a_trend_ignores_noise_and_admits_a_capped_count(
-    size: int, recent: Figures, words: str
+    size: int, recent: DeliveryMetrics, words: str
 ) -> None:
-    assert BacklogTrend.of(size, recent, timedelta(minutes=5)).in_words == words
+    assert BacklogTrend.from_recent_metrics(size, recent, timedelta(minutes=5)).in_words == words
 
 
 def test_past_sizes_are_counted_back_from_now_and_never_negative() -> None:

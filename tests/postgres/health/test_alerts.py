@@ -18,14 +18,14 @@ from psycopg import Connection
 from conftest import MakeSettings
 from fencepost.deliveries.states import Cause
 from fencepost.encryption.keyring import Keyring
-from fencepost.health.alerts import RULES, AlertKind, Measurement
+from fencepost.health.alerts import RULE_BY_ALERT_KIND, AlertKind, ThresholdBreach
 from fencepost.publish import Producer
 from fencepost.store.health import alerts
 from fencepost.store.health.diagnoses import ReleasedDelivery, record_release_reasons
 from fencepost.store.sending import fanout
 from fencepost.store.sending.workers import HeartbeatReport, record_heartbeat
 from fencepost.worker.health import UpdateAlertsStep
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time, subscribe
 from support.moves import bury, deliver, fail, lease, roll, settle, tracker
@@ -43,7 +43,7 @@ class Watch:
     def __init__(self, conn: Connection[Any], url: str, keyring: Keyring) -> None:
         self.conn = conn
         self.seconds = 0.0
-        self.link = StepConnection(url, name="test alerts")
+        self.link = ReconnectingDbConnection(url, name="test alerts")
         self.step = UpdateAlertsStep(
             self.link,
             producer=Producer(keyring),
@@ -239,7 +239,10 @@ TROUBLES: dict[AlertKind, Callable[[Connection[Any], UUID, str], RandomFaults]] 
 
 
 def test_counts_and_times_are_followed_together(watch):
-    wrong = [Measurement(kind, None, value) for kind, value in zip(RULES, cycle([1, 0.5]))]
+    wrong = [
+        ThresholdBreach(kind, None, value)
+        for kind, value in zip(RULE_BY_ALERT_KIND, cycle([1, 0.5]))
+    ]
     with watch.conn.transaction():
         opened = alerts.open_and_close_alerts(watch.conn, wrong)
     assert AlertKind.SOURCE_REFUSED in {alert.kind for alert in opened}
@@ -247,7 +250,11 @@ def test_counts_and_times_are_followed_together(watch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "kind", sorted({kind for kind in RULES if not kind.is_about_node} - {AlertKind.WORKERS_GONE})
+    "kind",
+    sorted(
+        {kind for kind in RULE_BY_ALERT_KIND if not kind.is_about_fleet_node}
+        - {AlertKind.WORKERS_GONE}
+    ),
 )
 def test_what_lasts_opens_one_alert_that_closes_when_it_is_well(
     watch: Watch, db_url: str, kind: AlertKind, monkeypatch: pytest.MonkeyPatch
@@ -257,14 +264,18 @@ def test_what_lasts_opens_one_alert_that_closes_when_it_is_well(
 
     sub = make_subscription(watch.conn)
     if kind is AlertKind.TRANSACTION_OLD:  # its age is real, and the test will not wait for it
-        monkeypatch.setattr(alerts, "RULES", {**RULES, kind: replace(RULES[kind], least=1e-6)})
+        monkeypatch.setattr(
+            alerts,
+            "RULE_BY_ALERT_KIND",
+            {**RULE_BY_ALERT_KIND, kind: replace(RULE_BY_ALERT_KIND[kind], least=1e-6)},
+        )
         faults = forgotten_session(db_url)
     else:
         faults = TROUBLES[kind](watch.conn, sub, "invoice.paid")
     if kind is AlertKind.TENANT_PAUSED:
         assert of_kind(watch.look(1, faults)) == []
-        watch.wait(RULES[kind].least - 60)
-    minutes = RULES[kind].opens_after // timedelta(minutes=1)
+        watch.wait(RULE_BY_ALERT_KIND[kind].least - 60)
+    minutes = RULE_BY_ALERT_KIND[kind].opens_after // timedelta(minutes=1)
     assert of_kind(watch.look(minutes, faults)) == []
     (opened,) = of_kind(watch.look(2, faults))
     assert (opened["state"], opened["closed_at"]) == ("open", None)
@@ -336,7 +347,7 @@ def test_who_wants_everything_is_not_told_and_who_asks_is(watch: Watch) -> None:
 def test_of_workers_that_look_at_once_one_tells(
     watch: Watch, db_url: str, keyring: Keyring
 ) -> None:
-    links = [StepConnection(db_url, name="another") for _ in range(4)]
+    links = [ReconnectingDbConnection(db_url, name="another") for _ in range(4)]
     steps = [
         UpdateAlertsStep(
             link, producer=Producer(keyring), keep=timedelta(1), incidents=tracker(link)

@@ -21,9 +21,9 @@ from fencepost.deliveries.states import Cause, State
 from fencepost.health.incidents import (
     AUTO_PAUSE_AFTER,
     FAILING_TIME_TO_OPEN_INCIDENT,
-    FAILURE_FREE_TIME_TO_RECOVER,
     FAILURES_TO_OPEN_INCIDENT,
     NOTIFY_AFTER_FAILING_FOR,
+    RECOVERED_AFTER_NO_FAILURE_FOR,
     RELAPSE_WINDOW,
 )
 from fencepost.models import ErrorClass
@@ -34,7 +34,7 @@ from fencepost.store.health import incidents, notices, tracking
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from fencepost.worker.health import SendNoticesStep, TrackIncidentsStep
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import stop_time
 
 pytestmark = pytest.mark.slow
@@ -73,7 +73,9 @@ class World:
         self.slow = stack.enter_context(psycopg.connect(records.url))
         self.workers = []
         for name in "abc":
-            link = stack.enter_context(closing(StepConnection(db_url, name=f"test {name}")))
+            link = stack.enter_context(
+                closing(ReconnectingDbConnection(db_url, name=f"test {name}"))
+            )
             tracker = TrackIncidentsStep(link, worker_id=name)
             teller = SendNoticesStep(link, Producer(keyring), incidents=tracker, operators=())
             self.workers.append((tracker, teller))
@@ -213,7 +215,7 @@ class World:
             last
             and is_proven
             and not is_paused
-            and self.now - failed_at[-1] >= FAILURE_FREE_TIME_TO_RECOVER
+            and self.now - failed_at[-1] >= RECOVERED_AFTER_NO_FAILURE_FOR
         ):
             assert not last.is_open, "a success ends it, whichever worker had it"
 

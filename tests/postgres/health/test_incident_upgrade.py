@@ -13,7 +13,7 @@ from fencepost.store.health import incidents
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.schema import migrate
 from fencepost.worker.health import SendNoticesStep
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import pass_time, subscribe
 from support.moves import tracker
 from support.programs import PREVIOUS, Program, migrate_as, of_release
@@ -95,7 +95,7 @@ def test_what_the_release_before_has_begun_goes_on(
         )
 
         migrate(empty_db_url)
-        with closing(StepConnection(empty_db_url, name="test")) as link:
+        with closing(ReconnectingDbConnection(empty_db_url, name="test")) as link:
             for seconds in (0, 700, 1400):
                 pass_time(db, seconds)
                 SendNoticesStep(link, Producer(keyring), incidents=tracker(link))()

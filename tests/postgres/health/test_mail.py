@@ -18,10 +18,10 @@ import trustme
 from aiosmtpd.controller import Controller
 from aiosmtpd.smtp import AuthResult
 
-from fencepost.cli.doctor import check_recent_mail_attempt, check_unsent_mail
+from fencepost.cli.doctor import check_mail_tried_recently, check_unsent_mail
 from fencepost.deliveries.customer_wording import NO_TLS_MESSAGE
 from fencepost.errors import InvalidInputError, SettingsError
-from fencepost.health.alerts import AlertKind, Measurement
+from fencepost.health.alerts import AlertKind, ThresholdBreach
 from fencepost.models import ErrorClass
 from fencepost.publish import Producer, publish_internal_events
 from fencepost.shapes.convert import alert_json
@@ -31,7 +31,7 @@ from fencepost.store.health import alerts, mail
 from fencepost.store.sending.settlements import pause_after_410_gone
 from fencepost.worker import smtp
 from fencepost.worker.health import SendNoticesStep, UpdateAlertsStep
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.mail import SendMailStep
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time
@@ -122,7 +122,7 @@ def configured(db_url, settings, inbox):
 @pytest.fixture
 def at(db, db_url, keyring, configured, inbox):
     """Run a worker's steps this many seconds from the start, and return the new subjects."""
-    with closing(StepConnection(db_url, name="test mail")) as link:
+    with closing(ReconnectingDbConnection(db_url, name="test mail")) as link:
 
         def run(seconds, **more):
             pass_time(db, seconds)
@@ -330,7 +330,7 @@ def test_it_greets_with_a_qualified_name(monkeypatch, host, name):
 
 
 def test_a_test_message_says_what_the_server_said_and_hastens_the_others(db, at, inbox, configured):
-    assert list(check_recent_mail_attempt(db, configured()))
+    assert list(check_mail_tried_recently(db, configured()))
     inbox.refusal = "554 5.7.1 Relay access denied"
     pause(db)
     for seconds in (0, 61, 200, 500, 1000):
@@ -345,7 +345,7 @@ def test_a_test_message_says_what_the_server_said_and_hastens_the_others(db, at,
         "failed",
         "sent",
     ]
-    assert not [*check_unsent_mail(db), *check_recent_mail_attempt(db, configured())]
+    assert not [*check_unsent_mail(db), *check_mail_tried_recently(db, configured())]
 
 
 def test_line_breaks_reach_no_header(db, at, inbox, settings):
@@ -363,7 +363,7 @@ def test_line_breaks_reach_no_header(db, at, inbox, settings):
 def test_an_operators_alerts_are_gathered(db, db_url, keyring, at, inbox):
     emails = {"alert_emails": "oncall@shop.test"}
     subjects = []
-    with closing(StepConnection(db_url, name="test alerts")) as link:
+    with closing(ReconnectingDbConnection(db_url, name="test alerts")) as link:
         step = UpdateAlertsStep(
             link,
             producer=Producer(keyring),
@@ -405,7 +405,7 @@ def test_the_manuals_recipe_for_pagerduty(records, db_url, settings, keyring):
         sub = records.subscription(
             url=pagerduty.url, event_types=["fencepost.*"], ordered=True, **given
         )
-        for wrong in ([Measurement(AlertKind.SUBSCRIPTION_PAUSED, sub.id, 0, "é" * 2000)], []):
+        for wrong in ([ThresholdBreach(AlertKind.SUBSCRIPTION_PAUSED, sub.id, 0, "é" * 2000)], []):
             with db.transaction():
                 (alert,) = alerts.open_and_close_alerts(db, wrong)
                 events = [

@@ -11,11 +11,11 @@ import pytest
 from fencepost.health.notices import MAX_RECIPIENTS
 from fencepost.publish import Producer
 from fencepost.store.configuration.subscriptions import pause_subscription, resume_subscription
-from fencepost.store.health.notices import claim_notices
+from fencepost.store.health.notices import claim_due_notices
 from fencepost.store.sending import fanout
 from fencepost.store.sending.settlements import pause_after_410_gone
 from fencepost.worker.health import SendNoticesStep
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time, subscribe
 from support.moves import bury, deliver, fail, follow_alerts, roll, track, tracker
@@ -39,7 +39,9 @@ def due(db):
     track(db)
     with db.transaction():
         db.execute("SET LOCAL ROLE fencepost_worker")
-        return [(one.kind, one.reason) for one in claim_notices(db) if one.is_published_as_event]
+        return [
+            (one.kind, one.reason) for one in claim_due_notices(db) if one.is_published_as_event
+        ]
 
 
 def act(db, action, sub, **arguments):
@@ -83,7 +85,7 @@ def test_concurrent_workers_tell_it_once_and_nobody_else(db, sub, db_url, keyrin
     pause_after_410_gone(db, [sub, *ours], worker_id="a")
 
     def step(_):
-        with closing(StepConnection(db_url, name="test notices")) as link:
+        with closing(ReconnectingDbConnection(db_url, name="test notices")) as link:
             SendNoticesStep(link, Producer(keyring), incidents=tracker(link))()
 
     with ThreadPoolExecutor() as pool:
@@ -142,5 +144,5 @@ def test_of_many_endpoints_the_healthy_are_told(db, sub):
         bury(db, make_deliveries(db, failing, 2))
     track(db)
     pause_after_410_gone(db, [sub], worker_id="a")
-    (notice,) = claim_notices(db)
+    (notice,) = claim_due_notices(db)
     assert set(notice.recipients) == set(others[2:])

@@ -13,12 +13,15 @@ from fencepost.models import Discard
 from fencepost.store.history import deliveries
 from fencepost.store.lists import read_database_time
 from fencepost.store.sending import bulk
-from fencepost.store.sending.refused_rows import delete_stale_refusals, read_refused_groups
-from fencepost.store.sending.settlements import read_missing_keys, record_missing_keys
+from fencepost.store.sending.refused_rows import delete_stale_refusals, read_refused_row_groups
+from fencepost.store.sending.settlements import (
+    read_missing_encryption_keys,
+    record_missing_encryption_keys,
+)
 from fencepost.worker.bulk import BulkDiscardStep
-from fencepost.worker.fanout import NO_NOTIFY_POLL_SECONDS, FanOut, OutboxPollScheduler
-from fencepost.worker.loop import StepConnection
-from fencepost.worker.upkeep import DeleteStaleRecordsStep
+from fencepost.worker.fanout import POLL_WITHOUT_LISTEN_SECONDS, FanOut, OutboxPollScheduler
+from fencepost.worker.loop import ReconnectingDbConnection
+from fencepost.worker.upkeep import DeleteExpiredRecordsStep
 from support.factories import (
     make_deliveries,
     make_subscription,
@@ -49,8 +52,8 @@ def other(superuser_url):
 
 @pytest.fixture
 def link(db_url):
-    with closing(StepConnection(db_url, name="test")) as found:
-        with found.use() as conn:
+    with closing(ReconnectingDbConnection(db_url, name="test")) as found:
+        with found.borrow() as conn:
             conn.execute("SET lock_timeout = '50ms'")
         yield found
 
@@ -85,7 +88,9 @@ def work(db, link, run):
 
 
 def noted(db):
-    return [(each.step, each.error, each.count, each.example) for each in read_refused_groups(db)]
+    return [
+        (each.step, each.error, each.count, each.example) for each in read_refused_row_groups(db)
+    ]
 
 
 @pytest.mark.slow
@@ -110,9 +115,9 @@ def test_an_event_that_cannot_be_fanned_out_waits_alone(db, other, link, keyring
         stop_time(db, began + timedelta(seconds=seconds))
         events += publish(db, "a.b")
         step()
-        assert step() == NO_NOTIFY_POLL_SECONDS
+        assert step() == POLL_WITHOUT_LISTEN_SECONDS
         assert fanned_out() == sorted(events)
-        (note,) = read_refused_groups(db)
+        (note,) = read_refused_row_groups(db)
         assert (note.step, note.count, note.example) == ("fan-out", 1, bad)
     other.rollback()
     db.execute("DROP FUNCTION IF EXISTS refuse CASCADE")
@@ -154,7 +159,7 @@ def test_a_bulk_action_comes_back_to_a_locked_delivery(db, other, link, kind):
 
 
 def test_a_bulk_action_fails_when_too_much_is_refused(db, link, kind, monkeypatch):
-    monkeypatch.setattr(bulk, "MAX_SKIPPED_DELIVERIES", 3)
+    monkeypatch.setattr(bulk, "MAX_REFUSALS_PER_ACTION", 3)
     run, _ = start(db, kind, 7)
     refuse(db, "UPDATE ON webhook_deliveries", "true")
     assert work(db, link, run) == ("FAILED", 0, 0)
@@ -171,16 +176,18 @@ def test_the_role_of_the_command_line_can_set_a_delivery_aside(db):
 def test_a_refused_note_of_a_missing_key_loses_no_other(db):
     ids = make_deliveries(db, make_subscription(db), 3)
     refuse(db, "INSERT ON webhook_keyless_deliveries", f"NEW.delivery_id = '{ids[1]}'")
-    record_missing_keys(db, dict.fromkeys(ids, "no key"))
-    assert [each.count for each in read_missing_keys(db)] == [2]
+    record_missing_encryption_keys(db, dict.fromkeys(ids, "no key"))
+    assert [each.count for each in read_missing_encryption_keys(db)] == [2]
 
 
 def test_upkeep_goes_on_after_a_refused_row_and_past_a_locked_one(db, other, link, keyring):
     report_worker(db, keyring)
-    record_missing_keys(db, dict.fromkeys(make_deliveries(db, make_subscription(db), 3), "no key"))
+    record_missing_encryption_keys(
+        db, dict.fromkeys(make_deliveries(db, make_subscription(db), 3), "no key")
+    )
     refuse(db, "DELETE ON webhook_workers", "true")
     pass_time(db, 30 * 86_400)
     other.execute("SELECT FROM webhook_keyless_deliveries LIMIT 1 FOR UPDATE")
     with pytest.raises(psycopg.errors.RaiseException):
-        DeleteStaleRecordsStep(link, keep=timedelta(days=30))()
-    assert [each.count for each in read_missing_keys(db)] == [1]
+        DeleteExpiredRecordsStep(link, keep=timedelta(days=30))()
+    assert [each.count for each in read_missing_encryption_keys(db)] == [1]

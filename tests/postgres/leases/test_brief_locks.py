@@ -7,7 +7,7 @@ import psycopg
 import pytest
 
 from fencepost.models import AttemptResult
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import pass_time, publish, subscribe
 from support.invariants import check
 from support.waiting import Clock
@@ -73,11 +73,14 @@ class Scene:
 
 @pytest.fixture
 def scene(records, db_url, superuser_url, settings, endpoint_keyring, monkeypatch):
-    monkeypatch.setattr("fencepost.worker.settle.EMPTY_QUEUE_WAIT_SECONDS", 0)
+    monkeypatch.setattr("fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0)
     terms = {"transform": '{"a": 1}', "max_attempts": 1}
     subscribe(records.conn, endpoint_keyring, "https://example.com/", **terms)
-    with closing(StepConnection(db_url, name="w")) as link, psycopg.connect(superuser_url) as other:
-        with link.use() as conn:
+    with (
+        closing(ReconnectingDbConnection(db_url, name="w")) as link,
+        psycopg.connect(superuser_url) as other,
+    ):
+        with link.borrow() as conn:
             conn.execute("SET lock_timeout = '20ms'")
         with closing(Scene(records, other, settings(db_url), link)) as made:
             yield made

@@ -12,7 +12,7 @@ from psycopg import Connection
 
 from fencepost.deliveries.crashes import MAX_SUSPECTS_PER_CLAIM
 from fencepost.models import Lease
-from fencepost.store.sending.leases import FIRST_CLAIM_CURSOR, FreeCapacity, claim_due_deliveries
+from fencepost.store.sending.leases import INITIAL_CLAIM_CURSOR, FreeCapacity, claim_due_deliveries
 from support.factories import make_deliveries, make_subscription, trail
 from support.moves import LEASE, claim
 
@@ -43,7 +43,7 @@ def test_the_cursor_goes_round_so_that_the_last_subscription_is_served(
     subs = sorted(make_subscription(db) for _ in range(5))
     for sub in subs:
         make_deliveries(db, sub, 10)
-    cursor, seen = FIRST_CLAIM_CURSOR, []
+    cursor, seen = INITIAL_CLAIM_CURSOR, []
     for _ in range(3):
         found = claim_due_deliveries(
             db,
@@ -56,7 +56,7 @@ def test_the_cursor_goes_round_so_that_the_last_subscription_is_served(
         cursor = found.cursor
         seen += [one.subscription_id for one in found.claimed]
     assert seen == subs
-    assert cursor == FIRST_CLAIM_CURSOR
+    assert cursor == INITIAL_CLAIM_CURSOR
 
 
 def test_a_claim_says_how_many_subscriptions_it_took_to_fill_the_slots(
@@ -80,7 +80,7 @@ def test_backlogs_that_fill_all_slots_still_take_turns(db: Connection[Any]) -> N
         make_deliveries(db, sub, 40)
     held: Counter[UUID] = Counter()
     served: Counter[UUID] = Counter()
-    cursor = FIRST_CLAIM_CURSOR
+    cursor = INITIAL_CLAIM_CURSOR
     for _ in range(20):
         room = FreeCapacity(slots=4 - held.total(), share=2, held=dict(held))
         found = claim_due_deliveries(db, worker_id="a", lease=LEASE, room=room, cursor=cursor)

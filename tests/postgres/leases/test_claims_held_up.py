@@ -6,9 +6,9 @@ import psycopg
 import pytest
 
 from fencepost.deliveries.states import Cause
-from fencepost.store.sending.leases import FIRST_CLAIM_CURSOR, FreeCapacity, claim_due_deliveries
-from fencepost.store.sending.refused_rows import read_refused_groups
-from fencepost.worker.claim import BacklogTracker
+from fencepost.store.sending.leases import INITIAL_CLAIM_CURSOR, FreeCapacity, claim_due_deliveries
+from fencepost.store.sending.refused_rows import read_refused_row_groups
+from fencepost.worker.claim import SubscriptionBacklogTracker
 from support.factories import make_deliveries, make_subscription, pass_time, publish
 from support.moves import LEASE, attempt_claimed, claim, settle
 
@@ -52,7 +52,7 @@ def test_a_refused_delivery_is_set_aside_and_the_others_are_claimed(db, limit, l
     refuse(db, f"id = '{bad}'", timing)
     pass_time(db, 1)
     assert ids(claim(db)) == set(good)
-    (noted,) = read_refused_groups(db)
+    (noted,) = read_refused_row_groups(db)
     assert (noted.step, noted.error, noted.count, noted.example) == ("claim", "no", 1, bad)
     db.execute("DROP FUNCTION refuse CASCADE")
     assert claim(db) == ()
@@ -76,7 +76,7 @@ def test_a_subscription_that_is_refused_entirely_does_not_keep_the_turn(db):
     make_deliveries(db, bad, 10)
     others = make_deliveries(db, good, 2)
     refuse(db, f"subscription_id = '{bad}'")
-    cursor = FIRST_CLAIM_CURSOR
+    cursor = INITIAL_CLAIM_CURSOR
     for expected in ([], others):
         found = claim_due_deliveries(
             db, worker_id="a", lease=LEASE, room=FreeCapacity(2, 2), cursor=cursor
@@ -100,7 +100,7 @@ class Worker:
 
     def __init__(self, db):
         self.db, self.seconds = db, 0
-        self.backlogs = BacklogTracker(lambda: self.seconds)
+        self.backlogs = SubscriptionBacklogTracker(lambda: self.seconds)
 
     def wait(self, seconds):
         self.seconds += seconds
@@ -108,7 +108,7 @@ class Worker:
 
     def work(self, cause=Cause.REFUSE, **more):
         self.wait(2)
-        live = self.backlogs.find_where_backlogs_end(self.db)
+        live = self.backlogs.find_live_delivery_starts(self.db)
         found = claim_due_deliveries(
             self.db, worker_id="a", lease=LEASE, room=FreeCapacity(64, 10), live=live
         )
@@ -165,7 +165,7 @@ def test_live_deliveries_keep_four_fifths_and_a_backlog_gets_the_rest(db, pile_u
     shares = [(len(got & live), len(got - live)) for got in rounds]
     assert shares == [(8, 2), (8, 2), (3, 7), (0, 9)]
     worker.work()
-    assert worker.backlogs.find_where_backlogs_end(db) == {}
+    assert worker.backlogs.find_live_delivery_starts(db) == {}
 
 
 def test_a_backlog_alone_is_claimed_oldest_first(db):

@@ -51,7 +51,7 @@ TERMS = (
 
 @pytest.fixture
 def simulation(fresh_database, settings, endpoint_keyring, monkeypatch):
-    monkeypatch.setattr("fencepost.worker.settle.EMPTY_QUEUE_WAIT_SECONDS", 0)
+    monkeypatch.setattr("fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0)
     monkeypatch.setattr(hooks, "_callbacks_by_hook", {})
     with (
         fresh_database() as url,
@@ -73,7 +73,7 @@ def freeze_until_reaped(simulation, _worker):
 
 def cut_off_until_reaped(simulation, worker):
     """The worker's session ends, as in a crash of the database."""
-    with worker.link.use() as conn:
+    with worker.link.borrow() as conn:
         conn.pgconn.exec_(b"SET ROLE NONE; SELECT pg_terminate_backend(pg_backend_pid())")
     freeze_until_reaped(simulation, worker)
 
@@ -335,7 +335,7 @@ def test_a_suspect_waits_longer_each_time_and_dies_when_its_schedule_ends(db, at
 def test_a_suspect_lives_as_long_as_its_preset_promises(preset):
     policy, rng = RetryPolicy(RETRY_PRESETS[preset].max_attempts, preset=preset), Random(1)
     waits = [
-        crashes.wait_after_lease_expiry(policy, expiries=n, crashes=n, random=rng)
+        crashes.backoff_after_lease_expiry(policy, expiries=n, crashes=n, random=rng)
         for n in range(40)
     ]
     assert timedelta(days=3) <= sum(waits[: waits.index(None)], timedelta()) < timedelta(days=7)
@@ -345,14 +345,14 @@ def test_a_suspect_lives_as_long_as_its_preset_promises(preset):
 def test_a_worker_that_lives_on_has_not_crashed(db, proof, keyring):
     (id_,) = make_deliveries(db, make_subscription(db))
     workers = Crashes(db)
-    for n in range(1, crashes.EXPIRIES_WITHOUT_BACKOFF + 2):
+    for n in range(1, crashes.MAX_EXPIRIES_BEFORE_BACKOFF + 2):
         holder = {"heartbeat": "w", "its own reaper": "r"}.get(proof)
         (held,) = workers.lose(holder=holder)
         if proof == "late write":
             assert settle(db, held.lease, Cause.SUCCEED) == (False, True)
         elif proof == "heartbeat":
             report_worker(db, keyring)
-        assert (wait_of(row_of(db, id_)) > 0) == (n > crashes.EXPIRIES_WITHOUT_BACKOFF)
+        assert (wait_of(row_of(db, id_)) > 0) == (n > crashes.MAX_EXPIRIES_BEFORE_BACKOFF)
 
 
 def test_the_time_without_a_worker_is_given_back_to_the_schedule(db):

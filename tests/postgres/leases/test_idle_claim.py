@@ -16,14 +16,14 @@ from conftest import MakeSettings
 from fencepost.expressions.lanes import EvaluationScheduler
 from fencepost.store.sending.leases import FreeCapacity, claim_due_deliveries
 from fencepost.worker.claim import (
+    BACKOFF_PER_EMPTY_CLAIM_SECONDS,
     MIN_CLAIM_INTERVAL_SECONDS,
-    WAIT_PER_EMPTY_CLAIM_SECONDS,
     ClaimStep,
     ReplayThrottle,
 )
 from fencepost.worker.expressions import ExpressionQueue
-from fencepost.worker.in_flight import InFlight
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.in_flight import HeldLeaseRegistry
+from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.oauth import TokenCache
 from fencepost.worker.payloads import PayloadMemoryBudget
 from fencepost.worker.prepare import DeliveryPreparer
@@ -46,9 +46,9 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 @pytest.fixture
 def claim(db_url: str, settings: MakeSettings) -> Iterator[ClaimStep]:
     """A claim step; its clock stands still, and so does the database's."""
-    link, chosen = StepConnection(db_url, name="claim"), settings(db_url)
+    link, chosen = ReconnectingDbConnection(db_url, name="claim"), settings(db_url)
     endpoint_keyring = chosen.endpoint_keyring()
-    in_flight = InFlight(concurrency=8, share=8, backlog=8, clock=lambda: 0.0)
+    in_flight = HeldLeaseRegistry(concurrency=8, share=8, backlog=8, clock=lambda: 0.0)
     transport = make_transport(chosen)
     starter = DeliveryStarter(
         worker_id="w",
@@ -149,7 +149,7 @@ def test_what_is_due_and_cannot_start_is_not_waited_for(db: Connection[Any]) -> 
 
 @pytest.mark.parametrize(
     ("seconds", "wait"),
-    [(60, WAIT_PER_EMPTY_CLAIM_SECONDS), (0.125, 0.125), (0.001, MIN_CLAIM_INTERVAL_SECONDS)],
+    [(60, BACKOFF_PER_EMPTY_CLAIM_SECONDS), (0.125, 0.125), (0.001, MIN_CLAIM_INTERVAL_SECONDS)],
 )
 def test_an_idle_worker_looks_again_when_a_retry_is_due(
     db: Connection[Any], claim: ClaimStep, seconds: float, wait: float

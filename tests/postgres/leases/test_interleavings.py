@@ -16,7 +16,7 @@ from psycopg import Connection
 from fencepost.deliveries.states import Cause, State
 from fencepost.models import ErrorClass, Lease
 from fencepost.store.sending.leases import (
-    FIRST_CLAIM_CURSOR,
+    INITIAL_CLAIM_CURSOR,
     ClaimedDelivery,
     ClaimResult,
     FreeCapacity,
@@ -30,7 +30,7 @@ from fencepost.store.sending.settlements import (
     pause_after_410_gone,
     record_lease_outcomes,
 )
-from fencepost.worker.in_flight import InFlight
+from fencepost.worker.in_flight import HeldLeaseRegistry
 from support.factories import make_deliveries, make_subscription, pass_time, trail
 from support.moves import LEASE, attempt_claimed, claim, fenced
 
@@ -57,7 +57,7 @@ class Traffic:
 
     def __init__(self, db: Connection[Any], *, share: int) -> None:
         self._db, self._share = db, share
-        self._cursor, self._chance = FIRST_CLAIM_CURSOR, random.Random(1)
+        self._cursor, self._chance = INITIAL_CLAIM_CURSOR, random.Random(1)
 
     def claim(self, slots: int) -> Sequence[ClaimedDelivery]:
         found = claim_due_deliveries(
@@ -130,7 +130,7 @@ def test_a_heartbeat_tells_the_lost_lease_from_the_one_that_followed(db: Connect
 
 
 def test_a_lease_found_lost_leaves_its_successor_alone() -> None:
-    board = InFlight(concurrency=4, share=4, backlog=4, clock=lambda: 0.0)
+    board = HeldLeaseRegistry(concurrency=4, share=4, backlog=4, clock=lambda: 0.0)
     id_, sub = uuid4(), uuid4()
     old, new = (
         ClaimedDelivery(Lease(id_, "a", token), uuid4(), "x", sub, 0, 0, 5, None, is_suspect=False)
@@ -141,12 +141,12 @@ def test_a_lease_found_lost_leaves_its_successor_alone() -> None:
         (old, new),
         now,
         visited=1,
-        cursor=FIRST_CLAIM_CURSOR,
+        cursor=INITIAL_CLAIM_CURSOR,
         kept_back={},
         ready_in=None,
         due_in=None,
     )
-    board.register_claim_and_limits(found, until=9)
+    board.register_claim_and_limit_hits(found, until=9)
     assert board.mark_leases_lost([old.lease]) == [old.lease]
     assert board.leases_to_renew() == [new.lease]
 

@@ -21,7 +21,7 @@ from fencepost.store.sending.leases import (
 from fencepost.store.sending.refused_rows import write_batch_bisecting
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from fencepost.worker.heartbeat import ExpiredLeaseReaper
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import make_deliveries, make_subscription, pass_time, trail
 from support.moves import LEASE, attempt_claimed, claim, fenced, row_of, settle
 
@@ -281,7 +281,7 @@ def test_one_fenced_write_is_noted_once(db: Connection[Any]) -> None:
 def test_a_reaper_waits_one_lease_after_its_own_heartbeats_were_late(superuser_url):
     with (
         psycopg.connect(superuser_url, autocommit=True) as db,
-        closing(StepConnection(superuser_url, name="test reaper")) as link,
+        closing(ReconnectingDbConnection(superuser_url, name="test reaper")) as link,
     ):
         (id_,) = make_deliveries(db, make_subscription(db))
         claim(db)

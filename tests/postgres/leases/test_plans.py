@@ -18,14 +18,14 @@ from psycopg.types.json import Jsonb
 from psycopg.types.numeric import Int8Dumper
 
 from conftest import _create
-from fencepost.store.connections import prefer_indexes
+from fencepost.store.connections import force_index_scans
 from fencepost.store.installation import environment
-from fencepost.store.queries import load_sql_file
+from fencepost.store.queries import load_named_statements
 from fencepost.store.schema import head_revision
 from fencepost.store.sending.leases import (
     _CLAIM_SQL,
     _CLAIM_WITH_TENANTS_SQL,
-    FIRST_CLAIM_CURSOR,
+    INITIAL_CLAIM_CURSOR,
     FreeCapacity,
     claim_due_deliveries,
     record_attempt_starts,
@@ -89,7 +89,7 @@ def parameters(conn: Connection[Any], name: str, ids: list[UUID]) -> dict[str, A
             "worker_id": "w",
             "lease": LEASE,
             "revision": head_revision(),
-            "cursor": FIRST_CLAIM_CURSOR,
+            "cursor": INITIAL_CLAIM_CURSOR,
             "tenant_cursor": "",
             "common_room": BATCH,
             "depth": 16,
@@ -191,7 +191,7 @@ def test_no_plan_reads_a_table_or_a_whole_index(
     text, name = (
         (claims[name], "claim_due")
         if name in claims
-        else (getattr(load_sql_file(f"sending/{file}"), name), name)
+        else (getattr(load_named_statements(f"sending/{file}"), name), name)
     )
     with conn.transaction(force_rollback=True):
         params = parameters(conn, name, hold(conn, name))
@@ -227,7 +227,7 @@ def test_plans_for_single_deliveries_are_cached_and_still_serve_a_grown_table(ne
     deliver(conn, make_deliveries(conn, sub, analysed))
     conn.execute("ANALYZE webhook_deliveries")
     conn.adapters.register_dumper(int, Int8Dumper)
-    prefer_indexes(conn)
+    force_index_scans(conn)
     for _ in range(12):
         deliver(conn, make_deliveries(conn, sub))
     cached = conn.execute(

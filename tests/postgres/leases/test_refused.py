@@ -13,7 +13,7 @@ from psycopg import Connection
 
 from fencepost.store.sending.refused_rows import (
     delete_stale_refusals,
-    read_refused_groups,
+    read_refused_row_groups,
     record_refused_rows,
     write_batch_bisecting,
 )
@@ -82,11 +82,11 @@ def test_a_refused_row_waits_longer_each_time_and_is_forgotten_once_written(
         record_refused_rows(db, "claim", {id_: error})
         waits.append(round(wait()))
     assert waits == [5, 30, 100, 300]
-    (noted,) = read_refused_groups(db)
+    (noted,) = read_refused_row_groups(db)
     assert (noted.step, noted.count, noted.example) == ("claim", 1, id_)
     assert "neither_3_nor_7" in noted.error
     delete_stale_refusals(db)
-    assert read_refused_groups(db)
+    assert read_refused_row_groups(db)
     pass_time(db, 1500)
     delete_stale_refusals(db)
-    assert read_refused_groups(db) == []
+    assert read_refused_row_groups(db) == []

@@ -14,7 +14,7 @@ from psycopg import Connection
 from conftest import MakeSettings
 from fencepost.encryption.keyring import Keyring
 from fencepost.models import AttemptResult
-from fencepost.store.sending.refused_rows import read_refused_groups
+from fencepost.store.sending.refused_rows import read_refused_row_groups
 from support.simulation import LEASE, Simulation
 
 pytestmark = pytest.mark.slow
@@ -28,11 +28,11 @@ def simulation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> Iterator[Simulation]:
     monkeypatch.setattr(
-        "fencepost.worker.settle.EMPTY_QUEUE_WAIT_SECONDS", 0
+        "fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0
     )  # nobody else lays anything down
     with closing(Simulation(db_url, settings, endpoint_keyring)) as found:
         for worker in found.workers:  # what waits for a lock gives up sooner
-            with worker.link.use() as conn:
+            with worker.link.borrow() as conn:
                 conn.execute("SET lock_timeout = '50ms'")
         yield found
 
@@ -172,7 +172,7 @@ def test_a_delivery_that_the_database_refuses_is_noted_and_holds_up_no_other(
     elif step == "reap":
         simulation.crash(simulation.workers[1])
     let_time_pass(simulation)
-    (noted,) = read_refused_groups(simulation.root)
+    (noted,) = read_refused_row_groups(simulation.root)
     assert (noted.step, noted.error, noted.count, noted.example) == (step, "not this one", 1, bad)
     assert {id_ for id_, state in states(simulation).items() if state != "DELIVERED"} <= {bad}
     simulation.root.execute("DROP TRIGGER odd ON webhook_deliveries")

@@ -15,22 +15,22 @@ from fencepost.deliveries.explanation import describe_trail_row
 from fencepost.deliveries.states import Cause
 from fencepost.health.alerts import AlertKind
 from fencepost.store.configuration.tenants import remove_tenant
-from fencepost.store.connections import prefer_indexes
-from fencepost.store.fleet.moves import _LIST_BACKLOG_SQL
+from fencepost.store.connections import force_index_scans
+from fencepost.store.fleet.moves import _LIST_PENDING_DELIVERIES_SQL
 from fencepost.store.health.alerts import _compose_rule_query
 from fencepost.store.history.timelines import read_detailed_delivery
 from fencepost.store.sending.leases import (
-    FIRST_CLAIM_CURSOR,
-    BacklogEnd,
+    INITIAL_CLAIM_CURSOR,
+    FirstLivePosition,
     FreeCapacity,
     claim_due_deliveries,
-    find_backlog_ends,
+    find_first_live_positions,
 )
 from fencepost.worker.in_flight import (
     CONTENDED_TENANT_CLAIM_LIMIT,
     TENANT_CLAIM_LIMIT,
     AdaptiveConcurrencyLimits,
-    InFlight,
+    HeldLeaseRegistry,
 )
 from fencepost.worker.prepare import DeliveryPreparer
 from support import factories
@@ -87,7 +87,7 @@ def by_subscription(claims):
 def test_tenants_take_turns_and_so_do_their_subscriptions(db, visits):
     big = endpoints(db, "acme", 2) + endpoints(db, "acme", ordered=True)
     others = endpoints(db, "*") + endpoints(db, "zeta")
-    served, cursor = Counter(), FIRST_CLAIM_CURSOR
+    served, cursor = Counter(), INITIAL_CLAIM_CURSOR
     for _ in range(30):
         claims = claim(db, FreeCapacity(slots=1, share=5), cursor=cursor, visits=visits)
         served, cursor = served + by_subscription(claims), claims.cursor
@@ -100,8 +100,8 @@ def test_tenants_take_turns_and_so_do_their_subscriptions(db, visits):
 def test_tenants_whose_receivers_hang_leave_slots_to_others(db, hanging):
     for tenant in hanging:
         endpoints(db, tenant, 20, each=2)
-    in_flight = InFlight(concurrency=30, share=32, backlog=100, clock=lambda: 0.0)
-    while in_flight.register_claim_and_limits(
+    in_flight = HeldLeaseRegistry(concurrency=30, share=32, backlog=100, clock=lambda: 0.0)
+    while in_flight.register_claim_and_limit_hits(
         claim(db, in_flight.available_capacity(400)), until=1
     ):
         pass
@@ -114,7 +114,7 @@ def test_tenants_whose_receivers_hang_leave_slots_to_others(db, hanging):
 
 def test_turns_are_short_while_others_are_served(db):
     now = 0.0
-    in_flight = InFlight(concurrency=1000, share=32, backlog=100, clock=lambda: now)
+    in_flight = HeldLeaseRegistry(concurrency=1000, share=32, backlog=100, clock=lambda: now)
     for pause, tenant, turn in (
         (0, "acme", TENANT_CLAIM_LIMIT),
         (1, "zeta", CONTENDED_TENANT_CLAIM_LIMIT),
@@ -123,7 +123,7 @@ def test_turns_are_short_while_others_are_served(db):
     ):
         now += pause
         endpoints(db, tenant)
-        in_flight.register_claim_and_limits(claim(db), until=now)
+        in_flight.register_claim_and_limit_hits(claim(db), until=now)
         assert in_flight.available_capacity(400).tenant_rooms["acme"] == turn
 
 
@@ -252,7 +252,7 @@ def test_a_claim_does_not_read_a_burst_after_statistics_in_which_nothing_waits(
     for tenant in (whose, "*"):
         deliver(own, make_deliveries(own, make_subscription(own, tenant=tenant), 70))
     own.execute("ANALYZE")
-    prefer_indexes(own)
+    force_index_scans(own)
     crowd(own, "'acme'", sleepers, due=TOMORROW, is_analysed=False)
     crowd(own, "'zeta'", 2000, is_analysed=False)
     endpoints(own, "acme", each=8)
@@ -266,12 +266,15 @@ def test_other_searches_of_a_tenants_backlog_stop_at_their_limit_too(own, search
     own.execute("ALTER TABLE webhook_deliveries SET (autovacuum_enabled = off)")
     deliver(own, make_deliveries(own, make_subscription(own), 70))
     own.execute("ANALYZE")
-    prefer_indexes(own)
+    force_index_scans(own)
     crowd(own, "'acme'", 500, is_analysed=False)
     change(own, "paused_reason = 'operator', paused_at = now()")
     query, params = {
         "alert": (_compose_rule_query(AlertKind.TENANT_PAUSED), {"least": 0}),
-        "move": (_LIST_BACKLOG_SQL, {"tenant": "acme", "after": FIRST_CLAIM_CURSOR, "maximum": 1}),
+        "move": (
+            _LIST_PENDING_DELIVERIES_SQL,
+            {"tenant": "acme", "after": INITIAL_CLAIM_CURSOR, "maximum": 1},
+        ),
     }[search]
     with own.transaction():
         before = rows_read(own, "webhook_deliveries")
@@ -281,7 +284,7 @@ def test_other_searches_of_a_tenants_backlog_stop_at_their_limit_too(own, search
 
 def test_a_claim_is_planned_once_although_the_table_has_grown(own):
     endpoints(own, "acme")
-    prefer_indexes(own)
+    force_index_scans(own)
     for _ in range(12):
         claim(own)
     crowd(own, "'zeta'", 2000)
@@ -412,7 +415,9 @@ def test_a_paused_tenant_waits_and_then_its_new_events_overtake_the_backlog(db):
     story = read_detailed_delivery(db, after.claimed[0].lease.delivery_id)
     assert "its tenant to be resumed" in describe_trail_row(story.timeline.rows[-1])
     new = make_deliveries(db, sub)
-    live = find_backlog_ends(db, {sub: BacklogEnd()}, since=before.now - timedelta(days=1))
+    live = find_first_live_positions(
+        db, {sub: FirstLivePosition()}, since=before.now - timedelta(days=1)
+    )
     assert [
         one.lease.delivery_id for one in claim(db, FreeCapacity(1, 1), live=live).claimed
     ] == new

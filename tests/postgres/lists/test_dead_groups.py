@@ -20,7 +20,7 @@ from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import get_delivery, list_deliveries
 from fencepost.store.statistics import backlog
 from fencepost.store.statistics.backlog import read_dead_letter_groups, recount_dead_letters
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.upkeep import CountDeadLettersStep
 from support.factories import make_deliveries, make_subscription, pass_time
 from support.moves import acting_as, bury
@@ -45,7 +45,7 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 @pytest.fixture
 def few(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two are many already."""
-    monkeypatch.setattr(backlog, "MAX_UNCACHED_DLQ_COUNT", 1)
+    monkeypatch.setattr(backlog, "DLQ_SIZE_CACHE_THRESHOLD", 1)
 
 
 def counted(conn: Connection[Any], **params: list[str]) -> list[tuple[object, ...]]:
@@ -81,7 +81,8 @@ def test_few_are_counted_now_by_any_filter(conn: Connection[Any]) -> None:
     assert by_status[404].sample_id in first[1:]
     assert counted(conn, id=[str(first[1])]) == [(shop, "http_4xx", 404, 1)]
     assert [
-        row.obstacle for row in read_dead_letter_groups(conn, DeliveryFilter(sub=(gone,))).rows
+        row.why_not_replayable
+        for row in read_dead_letter_groups(conn, DeliveryFilter(sub=(gone,))).rows
     ] == ["The subscription was removed: there is nowhere to send them."]
 
 
@@ -89,7 +90,7 @@ def test_a_group_is_a_filter_that_finds_its_rows(conn: Connection[Any]) -> None:
     make_some(conn)
     chosen = DeliveryFilter.from_params({"state": ["dlq"], "discarded": ["0"]})
     for row in read_dead_letter_groups(conn, chosen).rows:
-        scope = row.narrow_filter(chosen)
+        scope = row.narrow_filter_to_group(chosen)
         assert scope is not None
         assert len(list_deliveries(conn, scope).rows) == row.count
 
@@ -153,8 +154,8 @@ def test_a_recount_forgets_what_is_gone_and_writes_only_what_changed(
 def test_it_is_counted_every_ten_seconds_over_all_workers(
     db: Connection[Any], db_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backlog, "MAX_UNCACHED_DLQ_COUNT", 0)
-    link = StepConnection(db_url, name="test")
+    monkeypatch.setattr(backlog, "DLQ_SIZE_CACHE_THRESHOLD", 0)
+    link = ReconnectingDbConnection(db_url, name="test")
     one, other = CountDeadLettersStep(link), CountDeadLettersStep(link)
     shop = make_subscription(db)
     with db.transaction():
@@ -232,7 +233,7 @@ def test_a_page_of_groups_and_the_rows_of_one_touch_few_pages(crowd: Explained) 
     assert crowd.whole_tables() == []
     assert crowd.blocks() < 2_000
     for row in (found.rows[0], found.rows[-1]):
-        scope = row.narrow_filter(chosen)
+        scope = row.narrow_filter_to_group(chosen)
         assert scope is not None
         crowd.plans.clear()
         place = None

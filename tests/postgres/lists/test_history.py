@@ -17,7 +17,7 @@ from conftest import MakeSettings
 from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db
 from fencepost.deliveries.states import State
-from fencepost.stats.figures import CELLS_PER_MEASURE
+from fencepost.stats.figures import BUCKETS_PER_DURATION_KIND
 from fencepost.store.access import accounts, logins
 from fencepost.store.connections import connect
 from fencepost.store.history.timelines import read_detailed_delivery
@@ -179,6 +179,6 @@ def _sums(conn: Connection[Any]) -> Sums:
          WHERE r.minutes <= 60
          GROUP BY 1, 2, 3
         """,
-        (CELLS_PER_MEASURE,),
+        (BUCKETS_PER_DURATION_KIND,),
     ).fetchall()
     return {row[:2]: row[2:] for row in counters} | {row[:3]: row[3:] for row in durations}

@@ -180,7 +180,7 @@ JUDGED: dict[str, dict[str, str | list[str]]] = {
 def test_what_nobody_matches_is_looked_for_no_further_than_said(
     explained: Explained, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(deliveries, "PAGE_SCAN_LIMIT", 2_000)
+    monkeypatch.setattr(deliveries, "DEFAULT_PAGE_SCAN_LIMIT", 2_000)
     monkeypatch.setattr(deliveries, "SCATTERED_ROWS_SCAN_LIMIT", 400)
     monkeypatch.setattr(deliveries, "TRAIL_LOOKUP_SCAN_LIMIT", 200)
     params = dict(JUDGED[name])
@@ -274,7 +274,7 @@ def test_c127_a_scrape_reads_neither_a_table_nor_all_that_is_dead(
 ) -> None:
     conn = explained.conn
     backlog.recount_dead_letters(conn)  # as a worker does by itself
-    monkeypatch.setattr(probes, "connection", lambda: conn)
+    monkeypatch.setattr(probes, "request_connection", lambda: conn)
 
     def scrape():
         conn.execute("SELECT 1")  # a plan is told with the statement after
@@ -313,7 +313,7 @@ def test_batches_of_a_replay_do_not_grow_with_what_is_done(
     costs = []
     while run.state == "RUNNING":
         before = explained.blocks()
-        run = bulk.requeue_batch(conn, run)
+        run = bulk.run_replay_batch(conn, run)
         costs.append(explained.blocks() - before)
     assert run.requeued == draft.eligible > 0
     assert explained.whole_tables() == []

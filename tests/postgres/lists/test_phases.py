@@ -9,7 +9,11 @@ import pytest
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import Phase
 from fencepost.models import delivery_phase
-from fencepost.store.history.deliveries import get_delivery, list_deliveries, refresh_deliveries
+from fencepost.store.history.deliveries import (
+    get_delivery,
+    list_deliveries,
+    reload_and_match_deliveries,
+)
 from fencepost.store.lists import read_database_time
 from support.records import Records
 
@@ -81,7 +85,7 @@ def test_rows_are_refreshed_in_their_order_whatever_became_of_them(
 ) -> None:
     shown = [doing[name] for name in ("dead", "waiting", "sleeping")]
     scope = DeliveryFilter(phase=Phase.WAITING)
-    found = refresh_deliveries(records.conn, scope, [*shown, UUID(int=7)])
+    found = reload_and_match_deliveries(records.conn, scope, [*shown, UUID(int=7)])
     assert [(row.id, matches) for row, matches in found] == [
         (doing["dead"], False), (doing["waiting"], True), (doing["sleeping"], False)
     ]  # fmt: skip

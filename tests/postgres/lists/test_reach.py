@@ -80,7 +80,7 @@ def test_short_pages_lead_through_the_whole_list(
     expected = [row.id for row in list_deliveries(db, scope, limit=200).rows]
     assert count_within_scan_limit(db, scope) == CappedCount(len(expected), is_whole=True)
     assert expected or params == {"worker": ["worker-a"]}
-    monkeypatch.setattr(deliveries, "PAGE_SCAN_LIMIT", 3)
+    monkeypatch.setattr(deliveries, "DEFAULT_PAGE_SCAN_LIMIT", 3)
     monkeypatch.setattr(deliveries, "SCATTERED_ROWS_SCAN_LIMIT", 3)
     monkeypatch.setattr(deliveries, "TRAIL_LOOKUP_SCAN_LIMIT", 2)
     forth = walk(db, scope, back=False)
@@ -96,7 +96,7 @@ def test_a_count_says_whether_it_is_whole(
 ) -> None:
     made = make_deliveries(db, subs[0], 4)
     scope = DeliveryFilter.from_params({"max_attempts": ["0"]})
-    monkeypatch.setattr(deliveries, "PAGE_SCAN_LIMIT", 3)
+    monkeypatch.setattr(deliveries, "DEFAULT_PAGE_SCAN_LIMIT", 3)
     assert count_within_scan_limit(db, scope) == CappedCount(3, is_whole=False)
     # What is more than the limit is known to be.
     assert count_within_scan_limit(db, scope, cap=2) == CappedCount(3, is_whole=True)

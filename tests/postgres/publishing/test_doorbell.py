@@ -16,17 +16,17 @@ from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
 from fencepost.worker.fanout import (
     BUSY_POLL_SECONDS,
-    FALLBACK_POLL_SECONDS,
     IGNORE_NOTIFY_SECONDS,
     MAX_BURST_EVENTS_BEFORE_POLLING,
-    NO_NOTIFY_POLL_SECONDS,
     NOTIFY_REQUEST_TTL_SECONDS,
     NOTIFY_TEST_INTERVAL_SECONDS,
+    POLL_WHILE_LISTENING_SECONDS,
+    POLL_WITHOUT_LISTEN_SECONDS,
     FanOut,
     NotifyListener,
     OutboxPollScheduler,
 )
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
 from support.factories import subscribe
 from support.receiver import Receiver
@@ -64,11 +64,11 @@ def ear(connect: Connect) -> Connection[Any]:
 
 
 @pytest.fixture
-def links(db_url: str) -> Iterator[Callable[[str], StepConnection]]:
-    made: list[StepConnection] = []
+def links(db_url: str) -> Iterator[Callable[[str], ReconnectingDbConnection]]:
+    made: list[ReconnectingDbConnection] = []
 
-    def make(name: str) -> StepConnection:
-        made.append(StepConnection(db_url, name=name))
+    def make(name: str) -> ReconnectingDbConnection:
+        made.append(ReconnectingDbConnection(db_url, name=name))
         return made[-1]
 
     yield make
@@ -91,12 +91,12 @@ class Sleeper:
         seen = fanout.poll_outbox(self._conn)
         if not seen.is_waiting:
             return self._idle_wait.wait_seconds_when_idle(self._conn, seen)
-        self._idle_wait.cancel_notify_request(self._conn, seen)
+        self._idle_wait.stop_producer_notifications(self._conn, seen)
         return None
 
     def fall_asleep(self) -> None:
         assert self.look() == 0
-        assert self.look() == FALLBACK_POLL_SECONDS
+        assert self.look() == POLL_WHILE_LISTENING_SECONDS
 
 
 @pytest.fixture
@@ -123,7 +123,7 @@ def empty(db: Connection[Any]) -> None:
 def test_it_rings_only_while_somebody_sleeps(db: Connection[Any], ear: Connection[Any]) -> None:
     publish(db)
     assert rings(ear) == 0
-    fanout.request_notifications(db, seconds=60)
+    fanout.ask_producers_to_notify(db, seconds=60)
     publish(db)
     assert rings(ear) == 1
     with db.transaction(force_rollback=True):
@@ -135,14 +135,14 @@ def test_it_rings_only_while_somebody_sleeps(db: Connection[Any], ear: Connectio
 
 
 def test_a_tenants_event_rings_on_the_same_channel(db, ear):
-    fanout.request_notifications(db, seconds=60)
+    fanout.ask_producers_to_notify(db, seconds=60)
     db.execute("SELECT webhook_publish('a.b', '{}', tenant => 'acme')")
     assert list(ear.notifies(timeout=30, stop_after=1))
     assert fanout.poll_outbox(db).is_waiting
 
 
 def test_nobody_rings_for_a_worker_that_has_died(db: Connection[Any], ear: Connection[Any]) -> None:
-    fanout.request_notifications(db, seconds=-1)
+    fanout.ask_producers_to_notify(db, seconds=-1)
     publish(db)
     assert rings(ear) == 0
 
@@ -156,7 +156,7 @@ def test_the_longest_name_of_a_schema_has_a_bell(
     place = {"options": f"-c search_path={schema}"}
     ear, producer = connect(**place), connect(**place)
     fanout.listen_for_notifications(ear)
-    fanout.request_notifications(producer, seconds=60)
+    fanout.ask_producers_to_notify(producer, seconds=60)
     publish(producer)
     assert rings(ear) == 1
     publish(db)  # the schema beside it has a bell of its own
@@ -186,8 +186,8 @@ def test_an_insert_before_the_mark_that_is_rolled_back_ends_the_watch(
     with producer.transaction(force_rollback=True):
         publish(producer)
         assert sleeper.look() == 0
-        assert sleeper.look() != FALLBACK_POLL_SECONDS
-    assert sleeper.look() == FALLBACK_POLL_SECONDS
+        assert sleeper.look() != POLL_WHILE_LISTENING_SECONDS
+    assert sleeper.look() == POLL_WHILE_LISTENING_SECONDS
 
 
 def test_a_transaction_with_a_higher_id_than_anything_completed_is_waited_for(
@@ -200,7 +200,7 @@ def test_a_transaction_with_a_higher_id_than_anything_completed_is_waited_for(
         with second.transaction():
             publish(second)
             assert sleeper.look() == 0
-            assert sleeper.look() != FALLBACK_POLL_SECONDS
+            assert sleeper.look() != POLL_WHILE_LISTENING_SECONDS
         assert sleeper.look() is None
 
 
@@ -225,7 +225,7 @@ def test_an_insert_after_the_mark_rings_however_late_it_commits(
     assert sleeper.look() == 0
     with producer.transaction():
         publish(producer)
-        assert sleeper.look() == FALLBACK_POLL_SECONDS  # it need not be waited for
+        assert sleeper.look() == POLL_WHILE_LISTENING_SECONDS  # it need not be waited for
     assert rings(ear) == 1
     assert sleeper.look() is None
 
@@ -242,9 +242,9 @@ def test_an_insert_while_another_worker_is_awake_is_that_workers(
     empty(db)
     with producer.transaction():
         publish(producer)
-        assert sleeper.look() == FALLBACK_POLL_SECONDS  # sleeps on
+        assert sleeper.look() == POLL_WHILE_LISTENING_SECONDS  # sleeps on
         assert other.look() == 0
-        assert other.look() != FALLBACK_POLL_SECONDS
+        assert other.look() != POLL_WHILE_LISTENING_SECONDS
     assert rings(ear) == 1  # for the first event, none for the second
     assert other.look() is None
 
@@ -263,9 +263,9 @@ def test_a_transaction_open_for_hours_costs_no_more_than_sleep(
     with long.transaction():
         long.execute("SELECT pg_current_xact_id()")
         assert sleeper.look() == 0
-        assert [sleeper.look() for _ in range(100)][-1] == FALLBACK_POLL_SECONDS
+        assert [sleeper.look() for _ in range(100)][-1] == POLL_WHILE_LISTENING_SECONDS
         db.execute("SELECT setval('webhook_asleep_until', 0)")
-        sleeper.now += FALLBACK_POLL_SECONDS
+        sleeper.now += POLL_WHILE_LISTENING_SECONDS
         sleeper.look()  # renews the mark
         publish(db)
         assert rings(ear) == 1
@@ -275,7 +275,7 @@ def test_a_transaction_open_for_hours_costs_no_more_than_sleep(
 
 
 def test_the_fan_out_falls_asleep_where_the_bell_works(
-    db: Connection[Any], links: Callable[[str], StepConnection], keyring: Keyring
+    db: Connection[Any], links: Callable[[str], ReconnectingDbConnection], keyring: Keyring
 ) -> None:
     hears, now = [False], [100]
     link = links("fanout")
@@ -286,14 +286,14 @@ def test_the_fan_out_falls_asleep_where_the_bell_works(
         on_new=lambda: None,
         idle_wait=OutboxPollScheduler(is_listening=lambda: hears[0], clock=lambda: now[0]),
     )
-    assert step() == NO_NOTIFY_POLL_SECONDS
+    assert step() == POLL_WITHOUT_LISTEN_SECONDS
     assert not fanout.poll_outbox(db).is_marked
     hears[0] = True
     assert step() == 0
-    assert step() == FALLBACK_POLL_SECONDS
+    assert step() == POLL_WHILE_LISTENING_SECONDS
     assert fanout.poll_outbox(db).is_marked
     publish(db)
-    assert step() == FALLBACK_POLL_SECONDS  # few events: producers go on notifying
+    assert step() == POLL_WHILE_LISTENING_SECONDS  # few events: producers go on notifying
     assert fanout.poll_outbox(db).is_marked
     for _ in range(MAX_BURST_EVENTS_BEFORE_POLLING):
         publish(db)
@@ -303,7 +303,7 @@ def test_the_fan_out_falls_asleep_where_the_bell_works(
     assert not fanout.poll_outbox(db).is_marked
     assert not fanout.poll_outbox(db).is_waiting
     assert step() == 0
-    assert step() == FALLBACK_POLL_SECONDS
+    assert step() == POLL_WHILE_LISTENING_SECONDS
     # A server that crashed has lost the mark, and the connection.
     fanout.cancel_notification_request(db)
     link.close()
@@ -312,7 +312,10 @@ def test_the_fan_out_falls_asleep_where_the_bell_works(
 
 
 def test_who_cannot_fan_out_leaves_the_mark_to_who_does(
-    db: Connection[Any], connect: Connect, links: Callable[[str], StepConnection], keyring: Keyring
+    db: Connection[Any],
+    connect: Connect,
+    links: Callable[[str], ReconnectingDbConnection],
+    keyring: Keyring,
 ) -> None:
     step = FanOut(
         links("fanout"),
@@ -326,12 +329,12 @@ def test_who_cannot_fan_out_leaves_the_mark_to_who_does(
     other = connect()
     with other.transaction():
         other.execute("SELECT pg_advisory_xact_lock(hashtextextended('webhook_fan_out', 0))")
-        assert step() == NO_NOTIFY_POLL_SECONDS
+        assert step() == POLL_WITHOUT_LISTEN_SECONDS
         assert fanout.poll_outbox(db).is_marked
 
 
 def test_the_bell_is_trusted_while_its_own_ring_is_heard(
-    db: Connection[Any], links: Callable[[str], StepConnection]
+    db: Connection[Any], links: Callable[[str], ReconnectingDbConnection]
 ) -> None:
     now, rung = [0.0], []
     bell = NotifyListener(
@@ -345,7 +348,7 @@ def test_the_bell_is_trusted_while_its_own_ring_is_heard(
     assert rung == []
     now[0] = 3 * NOTIFY_TEST_INTERVAL_SECONDS
     assert not bell.is_notify_working
-    fanout.request_notifications(db, seconds=NOTIFY_REQUEST_TTL_SECONDS)
+    fanout.ask_producers_to_notify(db, seconds=NOTIFY_REQUEST_TTL_SECONDS)
     publish(db)
     eventually(
         lambda: bell.wait_for_notification(0) == 0 and rung == [1] and bell.is_notify_working
@@ -356,13 +359,13 @@ def test_a_ring_that_arrives_with_a_result_ends_the_next_wait(db, links):
     link, rung = links("fanout"), []
     bell = NotifyListener(link, links("ringer"), on_notify=lambda: rung.append(1), clock=lambda: 0)
     eventually(lambda: bell.wait_for_notification(0) == 0 and bell.is_notify_working)
-    fanout.request_notifications(db, seconds=600)
+    fanout.ask_producers_to_notify(db, seconds=600)
     publish(db)
-    with link.use() as conn:
+    with link.borrow() as conn:
         eventually(lambda: fanout.poll_outbox(conn) and rung)
     assert bell.wait_for_notification(3600) == 0
     assert bell.wait_for_notification(7, is_wanted=False) == 7
-    with link.use() as conn:
+    with link.borrow() as conn:
         assert conn.execute("SELECT pg_listening_channels()").fetchall() == []
     assert bell.wait_for_notification(3600) == 0  # it may have missed one
 
@@ -390,12 +393,12 @@ def test_the_rate_includes_what_other_workers_fan_out(db, published, is_notified
 
 
 def test_a_bell_that_breaks_is_not_trusted_and_nobody_sleeps_on(
-    db: Connection[Any], links: Callable[[str], StepConnection]
+    db: Connection[Any], links: Callable[[str], ReconnectingDbConnection]
 ) -> None:
     link = links("bell")
     bell = NotifyListener(link, links("ringer"), on_notify=lambda: None, clock=lambda: 0.0)
     eventually(lambda: bell.wait_for_notification(0) == 0 and bell.is_notify_working)
-    with link.use() as listening:
+    with link.borrow() as listening:
         db.execute("SELECT pg_terminate_backend(%s, 30000)", (listening.info.backend_pid,))
     with pytest.raises(DatabaseUnavailableError):
         eventually(lambda: bell.wait_for_notification(3600))
@@ -405,9 +408,11 @@ def test_a_bell_that_breaks_is_not_trusted_and_nobody_sleeps_on(
 
 
 def test_a_bell_that_is_not_heard_is_not_trusted(
-    links: Callable[[str], StepConnection], conn: Connection[Any]
+    links: Callable[[str], ReconnectingDbConnection], conn: Connection[Any]
 ) -> None:
-    elsewhere = StepConnection(conn.info.dsn, name="ringer")  # in another database nobody hears it
+    elsewhere = ReconnectingDbConnection(
+        conn.info.dsn, name="ringer"
+    )  # in another database nobody hears it
     bell = NotifyListener(links("bell"), elsewhere, on_notify=lambda: None, clock=lambda: 0.0)
     bell.wait_for_notification(0)
     bell.wait_for_notification(0.3)

@@ -11,7 +11,7 @@ from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db as models
 from fencepost.publish import Producer
 from fencepost.store.access import accounts
-from fencepost.store.connections import connect, connect_without_role, prepare_for_migration
+from fencepost.store.connections import configure_migration_session, connect, connect_without_role
 from support.commands import Commands
 from support.dashboard import Api
 from support.postgres import pooling
@@ -52,7 +52,7 @@ def test_every_connection_of_ours_turns_it_on(db_url):
         with connect(db_url, role=role) as conn:
             assert setting(conn) == "on", role
     with connect_without_role(db_url) as conn:
-        prepare_for_migration(conn)
+        configure_migration_session(conn)
         assert setting(conn) == "on"
 
 

@@ -248,7 +248,7 @@ def test_the_sealed_door_answers_what_it_knows_of_a_key(producer: Connection[Any
 def test_the_clear_door_can_be_closed(conn: Connection[Any]) -> None:
     conn.execute("SET ROLE fencepost_owner")
     publish.save_publish_settings(conn, require_sealed=True, max_payload_bytes=2)
-    assert publish.read_settings(conn) == (True, 2)
+    assert publish.read_publish_settings(conn) == (True, 2)
     conn.execute("SET ROLE fencepost_producer")
     error = refusal(conn, ACCEPTED)
     assert error.sqlstate == "42501"

@@ -17,8 +17,8 @@ from fencepost import IdempotencyConflictError, InvalidInputError, publish, test
 from fencepost.publish import NewEvent, Producer, publish_event_batch, publish_test_to_subscription
 from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
-from fencepost.store.sending.fanout import NO_LEASE_ALLOWANCE, LeaseAllowance
-from fencepost.store.sending.refused_rows import read_refused_groups
+from fencepost.store.sending.fanout import FAN_OUT_WITHOUT_LEASING, FanOutLeaseLimits
+from fencepost.store.sending.refused_rows import read_refused_row_groups
 from fencepost.worker.fanout import FanOut
 from support import invariants
 from support.factories import make_subscription, pass_time
@@ -60,9 +60,9 @@ def step(db, keyring):
 
     def in_savepoint(conn, write):  # a worker's statement fails alone
         with conn.transaction():
-            return write(LeaseAllowance(NO_LEASE_ALLOWANCE.room))
+            return write(FanOutLeaseLimits(FAN_OUT_WITHOUT_LEASING.room))
 
-    link = Mock(opened=0, use=lambda: nullcontext(db))
+    link = Mock(opened=0, borrow=lambda: nullcontext(db))
     return FanOut(
         link, keyring=keyring, worker_id="w", on_new=Mock(), idle_wait=Mock(), direct=in_savepoint
     )
@@ -199,8 +199,8 @@ def test_a_subscription_that_is_given_a_tenant_gets_only_later_events(db, in_sql
 
 @pytest.fixture
 def small_batches(monkeypatch):
-    monkeypatch.setattr("fencepost.worker.fanout.MAX_BATCH_SIZE", 10)
-    monkeypatch.setattr(fanout, "TENANT_DELIVERIES_PER_BATCH", 6)
+    monkeypatch.setattr("fencepost.worker.fanout.MAX_EVENTS_PER_BATCH", 10)
+    monkeypatch.setattr(fanout, "MAX_BATCH_DELIVERIES_PER_TENANT", 6)
     monkeypatch.setattr(fanout, "MAX_TENANTS_PER_BATCH", 2)
 
 
@@ -233,7 +233,7 @@ def test_a_tenants_refused_event_is_set_aside(db, in_sql, step):
     bad, good = (in_sql(tenant="acme", refs={"order": "1"}) for _ in range(2))
     db.execute(f"ALTER TABLE webhook_deliveries ADD CONSTRAINT no CHECK (event_id <> '{bad}')")
     step()
-    assert (events_of(db, id_), read_refused_groups(db)[0].example) == ([good], bad)
+    assert (events_of(db, id_), read_refused_row_groups(db)[0].example) == ([good], bad)
     db.execute("ALTER TABLE webhook_deliveries DROP CONSTRAINT no")
     pass_time(db, 10)
     step()

@@ -47,7 +47,7 @@ def test_a_paused_source_is_not_leased_and_its_rows_wait(app, ours, relay):
 
 def test_a_worker_that_wakes_after_a_takeover_writes_no_event(app, ours, relay, monkeypatch):
     def take_over():
-        with ours.db.use() as conn:
+        with ours.db.borrow() as conn:
             ours.report(relay, lease=timedelta())
             intake.store_fencing_token(conn, ours.take_lease("b"))
 
@@ -68,7 +68,7 @@ def test_nor_does_it_record_a_refusal(app, ours, relay, monkeypatch):
 
 def test_a_token_stays_above_those_that_a_restore_has_forgotten(ours, relay, records):
     records.conn.execute("UPDATE webhook_sources SET fencing_token = 0, lease_expires_at = NULL")
-    with ours.db.use() as conn:
+    with ours.db.borrow() as conn:
         intake.store_fencing_token(conn, ours.take_lease("b"))
         with pytest.raises(LeaseLostError):
             intake.store_fencing_token(conn, relay.lease)
@@ -78,7 +78,7 @@ def test_a_relay_leaves_the_source_alone_once_its_lease_may_have_expired(app, ou
     app.insert()
     relay.valid_until = ours.clock() - 1
     relay()
-    assert (relay.open_connections(), app.count()) == ([], 1)
+    assert (relay.list_open_connections(), app.count()) == ([], 1)
 
 
 def test_a_copy_of_our_database_takes_no_row_of_the_original(app, ours, records):

@@ -53,7 +53,7 @@ def test_the_row_is_encrypted_and_its_event_has_the_returned_id(app, ours, relay
     event = ours.event(id_)
     assert (event.tenant, event.idempotency_key, event.traceparent) == ("7", "k", TRACE)
     assert ours.payload(id_) == b'{"card":"secret"}'
-    assert events.read_refs(ours.conn, ours.keyring, id_) == {"order": "hidden"}
+    assert events.read_decrypted_refs(ours.conn, ours.keyring, id_) == {"order": "hidden"}
 
 
 def test_a_row_that_was_given_to_another_tenant_does_not_open(app, ours, relay, producer):
@@ -73,8 +73,8 @@ def test_a_row_that_version_0_5_wrote_opens():
         content_type="application/json",
         encrypted=base64.b64decode(GOLDEN),
     )
-    opened = rows.decrypt(row, Keyring.parse(testing.KEYS))
-    assert (opened.body, opened.refs) == (b'{"n":1}', '{"order": "7"}')
+    opened = rows.decrypt_payload_and_refs(row, Keyring.parse(testing.KEYS))
+    assert (opened.plaintext_payload, opened.refs) == (b'{"n":1}', '{"order": "7"}')
 
 
 def test_every_driver_publishes_to_it(app, ours, relay, producer):

@@ -153,8 +153,8 @@ def test_discarded_ids_are_forgotten_with_retention(app, ours, relay, records):
     app.insert("{")
     ours.drain(relay)
     pass_time(records.conn, 2 * 86_400)
-    with ours.db.use() as conn:
-        refusals.delete_old_discarded(conn, keep=timedelta(days=1))
+    with ours.db.borrow() as conn:
+        refusals.prune_discarded_refusals(conn, keep=timedelta(days=1))
     assert records.value("SELECT array_agg(state) FROM webhook_source_refusals") == ["refused"]
 
 

@@ -43,7 +43,7 @@ def test_a_row_becomes_its_event_and_leaves_the_source(app, ours, relay):
     )  # fmt: skip
     assert (event.content_type, event.sealed_by) == ("application/json", "relay")
     assert ours.payload(id_) == BODY.encode()
-    assert events.read_refs(ours.conn, ours.keyring, id_) == {"invoice": "7"}
+    assert events.read_decrypted_refs(ours.conn, ours.keyring, id_) == {"invoice": "7"}
     assert id_.version == 7
     assert abs(uuid7_timestamp(id_) - datetime.now(UTC)) < timedelta(minutes=1)
     assert app.count() == 0

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from fencepost.relay.times import ClockReadings, estimate_publish_time
+from fencepost.relay.times import LocalAndSourceTime, estimate_publish_time
 from support.factories import make_subscription
 
 HOUR = 3600
@@ -25,7 +25,10 @@ HOUR = 3600
     ],
 )
 def test_a_rows_time_is_right_or_else_later(offset_before, offset_at_insert, offset_now, expected):
-    caught_up, read = ClockReadings(100, 100 + offset_before), ClockReadings(900, 900 + offset_now)
+    caught_up, read = (
+        LocalAndSourceTime(100, 100 + offset_before),
+        LocalAndSourceTime(900, 900 + offset_now),
+    )
     assert estimate_publish_time(500 + offset_at_insert, read=read, caught_up=caught_up) == expected
 
 

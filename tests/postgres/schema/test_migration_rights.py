@@ -53,7 +53,7 @@ def refusal(admin, login, schema):
     [("public", "ownership of the schema public"), ("webhooks", "CREATE on the database")],
 )
 def test_a_login_that_does_not_own_the_database(admin, login, schema, lacks):
-    admin.execute(f'GRANT {", ".join(rights.ROLES)} TO "{login}"')
+    admin.execute(f'GRANT {", ".join(rights.NON_TENANT_ROLES)} TO "{login}"')
     named, statements = refusal(admin, login, schema)
     assert lacks in named
     assert "ROLE" not in named + statements
@@ -67,7 +67,9 @@ def test_a_second_installation_on_one_server(admin, login):
     admin.execute(f'ALTER DATABASE {admin.info.dbname} OWNER TO "{login}"')
     named, statements = refusal(admin, login, "webhooks")
     assert named.startswith("ADMIN OPTION on the fencepost roles" if is_16 else "CREATEROLE")
-    assert statements == " ".join(f'GRANT "{role}" TO "{login}";' for role in rights.ROLES)
+    assert statements == " ".join(
+        f'GRANT "{role}" TO "{login}";' for role in rights.NON_TENANT_ROLES
+    )
     admin.execute(statements.partition(";")[0])  # the owner's role is enough to migrate
     with psycopg.connect(url_of(admin, login), autocommit=True) as conn:
         rights.create_roles_and_schemas(conn, "webhooks")

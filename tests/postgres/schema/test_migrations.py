@@ -16,7 +16,7 @@ from psycopg import Connection
 
 from fencepost.errors import SchemaError
 from fencepost.resources import resource_path
-from fencepost.store.schema import check_revision, current_revision, head_revision, migrate
+from fencepost.store.schema import check_schema_compatible, current_revision, head_revision, migrate
 from support.programs import PREVIOUS, RELEASES, migrate_as, of_release, unpacked
 
 pytestmark = pytest.mark.slow
@@ -144,10 +144,10 @@ def _pretend(conn: Connection[Any], found: str, serves_from: str = "0001") -> No
 def test_a_newer_schema_serves_until_it_says_otherwise(db_url: str) -> None:
     with _connected(db_url) as conn:
         _pretend(conn, "9998", head_revision())
-        check_revision(conn)
+        check_schema_compatible(conn)
         assert migrate(db_url) == "9998", "a deployment that is rolled back"
         assert current_revision(conn) == "9998"
         _pretend(conn, "9999", "9998")
-        for use in (lambda: check_revision(conn), lambda: migrate(db_url)):
+        for use in (lambda: check_schema_compatible(conn), lambda: migrate(db_url)):
             with pytest.raises(SchemaError, match=r"serves versions from 9998 on.*upgrade"):
                 use()

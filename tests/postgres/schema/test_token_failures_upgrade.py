@@ -16,7 +16,7 @@ from fencepost.health.alerts import AlertKind
 from fencepost.models import ErrorClass
 from fencepost.store.health import alerts
 from fencepost.store.health.diagnoses import read_diagnoses
-from fencepost.store.health.notices import claim_notices
+from fencepost.store.health.notices import claim_due_notices
 from fencepost.store.history.deliveries import list_deliveries
 from fencepost.store.statistics import backlog
 from support.dashboard import form_token, portal_link, start, stop
@@ -133,7 +133,7 @@ def test_health_lists_and_groups_tell_them_from_a_503(failed, records, monkeypat
     assert len(list_deliveries(records.conn, DeliveryFilter.from_json(group)).rows) == 1
     diagnosis = read_diagnoses(records.conn, [failed])[failed]
     assert "token_unavailable" in [each.reason.code for each in diagnosis.problems]
-    monkeypatch.setattr(backlog, "MAX_UNCACHED_DLQ_COUNT", 0)
+    monkeypatch.setattr(backlog, "DLQ_SIZE_CACHE_THRESHOLD", 0)
     with records.conn.transaction():
         records.conn.execute("UPDATE webhook_dead_groups_counted SET due_at = '2000-01-01'")
         backlog.recount_dead_letters(records.conn)
@@ -162,6 +162,6 @@ def test_the_operator_is_alerted_and_the_customer_told(records):
     assert alert.kind is AlertKind.SUBSCRIPTION_FAILING
     assert "OAuth2 token" in alert.note
     with db.transaction():
-        notices = claim_notices(db)
+        notices = claim_due_notices(db)
     told = [one.event_type for one in notices if one.payload["endpoint"]["id"] == str(retried)]
     assert told == ["fencepost.endpoint.failing"]

@@ -15,7 +15,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.receiver import Custom, verify
 from fencepost.store.configuration.keys import REWRAPPABLE_DATA_KINDS, rewrap_in_batches
 from fencepost.store.configuration.subscriptions import revoke_old_secrets, rotate_secret
-from fencepost.store.sending.settlements import read_missing_keys
+from fencepost.store.sending.settlements import read_missing_encryption_keys
 from fencepost.subscriptions.signing import SCHEMES
 from fencepost.worker.worker import Worker
 from support.factories import pass_time, subscribe, trail
@@ -73,7 +73,7 @@ def test_without_its_key_a_delivery_waits_and_uses_no_attempt(
         assert found[2] == 0
         assert trail(db, found[0]) == ["RECEIVED", "ENCRYPTED", "LEASED", "RELEASED", "RETRIED"]
         assert receiver.requests == []
-        (waiting,) = read_missing_keys(db)
+        (waiting,) = read_missing_encryption_keys(db)
         assert waiting.count == 1
         assert FIRST[missing].partition(":")[0] in waiting.why
 
@@ -81,7 +81,7 @@ def test_without_its_key_a_delivery_waits_and_uses_no_attempt(
         with WorkerThread(Worker(settings(db_url, **lacking | {missing: BOTH[missing]}))):
             receiver.wait_for(1)
             eventually(lambda: (delivery(db) or ("", "", 0))[1:] == ("DELIVERED", 1))
-        assert read_missing_keys(db) == []
+        assert read_missing_encryption_keys(db) == []
 
 
 def test_a_retry_is_sent_after_everything_was_wrapped_anew(

@@ -4,7 +4,7 @@ import psycopg
 import pytest
 from psycopg.types.json import Jsonb
 
-from fencepost.models import FailureCode
+from fencepost.models import FailureSubcategory
 from fencepost.store.connections import confine_to_tenant
 from fencepost.worker.worker import Worker
 from support.ports import free_port
@@ -21,7 +21,7 @@ def as_tenant(url):
         return conn.execute(FAILED).fetchall()
 
 
-@pytest.mark.parametrize("code", [*FailureCode, "tls", "a_later_one"])
+@pytest.mark.parametrize("code", [*FailureSubcategory, "tls", "a_later_one"])
 def test_the_code_decides_and_the_wording_does_not(records, db_url, code):
     (delivery,) = records.deliveries(records.subscription(tenant="acme").id)
     message = "not an HTTP answer from 10.0.0.7"
@@ -30,8 +30,8 @@ def test_the_code_decides_and_the_wording_does_not(records, db_url, code):
         " VALUES (%s, 9, 'FAILED', %s, %s)",
         (delivery, message, Jsonb({"class": "tls", "code": code})),
     )
-    is_aborted = code == FailureCode.ABORTED
-    is_told = isinstance(code, FailureCode) and not is_aborted
+    is_aborted = code == FailureSubcategory.ABORTED
+    is_told = isinstance(code, FailureSubcategory) and not is_aborted
     assert as_tenant(db_url) == [
         (message if is_told else None, {"class": "local_error" if is_aborted else "tls"})
     ]

@@ -127,7 +127,7 @@ def test_every_rule_holds_whatever_follows_what(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(
-        "fencepost.worker.settle.EMPTY_QUEUE_WAIT_SECONDS", 0
+        "fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0
     )  # nobody else lays anything down
 
     @contextmanager

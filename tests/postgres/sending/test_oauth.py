@@ -152,7 +152,7 @@ def test_an_expired_token_is_not_sent(sending):
 
 @pytest.mark.parametrize("status", [401, 403])
 def test_a_refused_token_is_replaced_without_a_storm(sending, monkeypatch, status):
-    monkeypatch.setattr(oauth, "MIN_KEEP_REJECTED_TOKEN_SECONDS", 2.0)
+    monkeypatch.setattr(oauth, "MIN_REJECTED_TOKEN_USE_SECONDS", 2.0)
 
     def third_token_only(got):
         return Answer(status if got.header("Authorization")[7] in "01" else 200)

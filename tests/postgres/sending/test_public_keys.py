@@ -17,14 +17,14 @@ from standardwebhooks.exceptions import WebhookVerificationError
 
 from fencepost.receiver import MalformedHeaderError, NoMatchError, verify
 from fencepost.store.configuration.subscriptions import rotate_secret
-from fencepost.subscriptions.signing import generate_secret, public_key
+from fencepost.subscriptions.signing import derive_public_key, generate_secret
 from support.factories import publish
 from support.receiver import Receiver
 from support.sending import Sending
 
 pytestmark = pytest.mark.slow
 
-OTHER = public_key(generate_secret("ed25519"))
+OTHER = derive_public_key(generate_secret("ed25519"))
 AUTHWEAVE = """
 import asyncio, base64, json, sys, time
 import authweave_core, authweave_webhooks as lib

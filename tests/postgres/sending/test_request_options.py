@@ -74,7 +74,7 @@ def test_a_short_deadline_ends_the_request(sending):
 
 
 def test_a_long_deadline_outlasts_the_usual_one_and_the_drain(sending, monkeypatch):
-    monkeypatch.setattr("fencepost.worker.worker.OUTCOME_WRITE_MARGIN_SECONDS", 1.0)
+    monkeypatch.setattr("fencepost.worker.worker.OUTCOME_WRITE_GRACE_SECONDS", 1.0)
     with Receiver(Answer(delay=3)) as receiver:
         sending.subscribe(receiver.url, deadline_seconds=60)
         publish(sending.db, "invoice.paid")
@@ -151,7 +151,7 @@ def test_a_certificate_is_announced_once_per_stage(records):
         pass_time(db, days * DAY)
         with db.transaction():
             db.execute("SET LOCAL ROLE fencepost_worker")
-            return [one.reason for one in notices.claim_notices(db)]
+            return [one.reason for one in notices.claim_due_notices(db)]
 
     assert [due(day) for day in (9, 11, 12, 34, 35)] == [[], ["expiring"], [], ["expiring"], []]
     assert notices.count_expiring_certs(db) == {30: 1, 7: 1, 0: 0}

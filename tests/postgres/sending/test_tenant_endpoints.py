@@ -16,9 +16,9 @@ from fencepost.store.connections import confine_to_tenant
 from fencepost.store.publishing.publish import publish_test_event
 from fencepost.store.sending.workers import SlowdownCause, read_slowdowns
 from fencepost.subscriptions.spec import parse_subscription_change, parse_subscription_spec
-from fencepost.worker.heartbeat import ReportSlowdownsStep
+from fencepost.worker.heartbeat import RecordSlowedSubscriptionsStep
 from fencepost.worker.in_flight import SLOWDOWN_EXPIRY_SECONDS
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import make_subscription, pass_time, publish, stop_time, subscribe
 from support.transports import RULES
 from support.workers import SteppedWorker
@@ -35,7 +35,7 @@ class Driven(SteppedWorker):
             settings, link, name="a", clock=lambda: self.now, rng=random.Random(0),
             on_request=self.sent.append,
         )  # fmt: skip
-        self.report = ReportSlowdownsStep(
+        self.report = RecordSlowedSubscriptionsStep(
             link, worker_id=self.worker_id, in_flight=self.in_flight, clock=lambda: self.now
         )
 
@@ -56,7 +56,7 @@ def own(superuser_url):
 
 @pytest.fixture
 def start(settings, db_url):
-    with closing(StepConnection(db_url, name="test")) as link:
+    with closing(ReconnectingDbConnection(db_url, name="test")) as link:
         yield lambda **chosen: Driven(settings(db_url, tenant_allow_networks=None, **chosen), link)
 
 
@@ -80,7 +80,7 @@ def test_the_operators_networks_cannot_be_saved_for_a_tenant(db):
 
 @pytest.mark.parametrize("url", ["https://localhost", "http://receiver.test"])
 def test_a_bound_actor_is_told_no_setting_or_address(url):
-    rules = replace(RULES, allow_http=False).for_bound_tenant("acme")
+    rules = replace(RULES, allow_http=False).with_safe_errors_if_bound("acme")
     with pytest.raises(InvalidInputError, match=r"^(?!.*(FENCEPOST|127))"):
         parse_subscription_spec({"name": "a", "url": url, "tenant": "acme"}, rules)
 

@@ -20,7 +20,7 @@ from fencepost.models import AttemptResult
 from fencepost.store.connections import connect
 from fencepost.worker import hooks
 from fencepost.worker.fanout import FanOut, OutboxPollScheduler
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
 from support.factories import make_subscription, pass_time, subscribe, trail
 from support.invariants import check
@@ -190,7 +190,7 @@ def test_after_an_outage_nobody_reaps_before_answers_could_be_written(
 ) -> None:
     """Else each answer that came during the outage would be asked for again."""
     monkeypatch.setattr(
-        "fencepost.worker.settle.EMPTY_QUEUE_WAIT_SECONDS", 0
+        "fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0
     )  # nobody else lays anything down
     with closing(Simulation(db_url, settings, endpoint_keyring)) as simulation:
         other, holder = simulation.workers
@@ -212,7 +212,7 @@ def test_after_an_outage_nobody_reaps_before_answers_could_be_written(
 def test_heartbeats_come_every_third_of_a_lease_and_at_least_every_ten_seconds(
     db_url: str, settings: MakeSettings, lease: int, interval: int
 ) -> None:
-    with closing(StepConnection(db_url, name="heartbeat")) as link:
+    with closing(ReconnectingDbConnection(db_url, name="heartbeat")) as link:
         worker = SteppedWorker(
             settings(db_url, lease_seconds=lease),
             link,
@@ -302,7 +302,7 @@ def test_events_are_fanned_out_after_the_clock_has_jumped(
     pass_time(db, days * 86_400)
     db.execute("UPDATE webhook_subscriptions SET created_at = fencepost_now()")
     publish(db)
-    link = StepConnection(db_url, name="test")
+    link = ReconnectingDbConnection(db_url, name="test")
     fan_out = FanOut(
         link,
         keyring=keyring,

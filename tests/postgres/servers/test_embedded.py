@@ -19,7 +19,7 @@ import pytest
 
 from fencepost.errors import DatabaseUnavailableError, SettingsError
 from fencepost.local import postgres
-from fencepost.local.postgres import Cluster, EmbeddedServer, ensure_database_running
+from fencepost.local.postgres import EmbeddedServer, PostgresInstance, ensure_database_running
 from fencepost.settings import Settings
 from support.waiting import eventually
 
@@ -149,7 +149,7 @@ def test_as_root_the_folders_above_are_opened_for_passing_and_no_more(tmp_path: 
     folder = tmp_path / "above" / "home"
     folder.mkdir(parents=True)
     folder.parent.chmod(0o700)
-    stranger = postgres.ServerUser("stranger", os.geteuid() + 1, os.getegid() + 1)
+    stranger = postgres.ServerOsUser("stranger", os.geteuid() + 1, os.getegid() + 1)
     postgres.make_parents_traversable(folder, stranger)
     assert mode(folder.parent) == 0o701
 
@@ -335,7 +335,7 @@ def test_data_of_another_user_are_refused(
     stranger = (home / "postgres").stat().st_uid + 4321
     monkeypatch.setattr(os, "geteuid", lambda: stranger)
     with pytest.raises(SettingsError, match="belongs to the user"):
-        postgres.server_user(home / "postgres")
+        postgres.choose_server_os_user(home / "postgres")
 
 
 def test_a_folder_that_others_can_write_to_is_refused(home: Path, make: MakeServer) -> None:
@@ -396,7 +396,7 @@ def test_a_server_that_pg_ctl_does_not_stop_is_sent_its_signal(
     server = make()
     server.start()
     pid = postmaster(home)
-    monkeypatch.setattr(Cluster, "stop_command", command)
+    monkeypatch.setattr(PostgresInstance, "stop_command", command)
     caplog.clear()
     server.stop()
     assert not is_running(pid)

@@ -32,7 +32,7 @@ from fencepost.store.connections import DatabaseRole, confine_to_tenant, connect
 from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
 from fencepost.worker.fanout import NotifyListener
-from fencepost.worker.loop import StepConnection
+from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
 from support import doors
 from support.factories import subscribe
@@ -360,7 +360,9 @@ def test_a_migration_is_refused(pooler: Pooler, db_url: str) -> None:
 @pytest.mark.programs
 def test_the_bell_does_not_listen_through_a_pooler(pooler: Pooler, login: MakeLogin) -> None:
     name = login("worker")
-    link, notifier = (StepConnection(pooler.url(name), name=part) for part in ("bell", "ringer"))
+    link, notifier = (
+        ReconnectingDbConnection(pooler.url(name), name=part) for part in ("bell", "ringer")
+    )
     bell = NotifyListener(link, notifier, on_notify=lambda: None, clock=lambda: 0.0)
     assert bell.wait_for_notification(1) == 1
     assert bell.wait_for_notification(1) == 1
