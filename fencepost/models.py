@@ -384,7 +384,7 @@ class BulkAction(ABC):
         return {}
 
     @property
-    def remaining_count(self) -> int:
+    def remaining(self) -> int:
         """The number of eligible deliveries not yet reached, even if the action was cancelled."""
         return self.eligible - self.processed_count - self.skipped
 
@@ -416,17 +416,17 @@ class Replay(BulkAction):
         return self.requeued
 
     @property
-    def sending_order(self) -> Literal["newest_first", "oldest_first"]:
+    def order(self) -> Literal["newest_first", "oldest_first"]:
         """The sending order, by time of DLQ entry or creation."""
         return "newest_first" if self.is_newest_first else "oldest_first"
 
     @property
     def kind_specific_options(self) -> Mapping[str, object]:
         """The rate and order."""
-        return {"rate_per_second": self.rate_per_second, "order": self.sending_order}
+        return {"rate_per_second": self.rate_per_second, "order": self.order}
 
     @property
-    def unfinished_requeued_count(self) -> int:
+    def in_flight(self) -> int:
         """The number of requeued deliveries that are waiting or being sent."""
         return self.requeued - self.delivered - self.failed - self.passed_on
 

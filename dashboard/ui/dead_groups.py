@@ -105,7 +105,7 @@ class ReplayableCountsByHealth:
         names = {}
         for group in grouped.rows:
             diagnosis = healths.get(group.subscription_id)
-            if diagnosis and not group.why_not_replayable:
+            if diagnosis and not group.obstacle:
                 counts[diagnosis.health] += group.count
                 if diagnosis.health is Health.FAILING:
                     names[group.subscription_id] = diagnosis.subscription_full_name

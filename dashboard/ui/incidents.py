@@ -132,7 +132,7 @@ def delivery_counts_by_outcome(report: IncidentReport) -> list[DeliveryOutcomeCo
     }
     if account.discarded:
         labels["discarded"] = "Cancelled" if is_portal_request() else "Discarded"
-    touched = f"{account.total_affected:,}"
+    touched = f"{account.touched:,}"
     if account.is_capped:
         touched += "+"
     counts = [

@@ -377,8 +377,8 @@ class Overview:
     @property
     def first_try_success_change(self) -> float | None:
         """The change in the first-attempt success rate, in percentage points."""
-        now = self.figures.first_try_success_rate
-        before = self.before.first_try_success_rate
+        now = self.figures.first_try_rate
+        before = self.before.first_try_rate
         if now is None or before is None or not self._can_compare_periods:
             return None
         return 100 * (now - before)

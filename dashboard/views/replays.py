@@ -358,7 +358,7 @@ def describe_requeue_duration(largest_count: int, rate: float | None) -> str:
 
 def _estimate_time_left(replay: Replay) -> str | None:
     """Estimate the remaining requeueing time, if possible."""
-    if replay.state not in ("RUNNING", "PAUSED") or not replay.remaining_count:
+    if replay.state not in ("RUNNING", "PAUSED") or not replay.remaining:
         return None
     if replay.rate_per_second is not None:
         longest = ops.bulk.summarize_replay_parts(ctx, replay).longest
@@ -367,5 +367,5 @@ def _estimate_time_left(replay: Replay) -> str | None:
     if replay.state == "PAUSED" or replay.started_at is None or not done:
         return None
     return format_estimated_duration(
-        (g.now - replay.started_at).total_seconds() * replay.remaining_count / done
+        (g.now - replay.started_at).total_seconds() * replay.remaining / done
     )

@@ -82,7 +82,7 @@ def _confirm_and_start_action(
     for other in ops.bulk.list_running_actions(db, kind, _MAX_LISTED_BULK_ACTIONS):
         print_to_stderr(
             f"{_format_action_kind_and_id(other)} is not finished yet; it has"
-            f" {other.remaining_count} to go."
+            f" {other.remaining} to go."
         )
     try:
         require_typed_confirmation(
@@ -237,7 +237,7 @@ def _await_replay_and_summarize(db: Session, action: Replay, *, as_json: bool) -
         click.echo(
             f"replay {action.id}: {action.state}, {action.requeued}"
             f" sent{_word_again_unless_backfill(action)},"
-            f" {action.skipped} skipped, {action.remaining_count} {remaining_label}"
+            f" {action.skipped} skipped, {action.remaining} {remaining_label}"
         )
 
 

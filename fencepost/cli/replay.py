@@ -47,7 +47,7 @@ def list_(limit: int, *, as_json: bool) -> None:
 
 
 def _replay_table_row(replay: Replay) -> tuple[object, ...]:
-    counts = replay.remaining_count, replay.requeued, replay.delivered, replay.failed
+    counts = replay.remaining, replay.requeued, replay.delivered, replay.failed
     return replay.id, replay.state, *counts, replay.started_at, replay.reason
 
 
@@ -71,7 +71,7 @@ def _add_state_change_command(verb: bulk.PauseResumeOrCancel, summary: str) -> N
         if as_json:
             print_json(bulk_replay_json(replay))
         else:
-            click.echo(f"replay {replay.id}: {replay.state}, {replay.remaining_count} not sent")
+            click.echo(f"replay {replay.id}: {replay.state}, {replay.remaining} not sent")
 
 
 _add_state_change_command("pause", "Pause a replay. What it has already queued is still sent.")

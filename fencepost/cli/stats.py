@@ -93,11 +93,9 @@ def _print_stats(stats: Stats) -> None:
             "from": stats.window.since,
             "to": stats.window.until,
             "as of": stats.as_of,
-            "deliveries": f"{stats.deliveries_created} ({states})"
-            if states
-            else stats.deliveries_created,
+            "deliveries": f"{stats.received} ({states})" if states else stats.received,
             "retry rate": _format_percent(figures.retry_rate),
-            "first try": _format_percent(figures.first_try_success_rate),
+            "first try": _format_percent(figures.first_try_rate),
             **{label: getattr(figures, name) for label, name in _COUNT_FIELD_BY_LABEL.items()},
             "dead letters": reasons or None,
         }

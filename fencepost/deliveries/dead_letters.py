@@ -41,7 +41,7 @@ class DeadGroup:
     tenant: str | None = None  # the tenant of the example dead letter
 
     @property
-    def why_not_replayable(self) -> str | None:
+    def obstacle(self) -> str | None:
         """The reason the group cannot be replayed, if any."""
         if self.is_removed:
             return "The subscription was removed: there is nowhere to send them."

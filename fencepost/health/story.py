@@ -66,7 +66,7 @@ class AffectedDeliveryCounts(NamedTuple):
     discarded: int
 
     @property
-    def total_affected(self) -> int:
+    def touched(self) -> int:
         """The total number of affected deliveries."""
         return sum(self)
 

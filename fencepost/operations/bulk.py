@@ -500,7 +500,7 @@ def _change_portions_on_nodes(
                 if is_changed and logged_as:
                     rest = names[index:]
                     affected = sum(
-                        each.remaining_count for each in map(action.portions.get, rest) if each
+                        each.remaining for each in map(action.portions.get, rest) if each
                     )
                     bulk.audit_action(
                         conn, action, logged_as, actor=actor, affected=affected, nodes=rest

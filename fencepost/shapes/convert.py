@@ -392,7 +392,7 @@ def stats_json(stats: Stats, *, tenant: str | None = None) -> shapes.Stats:
         "as_of": format_rfc3339(stats.as_of),
         "subscription_id": None if stats.sub is None else str(stats.sub),
         "tenant": tenant,
-        "received": stats.deliveries_created,
+        "received": stats.received,
         "states": {state.value: count for state, count in stats.states.items()},
         **_figures_json(stats.figures),
     }

@@ -205,7 +205,7 @@ class DeliveryMetrics:
         return _ratio_or_none(self.retries, self.ended or self.delivered + self.failed)
 
     @property
-    def first_try_success_rate(self) -> float | None:
+    def first_try_rate(self) -> float | None:
         """The fraction of ended first attempts that succeeded."""
         return _ratio_or_none(self.first_delivered, self.ended - self.retries)
 
@@ -320,7 +320,7 @@ class Stats:
     figures: DeliveryMetrics
 
     @property
-    def deliveries_created(self) -> int:
+    def received(self) -> int:
         """The number of deliveries created in the window."""
         return sum(self.states.values())
 

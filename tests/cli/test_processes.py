@@ -137,7 +137,7 @@ def test_programs_end_when_their_supervisor_is_killed(tmp_path: Path) -> None:
         "import os, signal, sys; from pathlib import Path\n"
         "from fencepost.local.processes import ProcessSpec, Supervisor\n"
         f"argv = [sys.executable, '-c', {SAYS_ITS_ID + 'signal.pause()'!r}]\n"
-        f"program = Program('child', argv, dict(os.environ), Path({str(log)!r}))\n"
+        f"program = ProcessSpec('child', argv, dict(os.environ), Path({str(log)!r}))\n"
         "Supervisor([program], say=print).start()\nsignal.pause()"
     )
     starter = subprocess.Popen([sys.executable, "-c", code])

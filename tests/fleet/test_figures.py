@@ -323,7 +323,7 @@ def test_history_counts_once_when_its_rollups_are_on_another_node(fleet):
     stats = figures.sum_stats_across_nodes(
         both, TimeWindow(now - timedelta(hours=12), now), None, None
     )
-    assert (stats.deliveries_created, stats.states[State.DELIVERED]) == (3, 2)
+    assert (stats.received, stats.states[State.DELIVERED]) == (3, 2)
     assert outages.find_outage_start(fleet.b.records.conn, sub, both) == hour
 
 

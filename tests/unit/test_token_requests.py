@@ -17,7 +17,7 @@ from fencepost.worker.prepare import DecryptedEndpoint, PreparedDelivery
 HOUR, DAY = 3600, 86_400
 CLIENT = OAuth2Client(token_url="https://a.test/", client_id="a", client_secret="hush")
 SEALED = SimpleNamespace(
-    signature=None,
+    signature_format=None,
     header_templates=(),
     id=uuid4(),
     deadline_seconds=None,

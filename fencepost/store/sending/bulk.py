@@ -367,7 +367,7 @@ def pause_resume_or_cancel(
     if action.state == values["state"]:
         return action
     updated_action = _update_action(conn, action, _SQL.move, values, from_states=from_states)
-    audit_action(conn, updated_action, verb, actor=actor, affected=updated_action.remaining_count)
+    audit_action(conn, updated_action, verb, actor=actor, affected=updated_action.remaining)
     return updated_action
 
 
@@ -944,8 +944,8 @@ def _run_backfill_batch(
         "replay_id": replay.id,
         "subscription_id": part.subscription_id,
         "after": part.last_id or UUID(int=0),
-        "remaining": replay.remaining_count,
-        "limit": min(limit, replay.remaining_count),
+        "remaining": replay.remaining,
+        "limit": min(limit, replay.remaining),
         "looks": BACKFILL_EVENTS_PER_BATCH,
     }
     try:

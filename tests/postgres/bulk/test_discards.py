@@ -75,7 +75,7 @@ def test_a_draft_counts_exactly_and_touches_nothing(db: Connection[Any]) -> None
     deliveries.discard_delivery(db, dead[0], actor=DANA)
     before = {one: trail(db, one) for one in [*dead, *done]}
     found = draft(db)
-    assert (found.state, found.matched, found.eligible, found.remaining_count) == ("DRAFT", 4, 3, 3)
+    assert (found.state, found.matched, found.eligible, found.remaining) == ("DRAFT", 4, 3, 3)
     assert found.filter == {"state": ["dlq"]}
     assert found.expires_at - found.created_at == timedelta(minutes=15)
     assert {one: trail(db, one) for one in before} == before
@@ -97,7 +97,7 @@ def test_what_was_counted_is_given_up_and_nothing_else(
     assert step() == 0
     assert bulk.get_action(db, Discard, found.id).discarded == 2
     done = finish(db, step, found)
-    assert (done.discarded, done.skipped, done.remaining_count) == (5, 0, 0)
+    assert (done.discarded, done.skipped, done.remaining) == (5, 0, 0)
     assert done.finished_at is not None
     for one in mine:
         assert get_delivery(db, one).discarded_at is not None
@@ -194,7 +194,7 @@ def test_a_cancel_ends_it_between_two_batches(
     db.commit()
     assert step() == IDLE_POLL_SECONDS
     now = bulk.pause_resume_or_cancel(db, Discard, found.id, "cancel", actor=DANA)
-    assert (now.state, now.discarded, now.remaining_count) == ("CANCELLED", 2, 4)
+    assert (now.state, now.discarded, now.remaining) == ("CANCELLED", 2, 4)
     with pytest.raises(ConflictError, match="not running"), db.transaction():
         bulk.run_discard_batch(db, found)
     assert [get_delivery(db, one).discarded_at is None for one in sorted(dead)].count(True) == 4

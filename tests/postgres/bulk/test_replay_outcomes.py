@@ -45,7 +45,7 @@ def test_outcomes_are_counted_as_they_come(
         replay_step()
         now = bulk.get_action(db, Replay, found.id)
         db.commit()
-        return now.delivered, now.failed, now.passed_on, now.unfinished_requeued_count
+        return now.delivered, now.failed, now.passed_on, now.in_flight
 
     assert counts() == (0, 0, 0, 6)
     deliver(db, make_due(db, dead[:3]))
@@ -84,8 +84,8 @@ def test_one_that_another_replay_takes_over_is_that_ones(
     db.commit()
     replay_step()
     before, after = (bulk.get_action(db, Replay, one.id) for one in (first, second))
-    assert (before.delivered, before.passed_on, before.unfinished_requeued_count) == (1, 1, 1)
-    assert (after.delivered, after.passed_on, after.unfinished_requeued_count) == (2, 0, 0)
+    assert (before.delivered, before.passed_on, before.in_flight) == (1, 1, 1)
+    assert (after.delivered, after.passed_on, after.in_flight) == (2, 0, 0)
 
 
 def test_what_is_not_an_answer_is_no_failure(
@@ -108,7 +108,7 @@ def test_what_is_not_an_answer_is_no_failure(
     db.commit()
     replay_step()
     now = bulk.get_action(db, Replay, found.id)
-    assert (now.delivered, now.failed, now.unfinished_requeued_count, now.first_failures) == (
+    assert (now.delivered, now.failed, now.in_flight, now.first_failures) == (
         0,
         0,
         2,

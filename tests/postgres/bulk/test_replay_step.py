@@ -128,7 +128,7 @@ def test_it_pauses_resumes_and_is_cancelled(
     replay_step()
     cancelled = bulk.pause_resume_or_cancel(db, Replay, found.id, "cancel", actor=DANA)
     db.commit()
-    assert (cancelled.state, cancelled.requeued, cancelled.remaining_count) == ("CANCELLED", 4, 2)
+    assert (cancelled.state, cancelled.requeued, cancelled.remaining) == ("CANCELLED", 4, 2)
     assert cancelled.finished_at is not None
     replay_step()
     with pytest.raises(ConflictError, match="not running"), db.transaction():

@@ -46,7 +46,7 @@ def test_a_draft_counts_exactly_and_touches_nothing(db: Connection[Any]) -> None
     before = {one: trail(db, one) for one in [*dead, *lost, *done]}
     found = draft(db)
     assert (found.state, found.matched, found.eligible) == ("DRAFT", 8, 4)
-    assert (found.requeued, found.skipped, found.remaining_count) == (0, 0, 4)
+    assert (found.requeued, found.skipped, found.remaining) == (0, 0, 4)
     assert found.filter == {"state": ["dlq"]}
     assert found.created_by == DANA
     assert found.expires_at - found.created_at == timedelta(minutes=15)

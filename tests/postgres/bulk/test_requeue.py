@@ -53,7 +53,7 @@ def test_all_that_match_are_sent_again_and_nothing_else(
     replay_step._on_new = lambda: woken.append(True)  # noqa: SLF001
     done = finish(db, replay_step, found)
     assert woken == [True] * 4
-    assert (done.requeued, done.skipped, done.remaining_count) == (10, 0, 0)
+    assert (done.requeued, done.skipped, done.remaining) == (10, 0, 0)
     assert states(db, dead) == [State.RETRIED] * 10
     assert states(db, others) == [State.DLQ] * 2
     for one in dead:

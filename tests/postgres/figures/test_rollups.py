@@ -281,7 +281,7 @@ def test_every_visit_counts_by_itself(db: Connection[Any]) -> None:
     assert found.duration_histogram(DurationKind.SLEEPING).total_count == 3
     assert found.duration_histogram(DurationKind.TOTAL).total_count == 1
     assert (found.ended, found.retries, found.first_delivered) == (4, 3, 0)
-    assert (found.retry_rate, found.first_try_success_rate, found.tries_per_delivery) == (
+    assert (found.retry_rate, found.first_try_rate, found.tries_per_delivery) == (
         0.75,
         0,
         4,

@@ -57,7 +57,7 @@ def sub(db: Connection[Any]) -> UUID:
 def test_a_window_counts_what_was_received_and_what_happened(db: Connection[Any]) -> None:
     with db.transaction(), acting_as(db, "dashboard"):
         found = read_stats(db)
-    assert found.deliveries_created == 5
+    assert found.received == 5
     assert found.states == {
         **dict.fromkeys(State, 0), State.DELIVERED: 3, State.DLQ: 2,
     }  # fmt: skip
@@ -66,7 +66,7 @@ def test_a_window_counts_what_was_received_and_what_happened(db: Connection[Any]
     assert (figures.dead, figures.discarded, figures.replayed) == (1, 1, 0)
     assert figures.dead_letters_by_reason == {"http_4xx": 1}
     assert figures.retry_rate == pytest.approx(1 / 5)
-    assert figures.first_try_success_rate == pytest.approx(2 / 4)
+    assert figures.first_try_rate == pytest.approx(2 / 4)
     assert figures.tries_per_delivery == pytest.approx(5 / 4)
     assert (figures.lease_expiries, figures.fenced) == (0, 0)
     assert found.window.until - found.window.since == timedelta(hours=24)
@@ -78,22 +78,22 @@ def test_one_subscription_is_counted_by_itself(db: Connection[Any], sub: UUID) -
     deliver(db, make_deliveries(db, other))
     roll(db)
     found = read_stats(db, sub=other)
-    assert (found.deliveries_created, found.figures.attempts, found.figures.delivered) == (1, 1, 1)
+    assert (found.received, found.figures.attempts, found.figures.delivered) == (1, 1, 1)
     assert found.figures.dead == 0
-    assert read_stats(db, sub=sub).deliveries_created == 5
-    assert read_stats(db).deliveries_created == 6
+    assert read_stats(db, sub=sub).received == 5
+    assert read_stats(db).received == 6
 
 
 @pytest.mark.usefixtures("sub")
 def test_only_the_window_counts(db: Connection[Any]) -> None:
     pass_time(db, 7200)
     recent = read_stats(db, since=timedelta(hours=1))
-    assert (recent.deliveries_created, recent.figures) == (0, DeliveryMetrics())
-    assert recent.figures.retry_rate is recent.figures.first_try_success_rate is None
+    assert (recent.received, recent.figures) == (0, DeliveryMetrics())
+    assert recent.figures.retry_rate is recent.figures.first_try_rate is None
     before = read_stats(db, until=timedelta(hours=1))
-    assert (before.deliveries_created, before.figures.attempts) == (5, 5)
+    assert (before.received, before.figures.attempts) == (5, 5)
     assert before.window.until - before.window.since == timedelta(hours=24)
-    assert read_stats(db, since=read_database_time(db) - timedelta(hours=3)).deliveries_created == 5
+    assert read_stats(db, since=read_database_time(db) - timedelta(hours=3)).received == 5
 
 
 @pytest.mark.slow

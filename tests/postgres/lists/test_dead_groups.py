@@ -81,8 +81,7 @@ def test_few_are_counted_now_by_any_filter(conn: Connection[Any]) -> None:
     assert by_status[404].sample_id in first[1:]
     assert counted(conn, id=[str(first[1])]) == [(shop, "http_4xx", 404, 1)]
     assert [
-        row.why_not_replayable
-        for row in read_dead_letter_groups(conn, DeliveryFilter(sub=(gone,))).rows
+        row.obstacle for row in read_dead_letter_groups(conn, DeliveryFilter(sub=(gone,))).rows
     ] == ["The subscription was removed: there is nowhere to send them."]
 
 
