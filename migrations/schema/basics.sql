@@ -26,13 +26,19 @@ CREATE VIEW public_fencepost_tenant.fencepost_schema_version AS
 GRANT SELECT ON TABLE public_fencepost_tenant.fencepost_schema_version TO fencepost_tenant;
 
 
--- The clock of all leases, due times and signatures.
-CREATE FUNCTION fencepost_now() RETURNS timestamp with time zone
+-- Returns clock_timestamp() as a STABLE function, so that PostgreSQL can inline fencepost_now.
+CREATE FUNCTION fencepost_stable_clock() RETURNS timestamp with time zone
     LANGUAGE plpgsql STABLE PARALLEL SAFE
     AS $$
 BEGIN
     RETURN pg_catalog.clock_timestamp();
 END $$;
+
+
+-- The clock of all leases, due times and signatures.
+CREATE FUNCTION fencepost_now() RETURNS timestamp with time zone
+    LANGUAGE sql STABLE PARALLEL SAFE
+    RETURN fencepost_stable_clock();
 COMMENT ON FUNCTION fencepost_now() IS 'The only clock. STABLE so that it may be an index condition; statements take it once, in a CTE.';
 
 
@@ -61,15 +67,11 @@ CREATE FUNCTION fencepost_uuid7_floor(at timestamp with time zone) RETURNS uuid
 
 -- Whether a text is valid as a tenant's id or a reference, in any server encoding.
 CREATE FUNCTION fencepost_is_short_text(value text) RETURNS boolean
-    LANGUAGE plpgsql STABLE PARALLEL SAFE
+    LANGUAGE sql STABLE PARALLEL SAFE
     AS $_$
-BEGIN
-    IF value COLLATE "C" ~ '^[!-~]+$' THEN
-        RETURN octet_length(value) <= 128;
-    END IF;
-    RETURN btrim(value) <> '' AND length(convert_to(value, 'UTF8'), 'UTF8') <= 128
-       AND encode(convert_to(value, 'UTF8'), 'hex') !~ '^(?:..)*(?:[01]|7f|c2[89]|e280a[89a-e]|e281a[6-9])';
-END $_$;
+SELECT CASE WHEN value COLLATE "C" ~ '^[!-~]+$' THEN octet_length(value) <= 128
+            ELSE btrim(value) <> '' AND length(convert_to(value, 'UTF8'), 'UTF8') <= 128
+                 AND encode(convert_to(value, 'UTF8'), 'hex') !~ '^(?:..)*(?:[01]|7f|c2[89]|e280a[89a-e]|e281a[6-9])' END $_$;
 
 
 -- Turns synchronous_commit on for this transaction if it is off, so that nothing is acknowledged before it is on disk.

@@ -100,8 +100,8 @@ END $$;
 
 -- Does nothing. Workers of 0.4.0 call it.
 CREATE FUNCTION webhook_ensure_partitions(days_ahead integer DEFAULT 3) RETURNS integer
-    LANGUAGE sql
-    AS $$ SELECT 0 $$;
+    LANGUAGE plpgsql
+    AS $$ BEGIN RETURN 0; END $$;
 REVOKE ALL ON FUNCTION webhook_ensure_partitions(days_ahead integer) FROM PUBLIC;
 GRANT ALL ON FUNCTION webhook_ensure_partitions(days_ahead integer) TO fencepost_worker;
 

@@ -30,8 +30,8 @@ ALTER TABLE webhook_delivery_attempts ENABLE ALWAYS TRIGGER webhook_trail_append
 
 -- Programs of 0.4.0 still call these two.
 CREATE OR REPLACE FUNCTION webhook_ensure_partitions(days_ahead integer DEFAULT 3) RETURNS integer
-    LANGUAGE sql
-    AS $$ SELECT 0 $$;
+    LANGUAGE plpgsql
+    AS $$ BEGIN RETURN 0; END $$;
 
 CREATE OR REPLACE FUNCTION webhook_attach_partition(part text, low uuid, high uuid) RETURNS void
     LANGUAGE plpgsql SET search_path FROM CURRENT

@@ -1,22 +1,21 @@
 -- A function in SQL that cannot be inlined is parsed again for every statement. One in PL/pgSQL is parsed once.
-CREATE OR REPLACE FUNCTION fencepost_now() RETURNS timestamptz LANGUAGE plpgsql STABLE PARALLEL SAFE AS $$
+CREATE FUNCTION fencepost_stable_clock() RETURNS timestamptz LANGUAGE plpgsql STABLE PARALLEL SAFE AS $$
 BEGIN
     RETURN pg_catalog.clock_timestamp();
 END $$;
+
+-- This one is inlined. It stays in SQL, because a statement that is running would read a new body in the old language.
+CREATE OR REPLACE FUNCTION fencepost_now() RETURNS timestamptz LANGUAGE sql STABLE PARALLEL SAFE RETURN fencepost_stable_clock();
 
 -- Each rule of publishing is one of the following functions. PostgreSQL prepares an expression of theirs when a transaction first
 -- reaches it, so rare cases have expressions of their own. A pattern that counts, such as {1,255}, takes 25 times as long as one
 -- that does not. No pattern has a backslash, whose meaning a caller's standard_conforming_strings would decide. Faults never quote
 -- values, because they end up in logs.
 
-CREATE OR REPLACE FUNCTION fencepost_is_short_text(value text) RETURNS boolean LANGUAGE plpgsql STABLE PARALLEL SAFE AS $$
-BEGIN
-    IF value COLLATE "C" ~ '^[!-~]+$' THEN
-        RETURN octet_length(value) <= 128;
-    END IF;
-    RETURN btrim(value) <> '' AND length(convert_to(value, 'UTF8'), 'UTF8') <= 128
-       AND encode(convert_to(value, 'UTF8'), 'hex') !~ '^(?:..)*(?:[01]|7f|c2[89]|e280a[89a-e]|e281a[6-9])';
-END $$;
+CREATE OR REPLACE FUNCTION fencepost_is_short_text(value text) RETURNS boolean LANGUAGE sql STABLE PARALLEL SAFE AS $$
+SELECT CASE WHEN value COLLATE "C" ~ '^[!-~]+$' THEN octet_length(value) <= 128
+            ELSE btrim(value) <> '' AND length(convert_to(value, 'UTF8'), 'UTF8') <= 128
+                 AND encode(convert_to(value, 'UTF8'), 'hex') !~ '^(?:..)*(?:[01]|7f|c2[89]|e280a[89a-e]|e281a[6-9])' END $$;
 
 CREATE FUNCTION fencepost_is_event_type(event_type text) RETURNS boolean LANGUAGE plpgsql IMMUTABLE PARALLEL SAFE AS $$
 BEGIN

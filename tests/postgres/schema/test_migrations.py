@@ -89,6 +89,18 @@ def test_nothing_that_a_supported_release_uses_is_gone(
             } == set(), "an INSERT of that release does not name them"
 
 
+def test_no_function_changes_its_language(fresh_database, environ, tmp_path):
+    """A statement that is running would read the new body in the old language, and fail."""
+    query = "SELECT oid::regprocedure::text, prolang FROM pg_proc"
+    with fresh_database("template0") as url, _connected(url) as conn:
+        migrate_as(of_release(PREVIOUS, environ(url)), tmp_path / "migrate.log")
+        before = dict(conn.execute(query).fetchall())
+        migrate(url)
+        after = dict(conn.execute(query).fetchall())
+    assert "fencepost_now()" in before
+    assert [name for name in before.keys() & after.keys() if before[name] != after[name]] == []
+
+
 def test_no_statement_of_the_release_before_names_a_dropped_column():
     statements = "".join(path.read_text() for path in unpacked(PREVIOUS).glob("fencepost/**/*.sql"))
     words = set(re.findall(r"\w+", re.sub(r"--.*|\{\w+\}", "", statements)))
