@@ -1,13 +1,11 @@
 """How a request reaches the nodes, and what happens while one is away."""
 
-import os
 import select
-import signal
 import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack
 
 import pytest
 from psycopg.conninfo import conninfo_to_dict
@@ -22,7 +20,6 @@ from fencepost.dashboard.db.models import db
 from fencepost.errors import DatabaseUnavailableError, NodeUnreachableError
 from fencepost.store.fleet import membership
 from support.dashboard import Api
-from support.postgres import data_folder
 from support.waiting import eventually
 
 
@@ -37,24 +34,6 @@ def answers(app):
             nodes.run_on_each_node(name),
             nodes.sorted_omitted_node_names(),
         )
-
-
-@contextmanager
-def frozen(node):
-    """Stop a server's processes. Its kernel still accepts connections and data."""
-    pid = int((data_folder(node.server) / "postmaster.pid").read_text().split()[0])
-    pids = [pid, *(each for (each,) in node.rows("SELECT pid FROM pg_stat_activity"))]
-
-    def send(number):
-        for each in pids:
-            with suppress(ProcessLookupError):
-                os.kill(each, number)
-
-    try:
-        send(signal.SIGSTOP)
-        yield
-    finally:
-        send(signal.SIGCONT)
 
 
 def test_a_request_reaches_every_node_that_answers(fleet, new_app):
@@ -99,7 +78,7 @@ def test_a_page_whose_node_fails_in_the_middle_is_read_from_another(fleet, new_a
 def test_a_frozen_owner_holds_requests_briefly_and_keeps_no_thread(fleet, new_app):
     app = new_app(fleet.b)
     answers(app)
-    with frozen(fleet.a), ThreadPoolExecutor(20) as callers:
+    with fleet.a.frozen(), ThreadPoolExecutor(20) as callers:
         waiting = [callers.submit(answers, app) for _ in range(20)]
         assert {repr(each.result(30)) for each in waiting} == {repr(("b", ["b"], ["a"]))}
         began = time.monotonic()

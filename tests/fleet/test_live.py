@@ -1,9 +1,5 @@
 """Live updates follow every node."""
 
-import os
-import signal
-from contextlib import suppress
-
 import pytest
 
 from fencepost.dashboard.db.models import db
@@ -61,17 +57,10 @@ def test_the_owner_may_hang_or_be_away_and_sessions_still_end(fleet, hub):
     fleet.a.rows("DELETE FROM webhook_sessions WHERE token_hash = %s", sessions[0])
     eventually(lambda: revoked.is_over)
 
-    pids = fleet.a.rows("SELECT pid FROM pg_stat_activity WHERE application_name = 'fencepost web'")
-    try:
-        for (pid,) in pids:
-            os.kill(pid, signal.SIGSTOP)
+    with fleet.a.frozen():
         fleet.b.records.dead(sub, 2)
         assert hear(viewer, "dlq") == {"delta": 2}
         hear(viewer, "resync")
-    finally:
-        for (pid,) in pids:
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGCONT)
     wait_for_both(hub)
     viewer.pending.clear()
 

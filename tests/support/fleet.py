@@ -7,7 +7,7 @@ import shutil
 import signal
 import subprocess
 import tempfile
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import psycopg
@@ -18,7 +18,7 @@ from fencepost.store import fleet
 from fencepost.store.fleet import membership
 from fencepost.store.schema import migrate
 from support import leftovers
-from support.postgres import halt
+from support.postgres import data_folder, halt
 from support.records import Records
 from support.waiting import LIMIT, eventually
 
@@ -80,6 +80,23 @@ class Node:
 
     def resume_copying(self):
         self.rows(f"ALTER SUBSCRIPTION {self.value('SELECT subname FROM pg_subscription')} ENABLE")
+
+    @contextmanager
+    def frozen(self):
+        """Stop the server's processes. Its kernel still accepts connections and data."""
+        pid = int((data_folder(self.server) / "postmaster.pid").read_text().split()[0])
+        pids = [pid, *(each for (each,) in self.rows("SELECT pid FROM pg_stat_activity"))]
+
+        def send(number):
+            for each in pids:
+                with suppress(ProcessLookupError):
+                    os.kill(each, number)
+
+        try:
+            send(signal.SIGSTOP)
+            yield
+        finally:
+            send(signal.SIGCONT)
 
     def crash(self):
         self.close()
