@@ -274,15 +274,23 @@ class Plan:
             if day == self.days - 1:
                 busy = max(50, self.deliveries // 5000)
                 times += [self.until - int(self.rng.random() * _RUSH) for _ in range(busy)]
+                times.append(self._recent_failure_at)
             yield begin + DAY, sorted(time for time in times if time <= self.until)
 
     def customer(self, at: int) -> Sequence[Subscription]:
         """Pick the customer for an event, following Zipf's law."""
+        if at == self._recent_failure_at and len(self.customers) > _DOWN:
+            return self.customers[_DOWN]
         while True:
             roll = self.rng.random() * self._shares[-1]
             customer = self.customers[bisect(self._shares, roll)]
             if customer[0].created_at <= at:
                 return customer
+
+    @property
+    def _recent_failure_at(self) -> int:
+        """When the customer who is down gets an event, so that a history ends in an incident."""
+        return self.until - 5 * MINUTE
 
     @cached_property
     def _shares(self) -> Sequence[float]:

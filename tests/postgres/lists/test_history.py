@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Mapping
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
 from flask import Flask
-from history import make_history
+from history import continue_clock, make_history
 from history_model import Plan
 from pages import addresses, read_samples, regions_of
 from psycopg import Connection
@@ -47,11 +47,12 @@ def db_url(filled, fresh_database, settings):
 
 
 def _fill(conn, settings) -> None:
-    plan = Plan(
-        deliveries=4000, subscriptions=40, days=20, most_attempts=30, until=time.time_ns() // 1000
-    )
+    # The hour at which a history ends changes all of it.
+    until = int(datetime(2026, 10, 1, 22, 30, tzinfo=UTC).timestamp()) * 1_000_000
+    plan = Plan(deliveries=4000, subscriptions=40, days=20, most_attempts=30, until=until)
     made = make_history([conn], plan, settings, show=lambda _: None)
     assert made == pytest.approx(4000, rel=0.1)
+    continue_clock(conn)
 
 
 @pytest.fixture
