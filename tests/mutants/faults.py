@@ -37,7 +37,7 @@ FAULTS: Final = [
     *(
         Fault(
             f"a direct lease ignores {what}",
-            "migrations/sql/0096_one_fan_out.sql",
+            "migrations/sql/0101_relayed_events.sql",
             condition,
             "true",
             ("tests/postgres/fan_out/test_direct_leases.py",),
@@ -51,7 +51,7 @@ FAULTS: Final = [
     ),
     Fault(
         "the fan-out writes a batch although another worker has taken a part of it",
-        "migrations/sql/0096_one_fan_out.sql",
+        "migrations/sql/0101_relayed_events.sql",
         "of_tenants + plain < cardinality(positions)",
         "false",
         ("tests/postgres/fan_out/test_between_read_and_write.py",),
@@ -294,10 +294,19 @@ def mutants(root: Path) -> Iterator[Mutant]:
     """Put each fault into its file.
 
     Raises:
-        ValueError: the code to replace does not occur exactly once.
+        ValueError: the code to replace does not occur exactly once, or a migration repeats it later.
     """
     for fault in FAULTS:
         text = (root / fault.file).read_text(encoding="utf-8")
         if text.count(fault.right) != 1:
             raise ValueError(f"{fault.file} has changed: update the fault {fault.name!r}")
+        if later := _later_migrations_with(root / fault.file, fault.right):
+            raise ValueError(f"{later[-1].name} replaces the code of the fault {fault.name!r}")
         yield Mutant(fault.name, fault.file, text.replace(fault.right, fault.wrong), fault.tests)
+
+
+def _later_migrations_with(file: Path, code: str) -> list[Path]:
+    if file.parent.parent.name != "migrations":
+        return []
+    later = (path for path in sorted(file.parent.glob("*.sql")) if path > file)
+    return [path for path in later if code in path.read_text(encoding="utf-8")]
