@@ -117,10 +117,10 @@ def read_delivery_list_page(
     ``preserved_params`` holds parameters other than filters that every link preserves.
     """
     requested_filter = _read_filter_or_default(default_window)
-    scope = narrow_to_dead_letters(requested_filter) if is_dlq else requested_filter
-    user_filter = (
-        replace(requested_filter, state=(), discarded=None) if is_dlq else requested_filter
-    )
+    scope = user_filter = requested_filter
+    if is_dlq:
+        scope = narrow_to_dead_letters(requested_filter)
+        user_filter = replace(requested_filter, state=(), discarded=None)
     limit = _read_page_size()
     fingerprint = scope.fingerprint()
     after, before = _read_cursors()
@@ -131,10 +131,12 @@ def read_delivery_list_page(
     is_default_window = default_window is not None and user_filter == DeliveryFilter(
         since=default_window
     )
-    filter_params: Mapping[str, Any] = (
-        {} if is_default_window else _params_without_default_window(params, default_window)
-    )
-    query = {**filter_params, **preserved_params}
+    query = dict(preserved_params)
+    names = subscription_names({*scope.sub, *(row.subscription_id for row in page.rows)})
+    chips: Sequence[FilterChip] = []
+    if not is_default_window:
+        query = {**_params_without_default_window(params, default_window), **preserved_params}
+        chips = active_filter_chips(endpoint, params, names, preserved_params)
     if limit != rows_per_page():
         query["limit"] = limit
 
@@ -144,21 +146,18 @@ def read_delivery_list_page(
     def encode_cursor(position: KeysetPosition | None) -> str | None:
         return runtime().cursor_codec().encode(position, scope=fingerprint)
 
-    names = subscription_names({*scope.sub, *(row.subscription_id for row in page.rows)})
     is_first_page = not (after or before)
     stopped_at = _partial_scan_cutoff_time(page, limit)
-    # If the first page's scan stopped early, skip counting, which would scan the same rows again.
-    is_counted = stopped_at and is_first_page
+    if stopped_at and is_first_page:  # counting would scan the same rows again
+        matched = FilterMatchCount(len(page.rows), False)
+    else:
+        matched = count_matching_deliveries(scope)
     return DeliveryListPage(
         scope=scope,
         params=params,
-        chips=[]
-        if is_default_window
-        else active_filter_chips(endpoint, params, names, preserved_params),
+        chips=chips,
         rows=page.rows,
-        matched=FilterMatchCount(len(page.rows), False)
-        if is_counted
-        else count_matching_deliveries(scope),
+        matched=matched,
         looked_to=stopped_at,
         url=page_url(after=after, before=before),
         clear_url=url_for(endpoint, **preserved_params),

@@ -99,24 +99,29 @@ def _merge_node_pages(
         *streams, key=lambda each: (each[0].created_at, each[1].name), reverse=not is_backwards
     )
     entries = list(islice(merged, limit))
-    cuts = _parse_cursor(cursor)
-    if cursor is None:
-        # Start just above each node's newest entry, so that entries logged later stay off the
-        # following pages.
-        for node, page in pages.items():
-            cuts[_short_node_id(node)] = page.rows[0].id + 1 if page.rows else 0
+    cuts = _parse_cursor(cursor) if cursor else _cuts_above_newest_entries(pages)
     for row, node in entries:
         cuts[_short_node_id(node)] = row.id + 1 if is_backwards else row.id
     node_cursors = (page.prev if is_backwards else page.next for page in pages.values())
     has_more = sum(map(len, streams)) > limit or any(node_cursors)
-    onward_cursor = None
-    if has_more:
-        onward_cursor = KeysetPosition(" ".join(f"{tag}:{cut}" for tag, cut in cuts.items()))
+    onward_cursor = _format_cursor(cuts) if has_more else None
     rows = [_entry_as_shown_to_caller(ctx, row, node.name) for row, node in entries]
     return_cursor = cursor if entries else None
     if is_backwards:
         return Page(rows[::-1], next=return_cursor, prev=onward_cursor)
     return Page(rows, next=onward_cursor, prev=return_cursor)
+
+
+def _cuts_above_newest_entries(pages: Mapping[Node, Page[AuditEntry]]) -> dict[str, int]:
+    """Return the first page's cursor ids, which keep entries logged later off following pages."""
+    return {
+        _short_node_id(node): page.rows[0].id + 1 if page.rows else 0
+        for node, page in pages.items()
+    }
+
+
+def _format_cursor(cuts: Mapping[str, int]) -> KeysetPosition:
+    return KeysetPosition(" ".join(f"{tag}:{cut}" for tag, cut in cuts.items()))
 
 
 def _parse_cursor(cursor: KeysetPosition | None) -> dict[str, int]:

@@ -294,7 +294,7 @@ def mutants(root: Path) -> Iterator[Mutant]:
     """Put each fault into its file.
 
     Raises:
-        ValueError: the code to replace does not occur exactly once, or a migration repeats it later.
+        ValueError: the right code does not occur exactly once, or recurs in a later migration.
     """
     for fault in FAULTS:
         text = (root / fault.file).read_text(encoding="utf-8")

@@ -13,7 +13,7 @@ from psycopg.rows import TupleRow, tuple_row
 
 from fencepost.errors import IdempotencyConflictError
 from fencepost.models import RELAYED_EVENT_HOST_PREFIX
-from fencepost.publish import Producer, SealedEvent
+from fencepost.publish import NewEvent, Producer, SealedEvent
 from fencepost.relay.rows import RefusalCode, Row, RowRefusedError, ValidationRules, tenant_if_valid
 from fencepost.store.encodings import python_codec_for
 from fencepost.store.installation import environment as environments
@@ -143,21 +143,14 @@ def publish_rows(
 
     ``now`` must be on the same clock as ``Row.published``.
     """
-    events = [accepted.sealed.event for accepted in batch]
-    params = lease.fencing_params | {
+    params = {
+        **lease.fencing_params,
+        **_event_params([accepted.sealed.event for accepted in batch]),
         "node": RELAYED_EVENT_HOST_PREFIX + lease.name,
         "ids": uuid_array(accepted.sealed.id for accepted in batch),
-        "event_types": text_array(event.event_type for event in events),
-        "content_types": text_array(event.content_type for event in events),
-        "keys": text_array(event.idempotency_key for event in events),
-        "sizes": bigint_array(len(event.payload) for event in events),
         "key_ids": text_array(accepted.sealed.key_id for accepted in batch),
         "payloads": bytea_array(accepted.sealed.sealed for accepted in batch),
         "macs": bytea_array(accepted.sealed.mac for accepted in batch),
-        "tenants": text_array(event.tenant for event in events),
-        "subscriptions": text_array(
-            str(event.subscription) if event.subscription else None for event in events
-        ),
         "refs": bytea_array(accepted.sealed.refs for accepted in batch),
         "ages": float_array(max(0.0, now - accepted.row.published) for accepted in batch),
         "traceparents": text_array(accepted.traceparent for accepted in batch),
@@ -166,6 +159,19 @@ def publish_rows(
     if not results:
         return None
     return CommittedBatch(results[0][0], list(_rows_refused_on_publish(batch, results, producer)))
+
+
+def _event_params(events: Sequence[NewEvent]) -> dict[str, object]:
+    """Return the arrays of the events' fields that are stored unencrypted."""
+    subscriptions = (str(event.subscription) if event.subscription else None for event in events)
+    return {
+        "event_types": text_array(event.event_type for event in events),
+        "content_types": text_array(event.content_type for event in events),
+        "keys": text_array(event.idempotency_key for event in events),
+        "sizes": bigint_array(len(event.payload) for event in events),
+        "tenants": text_array(event.tenant for event in events),
+        "subscriptions": text_array(subscriptions),
+    }
 
 
 def _rows_refused_on_publish(

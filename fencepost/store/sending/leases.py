@@ -416,9 +416,7 @@ def _advance_cursor(
     if not summary["has_tenants"]:
         return INITIAL_CLAIM_CURSOR if is_pass_complete else summary["last"]
     after, tenant = _unpack_claim_cursor(cursor)
-    last_tenantless = max(
-        (party for party in served.values() if isinstance(party, UUID)), default=None
-    )
+    last_tenantless = _last_tenantless_subscription(served)
     if tenant is None:
         is_cut_short = is_tenantless_full or (is_full and last_served == last_tenantless)
         after = _next_tenantless_sub_cursor(
@@ -430,6 +428,10 @@ def _advance_cursor(
     if is_pass_complete or not (last_tenantless or summary["is_walk_over"]):
         return after
     return _pack_claim_cursor(after, summary["last_tenant"])
+
+
+def _last_tenantless_subscription(served: Mapping[int, SubscriptionOrTenant]) -> UUID | None:
+    return max((party for party in served.values() if isinstance(party, UUID)), default=None)
 
 
 def _next_tenantless_sub_cursor(

@@ -134,26 +134,42 @@ def _is_success_without_details(outcome: LeaseOutcome) -> bool:
 def _write_lease_outcomes(
     conn: Connection[Any], settlements: Sequence[LeaseOutcome], worker_id: str
 ) -> list[OutcomeWriteResult]:
+    params = {
+        "worker_id": worker_id,
+        "ids": uuid_array(item.lease.delivery_id for item in settlements),
+        "tokens": bigint_array(item.lease.fencing_token for item in settlements),
+        **_transition_params(settlements),
+        **_result_params(settlements),
+    }
+    rows = fetch_all_with_raw_cursor(conn, _SQL.settle_many, params, args_row(OutcomeWriteResult))
+    by_lease = {(row.id, row.token): row for row in rows}
+    return [by_lease[item.lease.delivery_id, item.lease.fencing_token] for item in settlements]
+
+
+def _transition_params(settlements: Sequence[LeaseOutcome]) -> dict[str, object]:
+    """Return the arrays that say where each delivery moves, and when it is due again."""
     transitions = [move(item.state, item.cause) for item in settlements]
-    facts = (
-        transition.rows[0] if isinstance(transition.rows[0], Fact) else None
-        for transition in transitions
-    )
+    first_rows = (transition.rows[0] for transition in transitions)
     delays = (None if item.delay is None else item.delay.total_seconds() for item in settlements)
     intended_writes = (
         "heartbeat" if item.was_aborted else transition.to
         for item, transition in zip(settlements, transitions, strict=True)
     )
-    params = {
-        "worker_id": worker_id,
-        "ids": uuid_array(item.lease.delivery_id for item in settlements),
-        "tokens": bigint_array(item.lease.fencing_token for item in settlements),
+    return {
         "from_states": text_array(item.state for item in settlements),
         "to_states": text_array(transition.to for transition in transitions),
-        "facts": text_array(facts),
+        "facts": text_array(row if isinstance(row, Fact) else None for row in first_rows),
         "is_outcomes": bool_array(item.cause in _CAUSES_THAT_END_ATTEMPT for item in settlements),
         "delays": float_array(delays),
         "refunds": bigint_array(item.is_ours for item in settlements),
+        "pauses": bool_array(item.pauses for item in settlements),
+        "notes": text_array(intended_writes),
+    }
+
+
+def _result_params(settlements: Sequence[LeaseOutcome]) -> dict[str, object]:
+    """Return the arrays that say what each attempt got, or why none was made."""
+    return {
         "statuses": bigint_array(item.status for item in settlements),
         "latencies": bigint_array(item.latency_ms for item in settlements),
         "errors": text_array(item.error and item.error.stored_error_class for item in settlements),
@@ -161,12 +177,7 @@ def _write_lease_outcomes(
         "details": jsonb_array(_trail_row_detail(item) for item in settlements),
         "reasons": text_array(item.reason for item in settlements),
         "responses": bytea_array(item.response for item in settlements),
-        "pauses": bool_array(item.pauses for item in settlements),
-        "notes": text_array(intended_writes),
     }
-    rows = fetch_all_with_raw_cursor(conn, _SQL.settle_many, params, args_row(OutcomeWriteResult))
-    by_lease = {(row.id, row.token): row for row in rows}
-    return [by_lease[item.lease.delivery_id, item.lease.fencing_token] for item in settlements]
 
 
 def _trail_row_detail(outcome: LeaseOutcome) -> Mapping[str, object]:
