@@ -128,3 +128,15 @@ def check_email_address(value: object, *, field: str) -> str:
     raise InvalidInputError(
         field, f"{field}: {quoted_value} is not one address like ops@example.com"
     )
+
+
+def bracket_if_ipv6(host: str) -> str:
+    """Return a host as it is written in a URL or before a port."""
+    return f"[{host}]" if ":" in host else host
+
+
+def format_count_with_noun(number: int, singular: str, irregular_plural: str | None = None) -> str:
+    """Format a count with its noun: ``1 dead letter``, ``2 dead letters``."""
+    plural_form = irregular_plural or singular + "s"
+    noun = singular if number == 1 else plural_form
+    return f"{number:,} {noun}"

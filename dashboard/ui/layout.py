@@ -70,7 +70,7 @@ from fencepost.resources import resource_path
 from fencepost.settings.values import IMAGE_MIME_TYPES
 from fencepost.store.installation import environment
 from fencepost.store.installation.environment import AcceptedEnvironments
-from fencepost.text import escape_keeping_lines
+from fencepost.text import escape_keeping_lines, format_count_with_noun
 
 YEAR_SECONDS: Final = 365 * 86400
 # CSS refers to font files by name, so their names contain a version instead of a content hash.
@@ -132,6 +132,7 @@ def init_app(app: Flask) -> None:
     app.jinja_env.finalize = _escape_bidi_and_surrogates
     app.jinja_env.filters.update(markdown=markdown.as_html, plain=markdown.as_plain_text)
     app.jinja_env.globals["present"] = presentation
+    app.jinja_env.globals["count_with_noun"] = format_count_with_noun
     app.jinja_env.globals["version"] = __version__
     app.jinja_env.globals.update(
         portal=is_portal_request,

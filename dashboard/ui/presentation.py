@@ -445,13 +445,6 @@ def status_or_error_label(status: int | None, error: str | None) -> str:
     return error_class_label(error) if error else ""
 
 
-def format_count_with_noun(number: int, singular: str, irregular_plural: str | None = None) -> str:
-    """Format a count with its noun: ``1 dead letter``, ``2 dead letters``."""
-    plural_form = irregular_plural or singular + "s"
-    noun = singular if number == 1 else plural_form
-    return f"{number:,} {noun}"
-
-
 def timeline_segment_style(kind: SegmentKind) -> StateStyle:
     """Return how a kind of segment is displayed, with simpler labels in the portal."""
     if is_portal_request():

@@ -36,6 +36,7 @@ from fencepost.store.access import accounts
 from fencepost.store.access.accounts import create_token, list_tokens, revoke_token
 from fencepost.store.access.duplicate_tokens import refuse_duplicate_token
 from fencepost.store.access.logins import end_sessions, list_sessions
+from fencepost.text import format_count_with_noun
 
 _USERNAME_ARGUMENT = click.argument("name")
 _ROLES_HELP = (
@@ -204,8 +205,7 @@ def logout(name: str) -> None:
         user = accounts.find_user(db.conn, name)
         with db.audited_action("user.end_sessions", user.id) as (conn, actor):
             session_count = end_sessions(conn, user.id, actor=actor)
-    noun = "session" if session_count == 1 else "sessions"
-    click.echo(f"{session_count} {noun} of {user.name} ended.")
+    click.echo(f"{format_count_with_noun(session_count, 'session')} of {user.name} ended.")
 
 
 def _read_password(*, from_stdin: bool) -> str:
@@ -314,8 +314,7 @@ def revoke(which: str, tenant: str | None) -> None:
             for parent in tokens
             for child in accounts.list_descendant_tokens(db.conn, parent.id)
         }
-    noun = "token" if len(tokens) == 1 else "tokens"
-    click.echo(f"Revoked {len(tokens)} {noun} of {tokens[0].name}.")
+    click.echo(f"Revoked {format_count_with_noun(len(tokens), 'token')} of {tokens[0].name}.")
     if children:
         click.echo("These tokens were made with it, and are still valid:")
         _print_tokens(list(children.values()))

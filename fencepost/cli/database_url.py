@@ -12,6 +12,7 @@ from fencepost.cli.session import require_embedded_db_exists
 from fencepost.cli.terminal import print_to_stderr
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.settings import Settings
+from fencepost.text import bracket_if_ipv6
 
 
 @click.command(
@@ -44,9 +45,7 @@ def _to_jdbc_url(url: str) -> str:
     host = parts.get("host", "/")
     if host.startswith("/") or "," in host:
         raise click.ClickException("--jdbc needs a database with one host and a TCP port")
-    if ":" in host:
-        host = f"[{host}]"
-    address = f"{host}:{parts.get('port', 5432)}"
+    address = f"{bracket_if_ipv6(host)}:{parts.get('port', 5432)}"
     query: dict[str, str] = {
         name: parts[name]
         for name in ("user", "password", "sslmode", "sslrootcert")

@@ -38,6 +38,7 @@ from fencepost.models import Delivery
 from fencepost.shapes.convert import delivery_json, json_from_attributes, timeline_json
 from fencepost.store.history.deliveries import get_delivery, list_event_deliveries
 from fencepost.store.history.timelines import read_detailed_delivery
+from fencepost.text import format_count_with_noun
 
 _REASON_OPTION = click.option("--reason", metavar="TEXT", help="Reason to record in the timeline.")
 _ID_ARGUMENT = click.argument("delivery_id", metavar="ID", type=click.UUID)
@@ -165,9 +166,9 @@ def _resolve_to_delivery_id(conn: Connection[Any], id_: UUID) -> UUID:
 
 
 def _describe_state_and_attempts(delivery: Delivery) -> str:
-    noun = "attempt" if delivery.attempt_count == 1 else "attempts"
+    attempts = format_count_with_noun(delivery.attempt_count, "attempt")
     reason = f", {delivery.dead_reason}" if delivery.dead_reason else ""
-    return f"{delivery.current_state} after {delivery.attempt_count} {noun}{reason}"
+    return f"{delivery.current_state} after {attempts}{reason}"
 
 
 def _format_time_breakdown(timeline: Timeline) -> str:

@@ -60,7 +60,7 @@ from fencepost.subscriptions import signing
 from fencepost.subscriptions.credentials import MASKED_VALUE
 from fencepost.subscriptions.options import SubscriptionOptions
 from fencepost.subscriptions.spec import WRITABLE_FIELDS
-from fencepost.text import format_timestamp
+from fencepost.text import format_count_with_noun, format_timestamp
 
 _CLEARABLE_FIELDS: Final = [
     *(name for name in WRITABLE_FIELDS if name not in {"name", "url", "tenant"}),
@@ -566,8 +566,7 @@ def revoke(which: str, tenant: str | None) -> None:
         sub = store.find_subscription(db.conn, which, tenant)
         with db.audited_action("subscription.revoke_secret", sub.id) as (conn, actor):
             revoked_count = revoke_old_secrets(conn, sub.id, actor=actor)
-    noun = "secret" if revoked_count == 1 else "secrets"
-    click.echo(f"Revoked {revoked_count} older {noun} of {sub.name}.")
+    click.echo(f"Revoked {format_count_with_noun(revoked_count, 'older secret')} of {sub.name}.")
 
 
 @subscription_command.command("test", examples=("fencepost subscription test shop",))

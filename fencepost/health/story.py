@@ -25,6 +25,7 @@ from fencepost.health.incidents import (
 )
 from fencepost.health.messages import MailStatus
 from fencepost.models import AuditEntry, Replay, Subscription
+from fencepost.text import format_count_with_noun
 
 MAX_DELIVERIES_COUNTED: Final = 100_000
 """The cap on each count of affected deliveries. A higher count means "more than this"."""
@@ -191,7 +192,7 @@ def format_missing_event_count(counts: AffectedDeliveryCounts) -> str:
     """Return the number of missing events with its noun."""
     if max(counts.waiting, counts.dead) > MAX_DELIVERIES_COUNTED:
         return f"over {MAX_DELIVERIES_COUNTED:,} events"
-    return _format_count_with_noun(counts.waiting_or_dead, "event")
+    return format_count_with_noun(counts.waiting_or_dead, "event")
 
 
 def build_incident_timeline(report: IncidentReport, *, for_customer: bool) -> list[TimelineEntry]:
@@ -376,7 +377,7 @@ class _TimelineBuilder:
             yield TimelineEntry(
                 replay.started_at or replay.created_at,
                 TimelineEntryKind.REPLAY,
-                f"{actor} started a replay of {_format_count_with_noun(replay.eligible, 'event')}",
+                f"{actor} started a replay of {format_count_with_noun(replay.eligible, 'event')}",
                 _describe_replay_problem(replay),
                 replay_id=replay.id,
                 is_bad=_describe_replay_problem(replay) is not None,
@@ -402,7 +403,3 @@ def _describe_replay_problem(replay: Replay) -> str | None:
 
 def _format_as_sentence(text: str | None) -> str | None:
     return text and f"{text[0].upper()}{text[1:].removesuffix('.')}."
-
-
-def _format_count_with_noun(count: int, noun: str) -> str:
-    return f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"

@@ -36,6 +36,7 @@ from fencepost.subscriptions.conventions import (
 )
 from fencepost.subscriptions.egress import EndpointRules, Network
 from fencepost.subscriptions.options import HTTP_METHODS
+from fencepost.text import bracket_if_ipv6
 
 _GENERATED_KEY_HELP_TEXT: Final = "generated into `FENCEPOST_HOME`, only with the embedded database"
 
@@ -661,7 +662,7 @@ def _fill_defaults(values: dict[str, Any]) -> None:
     if not values["trusted_hosts"]:
         values["trusted_hosts"] = _url_hosts_for_bind_host(values["bind"].host)
     if host := urlsplit(values["public_url"]).hostname:
-        values["trusted_hosts"] += (_bracket_if_ipv6(host),)
+        values["trusted_hosts"] += (bracket_if_ipv6(host),)
     values["outgoing_proxy_bypass"] = values["outgoing_proxy_bypass"] or ()
     if values["node_name"] is None:
         values["node_name"] = _sanitized_hostname()
@@ -684,11 +685,7 @@ def _url_hosts_for_bind_host(host: str) -> tuple[str, ...]:
     """Return the names that a browser can use to reach ``host``."""
     if host in _LOOPBACK_AND_WILDCARD_HOSTS:
         return ("localhost", "127.0.0.1", "[::1]")
-    return (_bracket_if_ipv6(host),)
-
-
-def _bracket_if_ipv6(host: str) -> str:
-    return f"[{host}]" if ":" in host else host
+    return (bracket_if_ipv6(host),)
 
 
 def _sanitized_hostname() -> str:

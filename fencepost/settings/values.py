@@ -19,7 +19,7 @@ from fencepost.encryption.keyring import ParsedKeySetting
 from fencepost.errors import InvalidInputError, SettingsError
 from fencepost.subscriptions import signing, templates
 from fencepost.subscriptions.egress import Network
-from fencepost.text import check_email_address
+from fencepost.text import bracket_if_ipv6, check_email_address
 
 _HOST_PATTERN: Final = re.compile(r"\.?[A-Za-z0-9]([A-Za-z0-9_.-]{0,251}[A-Za-z0-9])?")
 _NODE_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
@@ -53,8 +53,7 @@ class ListenAddress:
     port: int
 
     def __str__(self) -> str:
-        host = f"[{self.host}]" if ":" in self.host else self.host
-        return f"{host}:{self.port}"
+        return f"{bracket_if_ipv6(self.host)}:{self.port}"
 
 
 def parse_bool(text: str) -> bool:

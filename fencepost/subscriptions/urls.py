@@ -17,7 +17,7 @@ from fencepost.subscriptions.egress import (
     parse_ip_address,
     reason_ip_blocked,
 )
-from fencepost.text import mask_url_path
+from fencepost.text import bracket_if_ipv6, mask_url_path
 
 MAX_URL_CHARACTERS: Final = 2048
 
@@ -131,7 +131,7 @@ def parse_url_allowing_any_host(text: str) -> Endpoint:
 
 def _build_endpoint(parsed: Url, scheme: str, host: str, port: int) -> Endpoint:
     # Drop the host's trailing dot, because certificates and virtual hosts are named without it.
-    origin_host = f"[{host}]" if ":" in host else host.removesuffix(".")
+    origin_host = bracket_if_ipv6(host.removesuffix("."))
     origin = f"{scheme}://{origin_host}"
     if port != _DEFAULT_PORTS[scheme]:
         origin += f":{port}"

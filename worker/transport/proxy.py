@@ -13,6 +13,7 @@ from urllib.parse import unquote_to_bytes, urlsplit
 from fencepost.caches import put_with_eviction
 from fencepost.deliveries.retry import SUCCESS_STATUSES
 from fencepost.models import ErrorClass
+from fencepost.text import bracket_if_ipv6
 from fencepost.worker.transport.errors import WorkerSideError
 
 _MAX_TRACKED_TUNNEL_TARGETS: Final = 4096
@@ -56,7 +57,7 @@ class Proxy:
 
     def build_connect_request(self, host: str, port: int) -> bytes:
         """Return the CONNECT request for a tunnel to a host name or IP address."""
-        target = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        target = f"{bracket_if_ipv6(host)}:{port}"
         login = f"Proxy-Authorization: Basic {self.login}\r\n" if self.login else ""
         return f"CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{login}\r\n".encode()
 
